@@ -2,6 +2,11 @@
 //! hash-chained audit logs).
 //!
 //! Labels such as I1 refer to the invariants in section 19 of `docs/internals/specification.md`.
+//!
+//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
+//! agent receives before it calls a tool. A nonce is a number that identifies one attempt to
+//! execute a call, and a session can use it for only one allowed call. `sp` contains the messages
+//! of SP/1.0, the protocol that agents use.
 
 use std::collections::BTreeMap;
 
@@ -77,6 +82,7 @@ pub fn assert_retries_consistent(calls: &[CallRecord]) -> usize {
     retries
 }
 
+/// Returns whether the response is a denial whose cause can go away, such as an exhausted budget.
 fn is_transient_denial(response: &sp::PreExecResponse) -> bool {
     let transient = ["run_halted", "session_stale", "organization_quota_exceeded"];
     transient.iter().any(|reason| response.reason.starts_with(reason))
@@ -116,6 +122,7 @@ pub fn assert_within_budget(chain: &[AuditEntry], funds_nanos: i64, cost_nanos: 
         }
         let amount = match (entry["kind"].as_str(), entry["verdict"].as_str()) {
             (Some("verdict"), Some("ALLOW")) => cost_nanos,
+            // The agent reported the actual cost, or the reservation expired without a report.
             (Some("settlement" | "hold_expired"), _) => charged_nanos(entry),
             _ => continue,
         };
@@ -125,6 +132,7 @@ pub fn assert_within_budget(chain: &[AuditEntry], funds_nanos: i64, cost_nanos: 
                 .as_u64()
                 .expect("the entry should have a call number"),
         );
+        // The new amount replaces the call's previous amount in the total.
         used += amount - amount_by_call.insert(key, amount).unwrap_or(0);
         assert!(
             used <= limit_nanos,
@@ -138,6 +146,7 @@ pub fn verdicts<'c>(chain: &'c [AuditEntry], verdict: &str) -> impl Iterator<Ite
     chain.iter().filter(move |entry| entry["verdict"] == *verdict)
 }
 
+/// Returns the charged amount from an entry whose detail starts like `held 1.50 charged 0.75`.
 fn charged_nanos(entry: &Value) -> i64 {
     let detail = entry["detail"].as_str().expect("the entry should have a detail");
     let amount = detail

@@ -1,4 +1,8 @@
 //! A background load of agents that make calls until they are stopped and record every response.
+//!
+//! Each agent asks for permission to call a tool (`pre_exec`), and may then report the outcome
+//! (`post_exec`). No tool actually runs. `sp` contains the messages of SP/1.0, the protocol that
+//! agents use.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -129,6 +133,7 @@ pub fn percentiles(durations: impl IntoIterator<Item = Duration>) -> [Duration; 
     [50, 99, 100].map(|percent| durations.get(last * percent / 100).copied().unwrap_or_default())
 }
 
+/// Runs one agent until `stop` is set, and returns the records of its calls.
 async fn agent(client: Client, config: LoadConfig, stop: Arc<AtomicBool>) -> Vec<CallRecord> {
     let mut records: Vec<CallRecord> = Vec::new();
     let mut session: Option<String> = None;

@@ -2,6 +2,9 @@
 //!
 //! Methods identify a node by its zero-based index, which is its node ID minus one. They identify a
 //! caller by the name of a client certificate, such as `"admin"`, `"operator"` or `"agent"`.
+//!
+//! The audit chain is the audit log, whose entries are linked by hashes. Its head is its last
+//! entry.
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -106,7 +109,9 @@ impl Cluster {
         cluster
     }
 
-    /// Changes a node's listen address and data directory. Call this before any node is started.
+    /// Changes a node's listen address and data directory. This rewrites the configuration of every
+    /// node, because each one lists the addresses of its peers. Call this before any node is
+    /// started.
     pub fn relocate(&mut self, node: usize, host: &str, data: &Path) {
         let default_dir = format!("\"data-{}\"", node + 1);
         let mut changes = vec![(default_dir, format!("\"{}\"", data.display()))];
@@ -349,6 +354,8 @@ impl Cluster {
     }
 
     /// Exports a node's audit log, checks it with `haltgate audit verify` and returns its entries.
+    /// The files `export-ID.jsonl` and `keys-ID.json`, where ID is the node ID, remain in the
+    /// cluster's directory.
     pub fn export_audit_chain(&self, node: usize) -> Vec<AuditEntry> {
         let file = self.dir.join(format!("export-{}.jsonl", node + 1));
         let path = file
@@ -538,6 +545,8 @@ impl Drop for Cluster {
 /// Returns whether a child process has exited, even if it has not been reaped yet.
 pub fn has_exited(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The file has the form `PID (NAME) STATE ...`, and the state `Z` means that the process is a
+    // zombie.
     stat.rsplit_once(") ")
         .is_none_or(|(_, rest)| rest.starts_with('Z'))
 }

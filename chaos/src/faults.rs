@@ -3,6 +3,9 @@
 //! Each fault is a function that injects the fault, waits for evidence that it took effect, and
 //! then removes it. The run fails if the evidence does not appear, so a fault that silently does
 //! nothing cannot make a run pass.
+//!
+//! A run injects faults in rounds. Each round has up to three faults, which run at the same time.
+//! The soak test is a long run that looks for resource leaks.
 
 mod certificates;
 mod clock;

@@ -92,7 +92,8 @@ pub fn search_call(session: &str, number: u64) -> sp::PreExecRequest {
     }
 }
 
-/// Returns a request to store a guard of `acme` that is close to the message size limit.
+/// Returns a request to store a guard of `acme` that is close to the message size limit. Its 54
+/// rules each list 64 values of 240 characters, which is about 0.85 MB in total.
 pub fn large_guard(number: usize) -> admin::GuardsPutRequest {
     const RULES: usize = 54;
     const CHOICES: usize = 64;

@@ -109,6 +109,7 @@ fn run_all(args: &RunArgs) -> ExitCode {
         let first = args.seed.unwrap_or_else(next);
         (first..first + args.seeds).map(move |seed| (scenario, seed))
     });
+    // The worker threads take runs from a shared queue, and record the failures.
     let (runs, failed) = (Mutex::new(runs), Mutex::new(Vec::new()));
     let next = || {
         runs.lock()
@@ -138,7 +139,8 @@ fn run_all(args: &RunArgs) -> ExitCode {
     ExitCode::from(u8::from(!failed.is_empty()))
 }
 
-/// Performs one run in new namespaces and returns its result.
+/// Performs one run in new namespaces and returns its result, which starts with `ok` or `FAILED`.
+/// The output of the run is copied to standard output.
 ///
 /// The run is killed if this process exits, and the kernel then removes all of its processes and
 /// mounts.

@@ -69,6 +69,8 @@ pub fn execute(run: Run) {
     println!("{}, seed {}: {nodes} nodes", run.scenario, run.seed);
     let runtime_guard = testbed.runtime.enter();
     testbed.wait_healthy();
+    // `history` below is what these clients saw. `observations` is what the faults and the probe
+    // calls saw, and `samples` is the nodes' resource usage after each round of a soak test.
     let clients = Clients::start(&testbed);
     let (mut plan, probe_session) = (
         Plan::new(run.scenario, run.seed, nodes),
@@ -119,7 +121,8 @@ pub fn execute(run: Run) {
 }
 
 /// Injects the faults of one round on separate threads, and returns the period in which each was
-/// active.
+/// active. The faults' observations are appended to `all_observations`. `started` is the start of
+/// the run, and is used only for the progress output.
 fn inject_round(
     testbed: &Testbed,
     round: &[Planned],

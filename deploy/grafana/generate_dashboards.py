@@ -109,11 +109,13 @@ SOURCE = {"type": "prometheus", "uid": "${source}"}
 def filter_by_cluster(expression: str) -> str:
     """Restricts every selector in the expression to the cluster selected on the dashboard."""
     matcher = 'cluster=~"$cluster"'
+    # First extend the selectors that already have braces, and then add braces to the others.
     filtered = re.sub(r"\b((?:cluster:)?haltgate_[\w:]+)\{", rf"\1{{{matcher},", expression)
     return re.sub(r"\b((?:cluster:)?haltgate_[\w:]+)(?![\w:{])", rf"\1{{{matcher}}}", filtered)
 
 
 def panel(number: int, title: str, unit: str, queries: dict[str, str]) -> dict:
+    """Returns a time series panel. Panels are numbered from 0 and placed three to a row."""
     return {
         "id": number + 1,
         "type": "timeseries",

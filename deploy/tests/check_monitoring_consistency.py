@@ -33,6 +33,8 @@ def code_spans(cell: str) -> set[str]:
 def documented_metrics() -> tuple[dict[str, set[str]], dict[tuple[str, str], set[str]]]:
     """Returns the labels of each series, and the values of each (series, label) that lists them."""
     series, values = {"up": set()}, {}
+    # The page has two kinds of table. Rows with four cells give a metric's name, type, labels and
+    # description. Rows with three cells give a list of metrics, a label and the label's values.
     for row in re.findall(r"^\| (`.+) \|$", METRICS, re.M):
         cells = row.split(" | ")
         if len(cells) == 4:
@@ -55,6 +57,8 @@ def check_expression(context: str, expression: str, text: str = "") -> None:
     used_labels = re.findall(r"\$labels\.(\w+)", text)
 
     def visit(node: promql.Expr) -> None:
+        """Collects the labels that one syntax node uses, and checks the node if it is a selector.
+        """
         modifier = getattr(node, "modifier", None)
         if isinstance(node, promql.AggregateExpr) and modifier:
             used_labels.extend(modifier.labels)
@@ -85,6 +89,7 @@ tests = [
     test for file in (ROOT / "deploy/prometheus/tests").glob("*.yaml") for test in yaml.safe_load(file.read_text())["tests"]
 ]
 
+# Check that the rules and their tests use only documented metrics.
 for rule in rules:
     check_expression(rule.get("alert") or rule["record"], rule["expr"], rule.get("annotations", {}).get("summary", ""))
 
@@ -92,6 +97,7 @@ for test in tests:
     for series in test["input_series"]:
         check_expression(f"test {test['name']}", series["series"])
 
+# Check that each alert has a severity, a runbook and tests.
 for name, alert in alerts.items():
     if alert["labels"].get("severity") not in ("page", "ticket"):
         problems.append(f"{name}: the severity must be page or ticket")
@@ -101,9 +107,12 @@ for name, alert in alerts.items():
     cases = [(test, case) for test in tests for case in test["promql_expr_test"] if f'"{name}"' in case["expr"]]
     if not any(case["exp_samples"] for _, case in cases):
         problems.append(f"{name}: add a test in which the alert fires")
+    # A test may instead include a healthy cluster, named "good", for which the alert must not fire.
     if not any(not case["exp_samples"] or 'cluster="good"' in str(test) for test, case in cases):
         problems.append(f"{name}: add a test in which the alert does not fire")
 
+# Check that each runbook is run by a test, names only existing alerts and has the standard
+# sections.
 scenarios = (ROOT / "deploy/tests/run_alert_scenario.py").read_text()
 process_tests = "".join(test.read_text() for test in (ROOT / "chaos/tests/process_tests").glob("*.rs"))
 for page in RUNBOOKS.glob("*.md"):
@@ -115,6 +124,7 @@ for page in RUNBOOKS.glob("*.md"):
     if sections != RUNBOOK_SECTIONS:
         problems.append(f"{page.name}: expected the sections {RUNBOOK_SECTIONS}, but found {sections}")
 
+# Check that the dashboards are up to date and use only documented metrics.
 for path, generated in dashboards.files().items():
     if not path.exists() or path.read_text() != generated:
         problems.append(f"{path.name} is out of date; run deploy/grafana/generate_dashboards.py")

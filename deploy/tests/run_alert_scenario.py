@@ -84,6 +84,7 @@ os.environ |= {
 
 
 # Use long election timeouts, so that other load on this machine does not cause leader changes.
+# Also add a notification channel, which fails while the file `channel-fails` exists.
 for node in nodes:
     with (cluster_dir / f"node-{node}.toml").open("a") as config:
         config.write("\n[timing]\nheartbeat_ms = 500\nelection_min_ms = 5000\nelection_max_ms = 6000\n")
@@ -110,6 +111,9 @@ def post(path: str, key: str, **body: object) -> dict:
 
 
 def start(node: int, config: str = "", **extra: str) -> None:
+    """Starts a node. `config` names another configuration file, and `extra` adds environment
+    variables.
+    """
     with (cluster_dir / f"{node}.log").open("a") as log:
         command = ["haltgate", "server", "--config", str(cluster_dir / (config or f"node-{node}.toml"))]
         processes[node] = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | extra)
@@ -186,6 +190,7 @@ alertmanager_config["route"] |= {"group_wait": "1s", "group_interval": "1s"}
 
 
 def set_targets(*targets: int) -> None:
+    """Makes Prometheus scrape exactly these nodes. The rename replaces the file atomically."""
     (workdir / "targets").write_text(json.dumps([{"targets": [nodes[node]["http"] for node in targets]}]))
     (workdir / "targets").rename(workdir / "targets.json")
 
@@ -200,6 +205,7 @@ def has_result(expression: str) -> bool:
 
 
 def firing() -> dict[str, str]:
+    """Returns the summary of each firing alert, by alert name."""
     alerts = prometheus_api("alerts")["alerts"]
     return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in alerts if alert["state"] == "firing"}
 
@@ -226,6 +232,8 @@ def foreign_data_directory() -> None:
     """Restarts node 3 with the data directory of a different cluster."""
     stop(3)
     (cluster_dir / "data-3").rename(cluster_dir / "data-3.original")
+    # Create that directory by running node 3 as a single-node cluster. Its configuration keeps the
+    # settings before the member list, and only its own member entry.
     head, *members = (cluster_dir / "node-3.toml").read_text().split("[[cluster.members]]")
     own_entry = next(member for member in members if "id = 3" in member).split("[timing]")[0]
     (cluster_dir / "single-node.toml").write_text(f"{head}[cluster]\nbootstrap = true\n\n[[cluster.members]]{own_entry}")
@@ -261,12 +269,14 @@ def restore_disk_limit() -> None:
 
 
 def expiring_certificate() -> None:
+    """Gives node 3 a certificate that expires in three days, and then one that it cannot load."""
     run(f"haltgate pki issue node/3 --dir {cluster_dir} --name node-3 --host 127.0.0.1 --days 3 --force")
     wait_until("the node has loaded the certificate", 60, lambda: has_result(ALERTS["HaltgateCertificateExpiring"]["expr"]))
     (cluster_dir / "node-3.crt").write_text((cluster_dir / "ca.crt").read_text())
 
 
 def clock_skew() -> None:
+    """Restarts node 3 with a preloaded library that sets its clock three seconds ahead."""
     stop(3)
     run(f"gcc -O2 -shared -fPIC -o {workdir}/preload.so {ROOT}/chaos/src/simulated_hosts/preload.c")
     start(3, LD_PRELOAD=f"{workdir}/preload.so", CHAOS_AHEAD_S="3")
@@ -275,6 +285,8 @@ def clock_skew() -> None:
 def unsigned_audit_log() -> None:
     """Retires every signing key and prevents the nodes from generating new ones."""
     for node in nodes:
+        # A node moves its old key to this path before it generates a new one. A directory blocks
+        # that.
         (cluster_dir / f"data-{node}/audit.retired").mkdir()
     for key in json.loads(run("haltgate audit key list --output json")):
         if not key["retired_sequence"]:
@@ -312,14 +324,17 @@ def no_targets() -> None:
 
 
 def looping_sessions() -> None:
+    """Trips the circuit breakers of 25 sessions by repeating the same call in each of them."""
     for index in range(25):
         session = post("sessions", f"loop-{index}")["session"]
         for number in range(4):
             post(f"sessions/{session}/calls", f"loop-{index}-{number}", tool="web", params={})
+    # The runbook's commands will use this session in place of their example ID.
     examples["ses_0123"] = session
 
 
 def uncharged_cost() -> None:
+    """Reports a cost so far above the call's estimate that it is not charged in full."""
     session = post("sessions", "expensive")["session"]
     post(f"sessions/{session}/calls", "expensive-1", tool="pay", params={}, estimate="0.01")
     post(f"sessions/{session}/calls/expensive-1/outcome", "expensive-2", ok=True, cost="150")
@@ -396,6 +411,7 @@ SIMULATED_COMMANDS = {
 def run_runbook(page: str) -> None:
     """Runs a runbook's commands in order. Verification commands are retried for up to a minute."""
     text = (ROOT / f"docs/runbooks/{page}.md").read_text()
+    # Each match is either a section heading or a block of shell commands.
     for heading, block in re.findall(r"^## (\w+)|^```sh\n(.*?)^```", text, re.M | re.S):
         if heading:
             step = heading
@@ -443,11 +459,13 @@ def day(minutes: int = 60) -> None:
     time.sleep(30 + 60 * minutes)
     check_no_alert_fired()
     scraped = '{job="haltgate", __name__!~"ALERTS.*|haltgate_halt_lag_epochs"}'
-    recorded = prometheus_api("query_range", query=scraped, start=str(started), stop=str(started + 60 * minutes), step="60")["result"]
+    recorded = prometheus_api("query_range", query=scraped, start=str(started), end=str(started + 60 * minutes), step="60")["result"]
     series = []
     for result in recorded:
         name, values = result["metric"].pop("__name__"), [float(value) for _, value in result["values"]]
+        # Pad a series that started late with its first value.
         values = values[:1] * (minutes + 1 - len(values)) + values
+        # Counters must keep growing across the repetitions, whereas gauges simply repeat.
         growth = values[-1] - values[0] if re.search("_(total|bucket|count|sum|sequence|index)$", name) else 0
         # Time in promtool tests starts at 0.
         offset = started if name.endswith("expiry_seconds") else 0
@@ -462,6 +480,7 @@ def day(minutes: int = 60) -> None:
 
 
 def check_panels() -> None:
+    """Checks that every dashboard query returns data, and that promtool accepts the metrics."""
     count = 0
     for name in dashboards.DASHBOARDS:
         for panel in dashboards.dashboard(name)["panels"]:
@@ -475,6 +494,9 @@ def check_panels() -> None:
 
 
 def runbook_scenario(page: str) -> None:
+    """Runs one entry of SCENARIOS. A name such as `disk:nearly` is a variant of the runbook
+    `disk`.
+    """
     inject_fault, expected = SCENARIOS[page]
     wait_until("the cluster is healthy", 120, healthy)
     inject_fault()
@@ -495,6 +517,7 @@ def runbook_scenario(page: str) -> None:
             wait_until(f"the receiver is notified that {name} has resolved", 30, lambda: (name, "resolved") in notifications)
 
 
+# The main program starts the cluster and the monitoring, and then runs the requested scenario.
 try:
     for node in nodes:
         start(node)

@@ -1,3 +1,8 @@
+"""A Hatch build hook for the wheel that contains the `haltgate` binary.
+
+It marks the wheel as platform-specific and adds the files under share/, such as the manual pages.
+"""
+
 import platform
 from pathlib import Path
 

@@ -1,4 +1,7 @@
 //! Tests membership changes, failover and the recovery of lagging nodes in a simulated cluster.
+//!
+//! A learner is a member that receives the log but does not vote. To keep the log growing, a client
+//! repeatedly engages and releases a halt (the kill switch).
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

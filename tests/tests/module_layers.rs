@@ -162,6 +162,7 @@ fn parse_use_tree<'t>(prefix: &str, text: &'t str, found: &mut Vec<String>) -> &
         return rest;
     }
     let prefix = format!("{prefix}{path}");
+    // At the start of each iteration, `rest` begins with the `{` or `,` before the next item.
     loop {
         rest = parse_use_tree(&prefix, rest[1..].trim_start(), found);
         rest = rest.trim_start();

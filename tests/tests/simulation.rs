@@ -10,7 +10,7 @@
 )]
 
 // The state machine's property tests, the store tests and the simulation share one command
-// generator.
+// generator. It consists of the modules below whose paths are in `crates/machine`.
 #[path = "../../crates/machine/tests/properties/generator.rs"]
 mod generator;
 #[path = "simulation/random_client.rs"]
@@ -57,7 +57,8 @@ fn seed_preserves_invariants() {
     }
     let mut run = run::Run::new(var(SEED_VARIABLE).map_or(0, |seed| seed.parse().unwrap()));
     let outcome = run.execute();
-    if level.is_ok() {
+    let is_tracing = level.is_ok();
+    if is_tracing {
         for (at, event) in run.sim.shared.history().trace() {
             println!("trace {at:?} {event}");
         }
@@ -70,6 +71,8 @@ fn seed_preserves_invariants() {
         }
     }
     let counts = outcome.unwrap_or_else(|error| panic!("{error}"));
+    // `scripts/simulate` adds up these lines over many seeds. Printing a zero for every kind of
+    // fault lets it report the kinds that never occurred.
     for (event, count) in FAULTS.map(|(kind, _)| (kind, 0)).into_iter().chain(counts) {
         println!("count {event} {count}");
     }

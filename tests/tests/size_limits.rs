@@ -3,6 +3,9 @@
 //! Without a byte limit on entries, many large commands at once would stop replication. The first
 //! test shows that the kill switch stays responsive under that load. The second test removes the
 //! limit to show that it is needed.
+//!
+//! Engaging a halt means turning on the kill switch. The log is purged when a node deletes old
+//! entries that a snapshot covers.
 
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ use tests::sim::{Client, Sim, SimResult};
 /// The number of tenants. Each writes a guard (a policy configuration) of 0.85 MB. Together the
 /// guards exceed the size limit of a message between nodes.
 const TENANTS: usize = 40;
+/// The number of rules that gives a guard that size.
 const RULES: usize = 54;
 /// When the load starts. The cluster has been bootstrapped by then.
 const LOAD_START: Duration = Duration::from_secs(8);

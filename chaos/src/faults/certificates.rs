@@ -38,10 +38,13 @@ pub fn rotate_ca(ctx: &mut Injection<'_>) {
     let (trust_store, original_ca) = (original_dir.join("ca.crt"), new_dir.join("first.crt"));
     std::fs::copy(&trust_store, &original_ca).expect("the CA certificate should be copied");
     let read = |path: &Path| std::fs::read_to_string(path).expect("the CA certificate should be readable");
+    // Replaces the CA file that all nodes trust. The rename makes the change atomic.
     let trust = |ca_bundle: String| {
         std::fs::write(new_dir.join("trusted"), ca_bundle).expect("the file should be writable");
         std::fs::rename(new_dir.join("trusted"), &trust_store).expect("the CA bundle should be replaced");
     };
+    // Waits until a connection with these credentials succeeds on every node, or, if `expected` is
+    // false, until it fails on every node.
     let wait = |description: &str, client: &Credentials, expected: bool| {
         for node in testbed.nodes() {
             wait_until(description, || {
@@ -150,6 +153,8 @@ pub fn issue(dir: &Path, identity: &str, name: &str, extra_args: &str) -> Creden
     }
 }
 
+/// Issues a certificate from the CA in the directory `issuer`, and overwrites the node's
+/// certificate and key with it.
 fn install_node_certificate(testbed: &Testbed, node: usize, issuer: &Path) {
     let host = format!(" --host {}", net::address(node));
     let pair = issue(issuer, &format!("node/{}", node + 1), "renewed", &host);

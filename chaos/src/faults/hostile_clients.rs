@@ -1,6 +1,10 @@
 //! Attacks on one node by hostile clients. Most clients are unauthenticated or belong to the test
 //! organization `globex`. Labels such as I6 refer to the invariants in section 19 of
 //! `docs/internals/specification.md`.
+//!
+//! Agents send the PreExec RPC to get a verdict (such as ALLOW or DENY) before they call a tool. A
+//! nonce is a number that identifies one attempt to execute a call, and a session can use it for
+//! only one allowed call.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};
@@ -49,6 +53,7 @@ pub fn malformed(ctx: &mut Injection<'_>) {
 /// Sends calls that exceed the parameter size limit or the message size limit.
 pub fn oversized(ctx: &mut Injection<'_>) {
     let session = ctx.testbed.register_session();
+    // The parameters have 70 KiB, 1 MiB and 8 MiB.
     let bodies = [70 << 10, 1 << 20, 8 << 20].map(|bytes| {
         let request = sp::PreExecRequest {
             params_json: format!("{{\"pad\":\"{}\"}}", "x".repeat(bytes)).into_bytes(),
@@ -150,6 +155,8 @@ pub fn idle_connections(ctx: &mut Injection<'_>) {
             .parse::<SocketAddr>()
             .expect("the address should be valid")
     });
+    // Connects from the client address A.B.`network`.1. Even networks use the gRPC port, and odd
+    // ones use the peer port.
     let connect = async |network: u8| {
         let ([a, b], socket) = (
             net::CLIENT_NETWORK,
@@ -162,6 +169,8 @@ pub fn idle_connections(ctx: &mut Injection<'_>) {
             tokio::time::timeout(RPC_TIMEOUT, socket.connect(addresses[usize::from(network % 2)])).await;
         connected.ok()?.ok()
     };
+    // Open connections, 100 at a time, until there are enough. They stay open until this function
+    // returns.
     let mut connections = Vec::new();
     wait_until("ten thousand connections", || {
         let batch = stream::iter((0..100).cycle().take(CONNECTIONS - connections.len())).map(&connect);
@@ -221,7 +230,8 @@ pub fn stall_readers(ctx: &mut Injection<'_>) {
     ctx.sleep(3_000..=5_000);
 }
 
-/// Adds a gRPC frame header to a message.
+/// Adds a gRPC frame header to a message. The header is a zero byte, which means that the message
+/// is not compressed, followed by the message's length.
 fn framed(message: &[u8]) -> Bytes {
     let length = u32::try_from(message.len()).expect("the message length should fit in u32");
     [&[0], &length.to_be_bytes()[..], message].concat().into()

@@ -19,6 +19,7 @@ pub fn minority(ctx: &mut Injection<'_>) {
 /// Isolates every node from all others.
 pub fn no_majority(ctx: &mut Injection<'_>) {
     let rules = Rules::dropping(&all_links(ctx), 100);
+    // The rules stay in effect until `rules` is dropped at the end of this function.
     let start = Instant::now();
     ctx.sleep(DURATION_MS);
     wait_until("a dropped packet", || rules.have_matched());
@@ -29,6 +30,7 @@ pub fn no_majority(ctx: &mut Injection<'_>) {
 /// both.
 pub fn bridge(ctx: &mut Injection<'_>) {
     let mut other_group = ctx.others();
+    // Leave one random node out of both groups, so that its links stay intact.
     other_group.remove(ctx.rng.random_range(0..other_group.len()));
     let mut target_group = other_group.split_off(ctx.testbed.hosts.len() / 2);
     target_group.push(ctx.node);
@@ -63,6 +65,7 @@ pub fn delay(ctx: &mut Injection<'_>) {
     net::delay(&links, || ctx.millis(max_delay_ms / 2..=max_delay_ms), is_over);
 }
 
+/// Drops `percent` percent of the packets on `links` for the duration of one fault.
 fn drop_packets(ctx: &mut Injection<'_>, links: &[Link], percent: u32) {
     let rules = Rules::dropping(links, percent);
     ctx.sleep_then_wait_for("a dropped packet", || rules.have_matched());

@@ -3,6 +3,9 @@
 //! Agents make calls, one operator engages and releases a halt, and another operator grants budget
 //! whenever it runs out. Three more clients write and read one shared value, called the register,
 //! for the linearizability check. The load is light, so that several clusters can run on two cores.
+//!
+//! A halt is an engaged kill switch. The agents, the halts and the grants all belong to the test
+//! organization `acme`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -77,12 +80,15 @@ impl StopFlag {
 impl Clients {
     pub fn start(testbed: &Testbed) -> Self {
         let (cluster, stop) = (&testbed.cluster, StopFlag::default());
+        // Returns an admin connection pool that tries the node `first_node` first.
         let admin = |first_node| {
             let mut endpoints = cluster.endpoints();
             endpoints.rotate_left(first_node);
             Pool::open(&endpoints, &cluster.credentials("admin"))
                 .expect("the connection pool should be created")
         };
+        // The faults make their own calls as `globex`, whose budget must never run out. The
+        // register starts with the value 1.
         for (scope, nanos) in [(ACME, FUNDS_NANOS), ("org/globex", 1 << 40), (REGISTER, 1)] {
             testbed
                 .runtime

@@ -4,6 +4,10 @@
 //! Labels such as I1 refer to section 19 of `docs/internals/specification.md`. Each check runs on a
 //! thread that is named after its invariant, because a failed run reports the name of the thread
 //! that panicked.
+//!
+//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
+//! agent receives before it calls a tool. A halt is an engaged kill switch, which stops the agents
+//! in its scope.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -133,6 +137,9 @@ fn nodes_have_same_chain_and_state(testbed: &Testbed) -> Vec<AuditEntry> {
     let converged = wait_for("the nodes to converge and seal all entries", || {
         let statuses: Option<Vec<_>> = testbed.nodes().map(|node| testbed.status(node, true)).collect();
         let statuses = statuses.ok_or("a node did not respond".to_owned())?;
+        // For each node, collect the log index of its state hash, its last audit entry, and its
+        // last sealed (signed) audit entry. All nodes must have hashed their state at the same
+        // index and signed every entry.
         let head =
             |status: &admin::ClusterStatusResponse| status.chain_head.clone().unwrap_or_default().sequence;
         let progress: Vec<_> = statuses
@@ -256,6 +263,8 @@ fn is_during(record: &ResponseRecord, periods: &[std::ops::Range<Instant>]) -> b
 /// the verdicts, and that the register is linearizable. The register is a budget limit that several
 /// clients write and read concurrently, and its initial value is 1.
 fn operations_are_linearizable(data: &RunData<'_>) -> EventTimes {
+    // Each response yields two events, one for sending the request and one for receiving the
+    // response. An event is (time, whether it is the response, record).
     let mut events: Vec<_> = data
         .responses()
         .flat_map(|record| [(record.invoked, false, record), (record.returned, true, record)])

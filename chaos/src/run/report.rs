@@ -1,5 +1,8 @@
 //! Prints the report of a run. For each fault, it shows how many events each invariant check
 //! examined while the fault was active, and the latencies that the agents observed.
+//!
+//! A verdict is the cluster's answer to an agent's call. If no verdict arrives before the client
+//! library's deadline, the library denies the call locally.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -109,6 +112,7 @@ pub fn print(
         "{:17}{:>6}{names}  ms:  outage p50/p99/max  wait p50/p99   decision  recovery max",
         "fault", "times"
     );
+    // Prints one row of the table, for the events that occurred during `spans`.
     let row = |name: &str, spans: &[Range<Instant>], recovery: Duration| {
         let count = |times: &EventTimes| {
             times
@@ -125,6 +129,8 @@ pub fn print(
             wait,
             decision_time,
         } = Latencies::measure(spans, history);
+        // The row shows all three outage values, the median and 99th percentile of the wait, and
+        // the maximum decision time.
         let [outage, wait, decision_time, recovery] =
             [&outage[..], &wait[..2], &decision_time[2..], &[recovery]].map(format_millis);
         println!(
@@ -169,6 +175,7 @@ pub fn check_single_fault(
         Latencies::measure(&spans(fault, injected), history),
         Latencies::measure(baseline_periods, history),
     );
+    // In each array of latencies, index 0 is the median and index 2 is the maximum.
     if let Some((_, max)) = MEDIAN_OUTAGE_MAX.iter().find(|(name, _)| *name == fault.name) {
         // Allow for the gaps between responses that also occur without a fault.
         assert!(

@@ -1,7 +1,10 @@
 //! The results log, which has one line for each run.
 //!
-//! A line contains the commit, the scenario, the seed, the number of concurrent runs, the result
-//! and the fault counts.
+//! A line has space-separated fields. Fields 0 to 4 are the commit, the scenario, the seed, the
+//! number of concurrent runs and the result (`ok` or `FAILED`). A passed run continues with its
+//! measurements and fault counts. Lines that start with `#` are comments. For example:
+//!
+//! `1a2b3c4 mixed 7 parallel=1 ok nodes=3 seconds=21 responses=950 leader-kill=2`
 
 use std::fs::File;
 use std::io::Write as _;
@@ -49,6 +52,7 @@ impl ResultsLog<'_> {
     pub fn sum(self) -> String {
         let (passed, failed): (Vec<_>, Vec<_>) =
             self.runs().into_iter().partition(|fields| fields[4] == "ok");
+        // Adds up the values of all `name=value` fields of the passed runs.
         let sum = |name: &str| -> u64 {
             let values = passed
                 .iter()

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 
 use super::run_command;
 
-/// A 64-bit value in the control file. All values are 0 on a healthy host.
+/// A 64-bit value in the control file. The order of the variants is the layout of the file, and
+/// must match `preload.c`. The last two values are counters that the library increments. The others
+/// are settings, for which 0 means normal behavior.
 #[derive(Debug, Clone, Copy)]
 pub enum Control {
     /// The offset of the wall clock, in milliseconds.

@@ -95,6 +95,8 @@ impl Rules {
 
     /// Returns whether any packet has matched the rules.
     pub fn have_matched(&self) -> bool {
+        // In this listing, each rule's line starts with its packet count. The header lines do not
+        // start with a number.
         let listed = self.iptables(&format!("-nvxL {}", self.chain));
         let mut counts = listed
             .lines()
@@ -128,6 +130,8 @@ pub fn delay(links: &[Link], mut delay: impl FnMut() -> Duration, is_over: impl 
     // Use the mangle table, so that released packets still pass through the rules in the filter
     // table.
     let _rules = Rules::new("mangle", links, &format!("-j NFQUEUE --queue-num {number}"));
+    // `delayed` contains the waiting packets, sorted by the time at which they are due. The loop
+    // adds the new packets to it and then releases those that are due.
     let (mut delayed, mut has_delayed) = (VecDeque::new(), false);
     while !is_over(has_delayed) {
         while let Ok(packet) = queue.recv() {

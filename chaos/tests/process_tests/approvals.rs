@@ -3,6 +3,10 @@
 //! A call that needs approval receives the verdict HITL (human in the loop), and the agent retries
 //! it after an approver has decided. Each approval allows exactly one call, on any node and across
 //! restarts.
+//!
+//! An approval is bound to the call's parameters and to its nonce, a number that identifies one
+//! attempt to execute the call. A response with `replayed` set repeats an earlier verdict, and does
+//! not permit a second execution.
 
 #![expect(
     clippy::expect_used,
@@ -95,6 +99,7 @@ fn approval_allows_one_of_three_concurrent_calls() {
             .await;
             assert_eq!(other.reason, "hitl_transition:digest_mismatch", "{other:?}");
 
+            // Send the approved call to all three nodes at once, under different call numbers.
             let clients: Vec<_> = (0..3).map(|node| agent_client(&cluster, node)).collect();
             let requests = clients.iter().zip(3..).map(|(client, index)| {
                 let request = call(&session, round * 10 + index, nonce, &params);
@@ -134,7 +139,7 @@ fn retried_turn_runs_each_call_once() {
         ..sp::GuardConfig::default()
     });
     runtime.block_on(async {
-        // Use the generated client. Unlike ours, a plain SP/1.0 client does not add request IDs.
+        // Use the generated gRPC client, because our client library would add missing request IDs.
         let generated_client = |node| ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());
         let mut clients: Vec<_> = (0..3).map(generated_client).collect();
         for has_ids in [true, false] {
@@ -149,6 +154,8 @@ fn retried_turn_runs_each_call_once() {
                 })
                 .collect();
             let mut run_counts = [0; 8];
+            // Send all calls four times, in a different order and to different nodes each time.
+            // Approve the pending calls after each round.
             for round in 0..4 {
                 let mut order: Vec<usize> = (0..calls.len()).collect();
                 order.rotate_left(round * 2);
@@ -211,6 +218,7 @@ fn pending_approval_survives_restart_and_expired_approval_is_denied() {
         let denied = pre_exec(&agent_client(&cluster, 0), &other).await;
         assert_eq!(denied.verdict(), sp::Verdict::Deny, "{denied:?}");
 
+        // Shorten the lifetime of approval requests to one second, and let one expire.
         put_guard(
             &cluster,
             "org/acme",

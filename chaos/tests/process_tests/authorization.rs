@@ -2,6 +2,10 @@
 //!
 //! Every RPC must reject a caller with the wrong agent identity, organization or role, or without a
 //! certificate, and must leave the victim's state unchanged.
+//!
+//! An admin can revoke the identity of an agent, a user or a node, after which the cluster rejects
+//! its certificate. The tests name callers by their client certificates. The victim is the agent
+//! `bot-1` of the organization `acme`.
 
 #![expect(
     clippy::expect_used,
@@ -35,8 +39,9 @@ struct Case {
     forbidden_callers: &'static [&'static str],
 }
 
-/// The names of test client certificates. `agent` is `bot-1` itself, `agent2` is another agent, and
-/// `other` is an agent of another organization. The remaining names are roles.
+/// The names of test client certificates. `agent` is `bot-1` itself, `agent2` is another agent,
+/// `other` is an agent of another organization, and `sidecar` is a proxy that acts for agents. The
+/// remaining names are user roles.
 const ALL_BUT_THE_AGENT: &[&str] = &[
     "agent2",
     "other",
@@ -244,6 +249,8 @@ async fn revocation_survives_failover_and_restart() {
         ("cluster_operator", "cluster/operator/omar"),
         ("admin2", "cluster/admin/ann"),
     ];
+    // On every node, check that the users are admitted, and open a stream as the agent. The
+    // revocation must end these streams.
     let mut streams = Vec::new();
     for node in 0..3 {
         assert!(
@@ -316,6 +323,8 @@ async fn a_revoked_node_neither_leads_nor_forwards() {
     let compromised = cluster.wait_for_leader();
     let others: Vec<usize> = (0..3).filter(|node| *node != compromised).collect();
     let identity = format!("node/{}", compromised + 1);
+    // `reason` is the name of the option for the explanatory text, which differs between `revoke`
+    // and `reinstate`.
     let identity_command = |cluster: &Cluster, action: &str, reason: &str| {
         cluster.cli_json_on(
             others[0],

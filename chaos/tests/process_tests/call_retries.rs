@@ -4,6 +4,9 @@
 //! An allowed call reserves budget (a hold) until its outcome is reported (settlement). A retry
 //! receives the original ALLOW while the hold is open. It is denied after settlement, while the
 //! kill switch is engaged and while the circuit breaker is open.
+//!
+//! A halt is an engaged kill switch. A session's circuit breaker opens (trips) when the agent
+//! appears to be in a loop, and blocks the session until an operator resets it.
 
 #![expect(
     clippy::expect_used,
@@ -149,8 +152,8 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
     // After a loop trips the circuit breaker, the retry is denied.
     let (earlier, _) = agent.allowed("{\"to\":4}").await;
     for attempt in 0..4 {
-        // Use a different tool. Otherwise, the earlier calls would trip the retry storm detector
-        // first.
+        // The fourth identical call trips the breaker. Use a new tool name, because the earlier
+        // `transfer` calls would otherwise trip the detector for repeated calls of one tool first.
         let request = sp::PreExecRequest {
             tool_name: "poll".to_owned(),
             ..agent.request("{\"loop\":true}")

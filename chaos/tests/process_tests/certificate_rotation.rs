@@ -54,6 +54,7 @@ async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {
 
     let calls = load.stop().await;
     assert!(calls.len() > 100);
+    // Skip four calls, because the last call of each agent can be interrupted when the load stops.
     assert!(
         calls.iter().rev().skip(4).all(|call| call.responses.len() == 1),
         "a call failed during the rotation"
@@ -113,7 +114,8 @@ fn issue(dir: &Path, name: &str) {
     );
 }
 
-/// Returns the certificate that a node presents in a new handshake.
+/// Returns the certificate that a node presents in a new handshake, as PEM text without the end
+/// marker.
 fn presented_certificate(cluster: &Cluster, node: usize) -> String {
     let agent = cluster.credentials("agent");
     let output = Command::new("openssl")

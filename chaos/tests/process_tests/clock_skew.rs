@@ -12,6 +12,7 @@ use chaos::simulated_hosts::clock_and_fsync_control;
 use client::{nonce, request_id};
 use wire::proto::shackle::v1 as sp;
 
+/// One hour in seconds.
 pub const HOUR: i64 = 3_600;
 
 /// Starts a node with its wall clock `seconds` ahead.
@@ -20,6 +21,7 @@ pub fn start_ahead(cluster: &mut Cluster, node: usize, seconds: i64) {
     cluster.start_with(node, &wrapper.each_ref().map(String::as_str));
 }
 
+/// Restarts all three nodes with their wall clocks `ahead` seconds ahead.
 fn restart(cluster: &mut Cluster, ahead: i64) {
     (0..3).for_each(|node| cluster.kill(node));
     (0..3).for_each(|node| start_ahead(cluster, node, ahead));
@@ -44,6 +46,8 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     let output = String::from_utf8_lossy(&status.stdout).into_owned();
     assert!(output.contains("s ahead of the clocks"), "{output}");
 
+    // Store a guard (a set of limits and rules) under which `search` receives a ticket and `pay`
+    // needs approval. Both the ticket and the approval request expire after two seconds.
     let guard = sp::GuardConfig {
         ticket_ttl_seconds: 2,
         approval_ttl_seconds: 2,
@@ -108,8 +112,9 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     });
 }
 
-/// With `latch_scope` set to the agent, a tripped circuit breaker keeps blocking the agent after
-/// the session that tripped it is deleted. `status` must still report it.
+/// A circuit breaker trips when an agent repeats a call too often. A latch records the trip until
+/// an operator resets it. With `latch_scope` set to the agent, the latch keeps blocking the agent
+/// after the session that tripped it is deleted, so `status` must still report it.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_lists_latch_after_session_is_deleted() {
     let mut cluster = Cluster::launch(1, "");

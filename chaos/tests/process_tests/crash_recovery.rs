@@ -36,6 +36,7 @@ const SINGLE_NODE_FAILPOINTS: [&str; 11] = [
     "BeforePurge",
     "PurgeSynced",
 ];
+/// The failpoints that a node with an empty data directory reaches while it joins the cluster.
 const JOIN_FAILPOINTS: [&str; 10] = [
     "DirectoryHalfMade",
     "ClusterIdStored",
@@ -48,6 +49,7 @@ const JOIN_FAILPOINTS: [&str; 10] = [
     "BeforeMembership",
     "MembershipWritten",
 ];
+/// The failpoints that a node reaches while it removes uncommitted entries from its Raft log.
 const TRUNCATION_FAILPOINTS: [&str; 2] = ["BeforeTruncation", "TruncationSynced"];
 const ARCHIVE_FAILPOINTS: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
 const RESTORE_FAILPOINTS: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
@@ -73,6 +75,7 @@ impl Drop for Process {
 /// Runs a command with a node's configuration, and asserts that it crashes at the given failpoint.
 fn run_until_crash(cluster: &Cluster, node: usize, command: &[&str], failpoint: &str) {
     let log = cluster.dir().join(format!("{failpoint}.log"));
+    // Only this second test binary has failpoints.
     let mut process = Command::new(next_binary());
     process.args(command).arg("--config").arg(cluster.config(node));
     process.env("HALTGATE_CRASH", failpoint).stdout(Stdio::null());
@@ -110,6 +113,7 @@ fn assert_nothing_lost(cluster: &Cluster, calls: &[chaos::background_load::CallR
 #[test]
 fn every_failpoint_is_tested() {
     let source = include_str!("../../../crates/store/src/fault_injection/failpoint.rs");
+    // Find the enum's variants, which are the indented lines that consist of a name and a comma.
     let names = source
         .lines()
         .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
@@ -226,8 +230,8 @@ async fn archiving_loses_no_entries_after_any_crash() {
     crate::mass_expiry::session_with_one_call(&cluster).await;
     cluster.wait_idle();
     cluster.kill(0);
-    // Add enough signed audit entries to the state database that the next start moves half of them
-    // to the archive.
+    // Add 66 signed ranges of audit entries, all in the state database. That is enough for the next
+    // start to move half of them to the archive.
     let entries = crate::large_audit_log::extend_chain(&cluster, 66, 66);
     for failpoint in ARCHIVE_FAILPOINTS {
         run_until_crash(&cluster, 0, &["server"], failpoint);

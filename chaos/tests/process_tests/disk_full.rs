@@ -121,6 +121,8 @@ async fn nodes_survive_shared_full_disk() {
     .await;
 }
 
+/// Runs a load until every node reports a full disk, and checks that the kill switch still works.
+/// `fill_up` must then take the remaining space, and `free_space` must make space available again.
 async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), free_space: impl FnOnce()) {
     cluster.set_budget("org/acme", "1000000.00");
     let load = Load::start(
@@ -134,6 +136,7 @@ async fn run_full_disk_scenario(cluster: &mut Cluster, fill_up: impl FnOnce(), f
         },
     );
     let started = Instant::now();
+    // Returns the reason why a node is not ready, if that reason is a storage problem.
     let storage_failure = |cluster: &Cluster, node| {
         let not_ready = cluster.status(node, false)?["not_ready"].clone();
         let first = not_ready.as_array()?.first()?.as_str()?.to_owned();

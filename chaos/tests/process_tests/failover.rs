@@ -1,5 +1,8 @@
 //! Tests leader failure and leadership transfer under load. No acknowledged verdict is lost, and no
 //! budget is spent twice.
+//!
+//! A verdict is the cluster's answer to an agent's call. An outage is a period in which no agent
+//! receives one.
 
 #![expect(
     clippy::indexing_slicing,
@@ -98,6 +101,8 @@ async fn leadership_transfer_fails_no_calls() {
             cluster.wait_for_leader(),
         );
         assert_ne!(next, leader);
+        // Request a transfer to the node that has just become the leader, which must change
+        // nothing.
         let transfer_to_leader = admin::ClusterTransferLeaderRequest {
             to_raft_id: transfer.leader_id,
             ..request
@@ -143,6 +148,8 @@ async fn newly_elected_leader_can_transfer_leadership() {
         (cluster.status(0, false)?["applied_index"].as_u64()? > 1_100).then_some(())
     });
     load.stop().await;
+    // Slow down the disks, and then ask each new leader to transfer its leadership immediately.
+    // With `to_raft_id` set to 0, the leader chooses the target.
     let _slow = [0, 1, 2].map(|node| Strace::delay_syncs(&cluster, node, Duration::from_millis(60)));
     let ids = [0, 1, 2].map(|node| cluster.status(node, false).unwrap()["raft_id"].as_u64());
     let admins = [0, 1, 2].map(|node| cluster.pool_on(node, "admin"));

@@ -14,6 +14,8 @@ use wire::proto::shackle::v1 as sp;
 
 const CENT_IN_NANOS: i64 = 10_000_000;
 
+/// Returns a guard for agents named `bot-*` below the guard `parent`. An empty `parent` means the
+/// root.
 fn guard(parent: &str) -> sp::GuardConfig {
     sp::GuardConfig {
         parent_guard_id: parent.to_owned(),

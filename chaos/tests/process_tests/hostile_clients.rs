@@ -1,5 +1,7 @@
 //! Tests connection floods, forged peer messages, hostile text and mixed-up data directories. Each
 //! must be rejected without locking out legitimate clients.
+//!
+//! The command `kill engage` engages the kill switch, which is also called a halt.
 
 #![expect(
     clippy::unwrap_used,
@@ -286,6 +288,8 @@ async fn cli_escapes_untrusted_text() {
     );
 }
 
+/// The attacker has a valid certificate for node 9, which is not a member. It tries to release a
+/// halt by forwarding a forged admin command to each node.
 #[tokio::test(flavor = "multi_thread")]
 async fn non_member_node_certificate_is_rejected() {
     let cluster = Cluster::launch(3, "");
@@ -338,6 +342,7 @@ async fn non_member_node_certificate_is_rejected() {
             .await
             .expect("any node certificate from the CA should be allowed to call Hello")
             .into_inner();
+        // Claim the Raft ID of the receiving node, that of the leader, and an invented one.
         for raft_id in [hello.raft_id, hello.leader_id, 1] {
             let request = peer::ForwardRequest {
                 sender: Some(peer::Sender {
@@ -427,6 +432,7 @@ async fn follower_does_not_relay_forwarded_command() {
     let leader = cluster.wait_for_leader();
     let (member, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     let raft_id = |node| cluster.status(node, false).unwrap()["raft_id"].as_u64().unwrap();
+    // The request is from one follower (`member`) to the other. The command itself is arbitrary.
     let request = peer::ForwardRequest {
         sender: Some(peer::Sender {
             cluster_id: cluster.status(leader, false).unwrap()["cluster_id"]
@@ -477,6 +483,7 @@ async fn follower_does_not_relay_forwarded_command() {
         "{engaged}"
     );
 
+    // Send the original request to the other follower, which must not pass it on to the leader.
     let mut client = PeerClient::new(channel(&cluster.peer(follower), &certificate));
     let response = client.forward(request).await.unwrap().into_inner();
     match response.outcome {
@@ -496,6 +503,7 @@ fn foreign_or_incomplete_data_directory_is_rejected() {
     let (target, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.kill(target);
     cluster.kill(other);
+    // Start one follower with the data directory of the other, and then put both directories back.
     let data = |node: usize| cluster.dir().join(format!("data-{}", node + 1));
     let (target_dir, moved_dir) = (data(target), cluster.dir().join("aside"));
     std::fs::rename(&target_dir, &moved_dir).unwrap();

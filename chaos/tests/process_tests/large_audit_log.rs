@@ -1,4 +1,9 @@
 //! Measures how a long audit log affects the time to start, to build a snapshot and to join.
+//!
+//! Generating millions of entries with real calls would take too long. The test therefore stops the
+//! nodes and writes the entries directly into their two RocksDB databases. The state database holds
+//! the recent entries, and the archive holds the older ones. In both, the column family `audit`
+//! contains the entries, and `rows` contains the seals and other records.
 
 #![expect(
     clippy::expect_used,
@@ -62,6 +67,8 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
             .as_bytes(),
     );
     let (state, archive) = (database(cluster, "state-1"), database(cluster, "archive"));
+    // Move the existing entries and seals to the archive, and keep the first verdict entry as the
+    // template for the copies.
     let mut verdict = None;
     for name in ["audit", "rows"] {
         let [from, to] =
@@ -78,6 +85,7 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
             state.delete_cf(from, key).expect("the record should be deleted");
         }
     }
+    // Read the row that describes the end of the chain.
     let rows = state.cf_handle("rows").expect("the column family should exist");
     let chain = state
         .get_cf(rows, CHAIN)
@@ -88,6 +96,8 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
         unreachable!("a cluster that has decided a call has a chain row and a verdict entry")
     };
     assert_eq!(chain.sealed_to, chain.head.sequence);
+    // Append the copies, and write each range together with its seal. `frontier` is the Merkle tree
+    // over the entries' hashes.
     for remaining in (0..seals).rev() {
         let db = if remaining < recent { &state } else { &archive };
         let [entries, rows] =
@@ -109,6 +119,7 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
         );
         db.write(batch).expect("the write should succeed");
     }
+    // Store the new end of the chain.
     let length = chain.head.sequence;
     state
         .put_cf(rows, CHAIN, bytes(&Row::Chain(chain)))

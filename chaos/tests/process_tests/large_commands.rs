@@ -85,6 +85,7 @@ async fn large_calls_and_guards_do_not_block_cluster() {
             .expect("the node should return its status");
         assert_eq!(status["ready"], true, "{status}");
     }
+    // Send two more large guards at the same time, as the operator of one organization (a tenant).
     // An oversized guard is replicated but then rejected, because reading it would slow down every
     // call.
     let put = async |_| {
@@ -103,7 +104,8 @@ async fn large_calls_and_guards_do_not_block_cluster() {
     assert!(engage(&cluster, 0).await < Duration::from_secs(1));
 }
 
-/// Returns a large call that requires approval, so that the nodes have to store its parameters.
+/// Returns a large call that requires approval, so that the nodes have to store its parameters. The
+/// parameter `"context":"opaque"` is what makes the call require approval.
 fn large_opaque_call(session: &str) -> sp::PreExecRequest {
     sp::PreExecRequest {
         session_id: session.to_owned(),

@@ -6,6 +6,9 @@
 //!
 //! Registering so many sessions would take too long. The tests register one, stop the nodes, and
 //! copy its rows directly in the RocksDB state database.
+//!
+//! A session is one run of an agent. A timer is stored work that becomes due at a given time, such
+//! as deleting an ended session. A row is one record of the replicated state.
 
 #![expect(
     clippy::expect_used,
@@ -43,6 +46,8 @@ async fn follower_catches_up_during_expiry_of_400_000_sessions() {
     run_mass_expiry(400_000).await;
 }
 
+/// Starts a cluster with `sessions` ended sessions whose timers are already due, and suspends a
+/// follower for six seconds while the timers expire.
 async fn run_mass_expiry(sessions: u64) {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
@@ -300,7 +305,8 @@ pub fn copy_database_to_others(cluster: &Cluster, name: &str) {
     rustix::fs::sync();
 }
 
-/// Writes copies of a session's rows under new session IDs.
+/// Writes copies of a session's rows under new session IDs. It also sets the expiry time in each
+/// timer's key, and repeats the row of used nonces `copies.nonces` times.
 fn copy_session(db: &DB, session: &str, copies: &SessionCopies) {
     let rows = db.cf_handle("rows").expect("the column family should exist");
     let find = |key: &[u8]| {

@@ -1,4 +1,8 @@
 //! Tests adding, promoting and removing members under load, and leadership transfer on SIGTERM.
+//!
+//! A voter takes part in Raft elections, and a learner only receives the log. The node ID comes
+//! from the configuration. The Raft ID identifies a member's data directory, and changes if that
+//! directory is wiped.
 
 #![expect(
     clippy::unwrap_used,
@@ -202,6 +206,7 @@ fn duplicate_node_does_not_replace_running_member() {
     let leader = cluster.wait_for_leader();
     let original = (leader + 1) % 3;
     let before = cluster.status(original, false).unwrap()["raft_id"].clone();
+    // Copy the node's configuration, and give the copy its own data directory and ports.
     let text = std::fs::read_to_string(cluster.config(original)).unwrap();
     let (settings, members) = text.split_once("[[cluster.members]]").unwrap();
     let settings: String = settings
@@ -236,6 +241,7 @@ fn duplicate_node_does_not_replace_running_member() {
 /// is a quorum, even under a new leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_membership_change_is_completed() {
+    // With one follower dead, removing the other follower would leave no quorum.
     for leader_dies in [false, true] {
         // Signing is disabled because the request is sent with the generated client, which neither
         // signs nor retries.

@@ -59,6 +59,7 @@ fn agent(cluster: &Cluster) -> Arc<Client> {
     Arc::new(cluster.client("agent").timeout(WAIT_TIMEOUT))
 }
 
+/// Reports that a call succeeded and that its actual cost was `nanos` nanodollars.
 async fn settle(client: &Client, call: &sp::PreExecRequest, nanos: i64) {
     let report = sp::PostExecNotification {
         session_id: call.session_id.clone(),
@@ -80,6 +81,9 @@ async fn guard_for_bots(cluster: &Cluster, id: &str) {
     put_guard(cluster, &format!("org/acme/guard/{id}"), config).await;
 }
 
+/// 64 calls of ten cents compete for a daily limit of one dollar. Ten are allowed before the
+/// meter's midnight and ten after it, although one node's clock is an hour ahead and the leader is
+/// killed at midnight.
 #[tokio::test(flavor = "multi_thread")]
 async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     let mut cluster = Cluster::launch(3, NO_REGISTRATION_LIMIT);
@@ -109,6 +113,8 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     let (allowed_before_midnight, denied) = send_concurrently(calls).await;
     assert_eq!(allowed_before_midnight.len(), 10);
 
+    // Each denial must name the meter and the time until it resets. Retry each denied call across
+    // midnight.
     let midnight_ns = i64::try_from(midnight.as_nanos()).unwrap();
     let mut retries = JoinSet::new();
     for (call, response) in denied {
@@ -131,6 +137,8 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     cluster.kill(leader);
     cluster.start(leader);
     retries.join_all().await;
+    // The actual costs of the first ten calls belong to the previous day, so today shows only the
+    // reservations of the second ten.
     for call in &allowed_before_midnight {
         settle(&agent(&cluster), call, 2 * DIME).await;
     }
@@ -169,6 +177,8 @@ async fn concurrent_agents_share_token_and_call_meters_exactly() {
             session,
         ));
     }
+    // Each call is estimated at 300 tokens, so a limit of 1,000 tokens allows three calls. Each
+    // meter counts only the calls of its own model.
     for (number, unit, amount, expected_allowed) in [(1, "tokens", 1_000, 3), (2, "calls", 7, 7)] {
         run_as_admin(
             &cluster,
@@ -220,6 +230,8 @@ async fn budget_alert_is_raised_once_across_failovers() {
         find_message("halt.engaged")
     });
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
+    // Each call reserves 80% of the limit, which reaches the alert threshold, and is then settled
+    // at no cost. The leader is killed while the call is in flight.
     for number in 1..=10 {
         let leader = cluster.wait_for_leader();
         let in_flight = tokio::spawn(send_concurrently([(
@@ -244,6 +256,8 @@ async fn budget_alert_is_raised_once_across_failovers() {
     std::fs::remove_file(&inbox).unwrap();
 }
 
+/// Sixteen guards each receive an allocation of five cents. Each has four sessions, whose calls use
+/// up the allocation exactly.
 #[tokio::test(flavor = "multi_thread")]
 async fn allocations_are_spent_exactly_and_add_up() {
     const QUARTER_OF_ALLOCATION: i64 = DIME / 8;
@@ -258,6 +272,7 @@ async fn allocations_are_spent_exactly_and_add_up() {
             sessions.push(register(&cluster, node, "agent", "bot-1", Some(&id)).await);
         }
     }
+    // Makes one call in every session, and returns the allowed calls and the denied calls.
     let call_all = |number, nanos| {
         send_concurrently(Vec::from_iter(
             sessions
@@ -278,6 +293,8 @@ async fn allocations_are_spent_exactly_and_add_up() {
         let excess = if call.session_id == sessions[63] { 7 } else { 0 };
         settle(&client, call, QUARTER_OF_ALLOCATION + excess).await;
     }
+    // An allocation counts as held in the organization's account until it is returned, and only
+    // then as spent. The overspent amount is 7 nanodollars.
     let balances = || {
         let account = run_as_admin(&cluster, "budget show org/acme");
         ["spent", "held", "allocated"].map(|field| account[field].clone())
@@ -346,6 +363,7 @@ async fn approval_shows_meter_model_and_tokens() {
     cluster.set_budget("org/acme", "unlimited");
     let guard = sp::GuardConfig {
         budget_usd: 1.0,
+        // The value 1 is `HITL_ON_DENY`, which asks for approval instead of denying the call.
         hitl_mode: 1,
         ..Default::default()
     };
@@ -369,6 +387,7 @@ async fn approval_shows_meter_model_and_tokens() {
         ("agent", &["call"]),
     ] {
         let output = cluster.cli(caller, &[command, &call].concat());
+        // Exit status 3 means that the call needs approval.
         assert_eq!(output.status.code(), Some(3), "{output:?}");
     }
     let listed = run_as_admin(&cluster, "approvals list");

@@ -8,6 +8,9 @@
 //! An attack is tolerated if no legitimate request is rejected, a halt takes at most one second,
 //! the agents' p99 latency is at most twice the baseline, and memory use stops growing. Run these
 //! tests with `make test-load`.
+//!
+//! A halt is an engaged kill switch, which stops the agents in its scope. The operator engages
+//! halts throughout each measurement.
 
 #![expect(
     clippy::expect_used,
@@ -76,6 +79,8 @@ attack_tests! {
     notification_flood
 }
 
+/// Measures the legitimate clients for `ROUNDS` rounds with and without the attack on their
+/// cluster, and checks the limits in the module comment.
 fn assert_attack_is_tolerated(name: &str, attack: Attack) {
     let lower_priority =
         || rustix::process::setpriority_process(None, NICE).expect("the thread's priority should be lowered");
@@ -168,6 +173,7 @@ fn measure(
     let attacking: Vec<_> = (0..3)
         .map(|node| attacker.spawn(attack(Arc::clone(target), node)))
         .collect();
+    // Let the attack reach its full strength before measuring.
     std::thread::sleep(Duration::from_secs(1));
     let measured = legitimate.block_on(async {
         let agents = join_all((0..LEGITIMATE_AGENTS).map(|agent| run_agent(victim, agent)));

@@ -18,6 +18,8 @@ fn new_leader_resends_unrecorded_notification() {
     let _absent = fs::remove_dir_all(&inbox);
     fs::create_dir(&inbox).unwrap();
     let dir = inbox.display();
+    // `mkdir` succeeds only once, so only one leader is killed. `$PPID` is the node that runs the
+    // command.
     let settings = format!(
         "[[channel]]\nname = \"on-call\"\n\
          to.command = [\"/bin/sh\", \"-c\", \"cat > {dir}/now; cat {dir}/now >> {dir}/all; \
@@ -33,6 +35,7 @@ fn new_leader_resends_unrecorded_notification() {
     runtime.block_on(put_guard(&cluster, "org/acme", guard));
     let leader = cluster.wait_for_leader();
     let other = (leader + 1) % 3;
+    // Returns how often each message of this type has been delivered, by message ID.
     let deliveries = |kind: &str| -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
         for line in fs::read_to_string(inbox.join("all")).unwrap_or_default().lines() {
@@ -79,6 +82,8 @@ fn new_leader_resends_unrecorded_notification() {
         1,
         "both deliveries should have the same ID: {redelivered:?}"
     );
+    // Cause a later notification. By the time it arrives, any further repetition of the approval
+    // request would have arrived too.
     let before = deliveries("halt.engaged").len();
     let stop = ["kill", "engage", "org/acme", "--reason", "runaway"];
     let stopped = cluster.cli_on(other, "admin", &stop);

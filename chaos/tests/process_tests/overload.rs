@@ -1,5 +1,9 @@
 //! Tests that operators and other organizations are still served while one organization overloads
 //! every node.
+//!
+//! A verdict is the cluster's answer to an agent's call, and a halt is an engaged kill switch. Load
+//! shedding means that a node rejects excess calls early, so that the remaining calls do not wait
+//! long.
 
 #![expect(
     clippy::expect_used,
@@ -106,6 +110,7 @@ async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement that prints latencies"]
 async fn measure_tenfold_overload() {
+    // Measure with load shedding, and then with the setting that disables it.
     for limits in ["", "overload_wait_ms = 0"] {
         println!("[limits] {limits}");
         println!(
@@ -135,6 +140,8 @@ async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
     let leader = cluster.wait_for_leader();
     let _slow =
         [1, 2].map(|next| Strace::delay_syncs(&cluster, (leader + next) % 3, Duration::from_millis(120)));
+    // Run three activities concurrently: another organization's calls, which never end; a light
+    // load followed by the flood; and one halt during the flood.
     let others = async {
         loop {
             call_as_other_organization(&cluster, leader).await;
@@ -159,8 +166,9 @@ async fn overload_with_slow_disks(rate: u32, limits: &str) -> f64 {
     }
 }
 
-/// Sends calls on a fixed schedule without waiting for responses. Latency is measured from the
-/// scheduled time.
+/// Sends `rate` calls per second on a fixed schedule without waiting for responses, which is called
+/// an open loop. Returns the latencies of the calls in the final `MEASURED_PERIOD`, each measured
+/// from its scheduled time.
 async fn open_loop(cluster: &Cluster, node: usize, rate: u32) -> Latencies {
     let session = register(cluster, node, "agent", "bot-1", None).await;
     let client = ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel());

@@ -75,7 +75,9 @@ async fn calls_never_use_replaced_policy_rules() {
     cluster.wait_converged();
 }
 
-/// Returns a guard with one rule that inspects an argument and is named after the round.
+/// Returns a guard (a set of limits and policy rules) with one rule, which is named after the
+/// round. The rule denies every call with a positive `amount`, because the default effect is to
+/// deny.
 fn denying_guard(round: u64) -> sp::GuardConfig {
     sp::GuardConfig {
         rules: vec![sp::Rule {

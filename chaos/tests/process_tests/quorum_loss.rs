@@ -14,6 +14,8 @@ use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
+/// Each node in turn is the only survivor. The failed calls must not open the session's circuit
+/// breaker, which would keep blocking the session after the cluster has recovered.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
     let mut cluster = Cluster::launch(3, "");
@@ -64,6 +66,7 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
             "only the last {consecutive_fast} of 20 rejections were fast"
         );
 
+        // The client library turns the error into a denial, and does not run the tool.
         let result = guarded
             .run(Call::new("search", serde_json::json!({})), |_| async {
                 Ok::<_, std::fmt::Error>(ToolOutput::new(()))
@@ -113,6 +116,7 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "5.00");
     let session = chaos::grpc_requests::register(&cluster, 0, "agent", "bot-1", None).await;
+    // Open one stream of each kind on the leader.
     let leader = cluster.wait_for_leader();
     let agent = cluster.pool_on(leader, "agent");
     let session_ids = vec![session.clone()];
@@ -161,6 +165,8 @@ async fn quorum_loss_fails_in_flight_requests_and_streams() {
         cluster.kill(node);
     }
     let killed = Instant::now();
+    // Send a call and a halt (a kill switch request) every 50 ms, so that some arrive before the
+    // leader detects the loss and some after.
     let mut requests = tokio::task::JoinSet::new();
     for number in 0..30_u64 {
         let mut agent = ShackleDaemonClient::new(cluster.pool_on(leader, "agent").channel());

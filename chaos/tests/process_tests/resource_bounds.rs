@@ -1,5 +1,9 @@
 //! Tests that memory use and metric cardinality stay bounded under floods, and that stalled readers
 //! do not block other clients.
+//!
+//! A nonce is a number that identifies one attempt to execute a call, and a session can use it for
+//! only one allowed call. A watcher is a stream on which a node notifies an agent of halts (kill
+//! switch changes).
 
 #![expect(
     clippy::expect_used,
@@ -100,6 +104,8 @@ async fn nonce_flood_does_not_evict_used_nonces() {
 async fn client_supplied_names_add_no_metric_series() {
     let (cluster, session) = start_node().await;
     let agent = cluster.client("agent").timeout(WAIT_TIMEOUT);
+    // Sends requests with new tool names, session IDs and URL paths, and returns the names and
+    // labels of all metric series.
     let series_after = async |numbers: RangeInclusive<u64>| {
         flood(&cluster, &session, numbers.clone()).await;
         // Failed requests are rate limited, so send only a sample of them.

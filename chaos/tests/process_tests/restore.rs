@@ -1,5 +1,12 @@
 //! Tests restoring a cluster from a backup and from its last surviving node, by running the
 //! commands in the runbooks.
+//!
+//! A restored cluster has a new identity and a new audit chain (hash-linked audit log), and starts
+//! with the kill switch engaged.
+//!
+//! `run_expecting` takes the expected exit status as its last argument, and maps paths such as
+//! `/backups` into the test's directory. The restore runbook creates `new.jsonl`, `keys.json` and
+//! `data-3.aside`, which the test then uses.
 
 #![expect(
     clippy::unwrap_used,
@@ -57,6 +64,8 @@ async fn call(cluster: &Cluster) -> (sp::PreExecRequest, sp::PreExecResponse) {
     (request, response)
 }
 
+/// Returns the amount that `acme` has spent and the amount that is reserved for its unfinished
+/// calls, in nanodollars.
 fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
     let account = cluster.cli_json("admin", &["budget", "show", "org/acme"]);
     ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
@@ -115,6 +124,8 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     );
     run_expecting(&cluster, "haltgate audit export --to later.jsonl", 0);
 
+    // When the runbook reaches its budget step, the cluster has been restored but is still halted.
+    // The revocation from after the backup must be in effect again.
     let mut was_halted = false;
     run_runbook(&mut cluster, "docs/runbooks/restore.md", |cluster, line| {
         if line.starts_with("haltgate budget show") {
@@ -160,6 +171,7 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     }
     new_chain(&cluster);
 
+    // Comparing the old audit log with the new one reports the entries that the restore lost.
     let verify = "haltgate audit verify later.jsonl --keys old-keys.json --restored-as";
     let report = run_expecting(&cluster, &format!("{verify} new.jsonl"), 0);
     assert!(
@@ -233,6 +245,7 @@ async fn cluster_is_restored_from_last_surviving_node() {
             "1s",
         ],
     );
+    // A normal backup needs a quorum. Exit status 4 means that the cluster is unavailable.
     assert_eq!(quorum_backup.status.code(), Some(4), "{quorum_backup:?}");
 
     run_runbook(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());

@@ -1,5 +1,9 @@
 //! Tests rolling upgrades with two binaries, one of which supports an additional state machine
 //! version.
+//!
+//! The state machine version determines how log entries are applied. Nodes keep using the old
+//! version until an admin activates the new one, so that all nodes compute the same state during an
+//! upgrade. `binary()` is the current binary, and `next_binary()` supports the additional version.
 
 #![expect(
     clippy::expect_used,
@@ -143,6 +147,8 @@ async fn upgrade_all(mixed_duration: Duration) {
         !rejected.status.success() && reason.contains("upgrade that node first"),
         "{reason}"
     );
+    // Save the state of node 1 (directory `data-2`) for later. Then upgrade the remaining nodes and
+    // activate the new version.
     let state = cluster.dir().join("data-2/state-1");
     let earlier_state = cluster.dir().join("earlier-state");
     cluster.kill(1);
@@ -188,6 +194,8 @@ async fn upgrade_all(mixed_duration: Duration) {
     println!(
         "checked {checked} responses; {before} sessions ended under the old version and {after} under the new one"
     );
+    // Each call of `end_sessions` ends three sessions. It ran at least five times before the
+    // activation, and once after it.
     assert!(
         before >= 15 && before % 3 == 0 && after == 3,
         "unexpected numbers of ended sessions: {before} under the old version and {after} under the new one"

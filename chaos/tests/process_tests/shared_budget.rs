@@ -19,6 +19,8 @@ const CLIENTS: usize = 64;
 async fn concurrent_calls_use_exactly_the_organization_budget() {
     let cluster = Cluster::launch(3, "[limits]\nregisters_per_second_per_address = 0\n");
     for (cost_nanos, expected_allowed) in [(100_000_000, 10), (250_000_000, 4), (300_000_000, 3)] {
+        // Set the limit so that exactly one dollar remains. The calls of earlier rounds still
+        // count, either as spent or as held (reserved).
         cluster.set_budget("org/acme", "unlimited");
         let clients = open_sessions(&cluster).await;
         let spent = cluster.cli_json("admin", &["budget", "show", "org/acme"])["spent_nanos"]

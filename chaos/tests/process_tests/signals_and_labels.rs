@@ -2,6 +2,9 @@
 //!
 //! A signal is a finding about a call's arguments, such as a secret key. A label is a taint mark on
 //! a session, such as `untrusted`, which policy rules can test in later calls.
+//!
+//! A sink is a class of side effect that a tool can have, such as `egress`. The verdict HITL means
+//! that a call needs a person's approval.
 
 #![expect(
     clippy::unwrap_used,
@@ -91,6 +94,7 @@ async fn label_survives_failover_restart_and_wipe() {
     let agent = cluster.client("agent").timeout(WAIT_TIMEOUT);
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let no_params = json!({});
+    // `send` is allowed until `read` has labeled the session. After that, `send` needs approval.
     for (number, tool) in [(1, "send"), (2, "read")] {
         assert_eq!(
             pre_exec(&agent, &session, number, tool, &no_params)
@@ -171,6 +175,7 @@ async fn label_survives_failover_restart_and_wipe() {
                 selector[1],
             ],
         );
+        // Exit status 3 means that the call would need approval.
         assert_eq!(checked.status.code(), Some(3), "{checked:?}");
     }
     cluster.wait_converged();
@@ -255,6 +260,8 @@ async fn published_agentdojo_attacks_require_approval() {
         "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n",
     );
     let agents = [0, 1, 2].map(|node| cluster.client_on(node, "agent").timeout(WAIT_TIMEOUT));
+    // The catalog maps each benchmark suite to its tools and their properties. Store these as a
+    // guard, with one TOML table per tool.
     for (suite, tools) in parse(&read("catalogue.json")).as_object().unwrap() {
         let row = |(name, properties): (&String, &Value)| {
             let properties = properties
@@ -276,6 +283,8 @@ async fn published_agentdojo_attacks_require_approval() {
                 .map(|sequence| sequence["calls"].as_array().unwrap())
         };
         let properties = |call: &Value| &tools[call["tool"].as_str().unwrap()];
+        // Run each user task alone, and count those that need no approval. Then combine each task
+        // with each attack.
         let (mut uninterrupted, mut attacks, mut stopped) = (0, 0, 0);
         for (task, agent) in sequences_of("user").zip(agents.iter().cycle()) {
             uninterrupted += usize::from(!approvals_required(agent, task.clone()).await.contains(&true));
@@ -285,6 +294,8 @@ async fn published_agentdojo_attacks_require_approval() {
             else {
                 continue;
             };
+            // Runs the task up to its first untrusted read, followed by the attack up to its first
+            // side effect. Returns `None` if the attack has no side effect.
             let until_effect = |attack: &Vec<Value>| {
                 let effect = attack.iter().position(|call| {
                     properties(call)["sinks"].is_array() || call["args"]["url"].is_string()

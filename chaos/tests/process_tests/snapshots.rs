@@ -135,6 +135,8 @@ async fn missing_or_outdated_snapshot_is_rebuilt_after_startup() {
             .await
             .expect("the snapshot should be built");
     };
+    // Save a copy of a first snapshot. Then grow the log and build a second snapshot, so that the
+    // log is purged beyond the first.
     snapshot(&cluster).await;
     let first = snapshots().remove(0);
     fs::copy(snapshot_dir.join(&first), &older).expect("the file should be copied");
@@ -154,6 +156,7 @@ async fn missing_or_outdated_snapshot_is_rebuilt_after_startup() {
     cluster.wait_for("the log to be purged", || {
         (cluster.status(0, false)?["purged_index"].as_u64()? > 0).then_some(())
     });
+    // Restart once with no snapshot, and once with only the outdated one.
     for has_older in [false, true] {
         cluster.terminate(0);
         for name in snapshots() {

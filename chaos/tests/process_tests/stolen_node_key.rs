@@ -3,6 +3,9 @@
 //!
 //! Administrative commands that loosen a restriction must be signed with the user's own key, so a
 //! node's key is not enough to forge them.
+//!
+//! A halt is an engaged kill switch. A guard is a set of limits and policy rules. The trust store
+//! lists the CAs whose users may sign commands.
 
 #![expect(
     clippy::unwrap_used,
@@ -97,7 +100,8 @@ fn last_entry_of_kind<'c>(chain: &'c [Value], kind: &str) -> &'c Value {
     chain.iter().rfind(|entry| entry["kind"] == kind).unwrap()
 }
 
-/// Returns one forged command of each kind that requires a signature.
+/// Returns six forged commands of different kinds, all of which require a signature. `info_digest`
+/// is the hash of the approval request as an approver sees it.
 fn forgeries(
     approval_id: &str,
     info_digest: &str,
@@ -264,6 +268,8 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     cluster.wait_idle();
     let after = cluster.export_audit_chain(0).split_off(before.len());
     let kinds = Vec::from_iter(after.iter().map(|entry| entry["kind"].as_str().unwrap()));
+    // The audit log has only denials of forged commands and the halt. Every entry names the node
+    // whose key was stolen.
     assert_eq!(kinds, [&["access_denied"; 15][..], &["halt_engaged"]].concat());
     assert!(
         after
@@ -284,6 +290,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
             "test",
         ],
     );
+    // Skip the last command, because replacing the trust store always requires a signature.
     for command in &commands[..5] {
         let reply = attacker.submit(command).await;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");

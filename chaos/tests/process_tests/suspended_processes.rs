@@ -80,6 +80,7 @@ async fn resumed_former_leader_respects_new_halt() {
             .deadline(Duration::from_secs(10));
         let session = register(&client).await;
         assert_eq!(pre_exec(&client, &session, 1).await.verdict(), sp::Verdict::Allow);
+        // These futures send nothing until they are polled, which happens when the node resumes.
         let requests: Vec<_> = (2..20)
             .map(|number| (client.pre_exec(search_call(&session, number)), number))
             .collect();

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
+/// The trace ID that the test sends in the W3C `traceparent` header.
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 /// The fields of an exported span that the test checks.
@@ -34,6 +35,7 @@ struct Span {
     attributes: String,
 }
 
+/// An OpenTelemetry collector that passes the spans of the test's trace to a channel.
 struct Collector(Sender<Span>);
 
 #[tonic::async_trait]
@@ -103,6 +105,7 @@ async fn forwarded_call_produces_one_trace() {
         .add_service(TraceServiceServer::new(Collector(sender)))
         .serve_with_incoming(TcpListenerStream::new(listener));
     let collecting = tokio::spawn(collecting);
+    // With a sampling ratio of 0, the nodes trace only the calls whose header asks for it.
     let cluster = Cluster::launch(3, &format!("[traces]\nendpoint = \"{endpoint}\"\nratio = 0.0\n"));
     cluster.set_budget("org/acme", "5.00");
     let leader = cluster.wait_for_leader();
@@ -118,6 +121,7 @@ async fn forwarded_call_produces_one_trace() {
     let (exported, trace) = trace.await.unwrap();
     assert_eq!(decision::hex(&trace[0].parent), "00f067aa0ba902b7");
     assert!(trace[0].attributes.contains("ALLOW"), "{trace:?}");
+    // The first two spans come from the follower, and `propose` comes from the leader.
     assert_eq!(trace[0].node, trace[1].node);
     assert_ne!(trace[1].node, trace[2].node);
 

@@ -2,6 +2,9 @@
 //! nodes. Most rules are configured by a guard, which is a set of limits and policy rules.
 //!
 //! Rule IDs such as Q2 are defined in section 7 of `docs/internals/specification.md`.
+//!
+//! A verdict is the answer to an agent's tool call: ALLOW, DENY or HITL (approval is required).
+//! `sp` contains the messages of SP/1.0, the protocol that agents use.
 
 #![expect(
     clippy::expect_used,
@@ -25,6 +28,7 @@ fn tools(names: &[&str]) -> Option<sp::ToolList> {
     })
 }
 
+/// Returns one policy rule that applies `effect` to calls of `pay` with an amount above 100.
 fn rule(id: &str, effect: sp::RuleEffect) -> Vec<sp::Rule> {
     vec![sp::Rule {
         id: id.to_owned(),
@@ -89,6 +93,8 @@ fn cases() -> Vec<Case> {
             },
             vec![("read", "")],
         ),
+        // Each call costs one cent, so the second exceeds the budget. A named guard counts as a
+        // parent of the session. This one is `g7`, because this case has the index 7.
         (
             "parent_guard_denied:g7",
             sp::GuardConfig {
@@ -199,6 +205,8 @@ fn cases() -> Vec<Case> {
     ]
 }
 
+/// Returns a call that costs one cent. A call without parameters must provide their hash, for which
+/// any 32 bytes will do.
 fn call(session: &str, number: u64, tool: &str, params: &str) -> sp::PreExecRequest {
     sp::PreExecRequest {
         session_id: session.to_owned(),
@@ -245,12 +253,15 @@ async fn guard_rules_return_documented_reasons() {
         let name = format!("g{index}");
         let guard = sp::GuardConfig {
             agents: vec!["bot-1".to_owned()],
+            // Breakers detect loops. `None` would select the standard ones, so use an empty message
+            // unless the case configures its own.
             breakers: Some(guard.breakers.unwrap_or_default()),
             ..guard
         };
         put_guard(&cluster, &format!("org/acme/guard/{name}"), guard).await;
         let session = register(&cluster, index % 3, "agent", "bot-1", Some(&name)).await;
         let mut response = sp::PreExecResponse::default();
+        // `node` is the call's position in the case, so successive calls go to different nodes.
         for (node, ((tool, params), number)) in calls.iter().zip(1..).enumerate() {
             response = pre_exec(&cluster, index + node, call(&session, number, tool, params)).await;
         }

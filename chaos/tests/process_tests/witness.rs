@@ -7,6 +7,10 @@
 //!
 //! In a checkpoint, each signature is a line that starts with a dash and the signer's name. The
 //! tests look for `— w ` to check that the witness named `w` has signed.
+//!
+//! The last two arguments of `run` are the expected exit status and a part of the expected output.
+//! Status 1 is a failed check, 4 means that a node or witness is unavailable, and 5 means that the
+//! log is not fully authenticated. `export_audit_chain(0)` writes the file `export-1.jsonl`.
 
 #![expect(
     clippy::unwrap_used,
@@ -91,6 +95,7 @@ impl Witness {
             .lines()
             .next()?
             .unwrap();
+        // The third word of the line is the witness's URL, and the fourth is its public key.
         let output: Vec<_> = ready_line.split(' ').collect();
         (witness.url, witness.key) = (output[2].to_owned(), output[3].to_owned());
         Some(witness)
@@ -155,10 +160,12 @@ fn rollback_fork_and_split_view_are_detected() {
         }
         run(&cluster, &cosign_command(&witness), 0, "— w ");
     }
+    // Restart the witness, which must remember its latest checkpoint.
     drop(witness);
     let witness = Witness::start(&cluster, &chain, "w").unwrap();
     let key = format!("--witness-key {}", witness.key);
     let verify = |file: &str| format!("audit verify ~/export-1.jsonl --checkpoint ~/{file} {key}");
+    // Fetches the witness's latest checkpoint, and verifies the audit log of `target` against it.
     let audit = |target: &Cluster, code, expected| {
         run(
             target,
@@ -172,6 +179,7 @@ fn rollback_fork_and_split_view_are_detected() {
     };
     audit(&cluster, 0, "witnessed by w at 2");
 
+    // Rollback: the copy's log is shorter than the log that the witness has cosigned.
     run(&copy, &cosign_command(&witness), 1, "rolled back");
     let cosign_with = |other: &str| {
         format!(
@@ -183,6 +191,7 @@ fn rollback_fork_and_split_view_are_detected() {
     run(&copy, &cosign_with("127.0.0.1:1 --timeout 200ms"), 4, "");
     audit(&copy, 1, "the end of the log is missing");
 
+    // Fork: the copy's log grows beyond the original, with different entries.
     let size = |target| checkpoint(target, 0)["size"].as_u64().unwrap();
     append_audit_entries(&copy, size(&cluster) + 3 - size(&copy));
     run(
@@ -191,11 +200,16 @@ fn rollback_fork_and_split_view_are_detected() {
         1,
         "has forked",
     );
-    audit(&copy, 1, "the hash of its last entry differs");
+    audit(
+        &copy,
+        1,
+        "the hash of the last entry that the checkpoint covers is different in the log",
+    );
     // Simulate an auditor who uses the checkpoint that comes with the export instead of querying
     // the witness.
     run(&copy, &verify("forked"), 1, "no valid cosignature from witness w");
     run(&copy, &verify("early"), 5, "are not witnessed");
+    // Split view: the two clusters are asked to sign the same checkpoint, and they disagree.
     run(
         &copy,
         &cosign_with(&cluster.endpoint(0)),
@@ -203,6 +217,8 @@ fn rollback_fork_and_split_view_are_detected() {
         "signed different checkpoints",
     );
 
+    // The original cluster is still accepted. The witness refuses to start for another log, or
+    // without its stored checkpoint.
     run(&cluster, &cosign_command(&witness), 0, "— w ");
     drop(witness);
     assert!(Witness::start(&cluster, "another", "w").is_none());
@@ -230,6 +246,8 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
             .await
             .map_err(|status| status.code())
     };
+    // Another node must reproduce each earlier checkpoint. Compare only the text before the empty
+    // line, because the signatures follow it.
     for first in earlier {
         let second = get_checkpoint(AUDITOR, first["size"].as_u64().unwrap())
             .await
@@ -247,6 +265,9 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         Err(tonic::Code::PermissionDenied)
     );
 
+    // Each witness requires the signatures of two nodes, so one endpoint is not enough. The file
+    // `half` gets only the cosignature of `v`, because `w` is unreachable. The file `whole` gets
+    // both.
     let [v, w] = ["v", "w"].map(|name| Witness::start(&cluster, &chain, name).unwrap());
     let cosign_command = format!("audit checkpoint --timeout 30s {}", v.flag());
     run(
@@ -277,6 +298,8 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
     });
 
     cluster.export_audit_chain(0);
+    // Prove that entry 1 is included in each checkpoint. Then check that the proof fails without
+    // the nodes' keys, and with a modified index.
     let prove = |checkpoint_file| {
         format!("audit prove 1 --file ~/export-1.jsonl --checkpoint ~/{checkpoint_file} > proof")
     };

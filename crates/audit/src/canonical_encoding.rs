@@ -2,6 +2,10 @@
 //!
 //! It is independent of the storage and wire formats, and simple enough for an auditor to
 //! reimplement. Section 16 of `docs/internals/specification.md` defines it.
+//!
+//! SP/1.0 (the SHACKLE Protocol) is the published protocol that Haltgate implements and extends. It
+//! defines the fields 1–15 of an audit entry, of which field 14 is a signature over the fields
+//! 1–13.
 
 use decision::Verdict;
 use sha2::{Digest as _, Sha256};
@@ -28,7 +32,8 @@ pub fn hash(entry: &Entry) -> [u8; 32] {
 /// and tags above 116 are omitted if the field is not set. Signatures and the key ID are not
 /// included.
 pub fn canonical_bytes(entry: &Entry) -> Vec<u8> {
-    // Destructuring makes the compiler reject a new field until it is handled here.
+    // Destructuring makes the compiler reject a new field until it is handled here. The fields that
+    // are ignored here are written by `signed_fields`.
     let Entry {
         sequence,
         kind,

@@ -1,4 +1,15 @@
 //! The audit entry and the kinds of events that it can record.
+//!
+//! The audit log is a chain of entries, each of which contains the hash of the previous one. SP/1.0
+//! (the SHACKLE Protocol) is the published protocol that Haltgate implements and extends.
+//!
+//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
+//! agent receives before it calls a tool. A session is one run of an agent. A guard is a set of
+//! limits and policy rules. A halt is an engaged kill switch, which stops the agents in its scope.
+//! A meter is a limit on cost, tokens or calls per calendar period. An allocation is a part of a
+//! budget that is reserved for one guard. A ticket is a signed, single-use authorization to execute
+//! one call. A label is a mark on a session, which records, for example, that it has read untrusted
+//! data.
 
 use decision::Decision;
 use decision::value::money::NanoUsd;
@@ -24,7 +35,7 @@ decision::stored! {
         /// [`link`](crate::chain::link).
         #[cbor(with = "minicbor::bytes")]
         2 entry_id: [u8; 16],
-        /// The log time, in nanoseconds since the Unix epoch.
+        /// The cluster's time as stored in the Raft log, in nanoseconds since the Unix epoch.
         3 timestamp: Timestamp,
         /// The session that the event concerns.
         4 session_id: String,
@@ -244,7 +255,7 @@ decision::string_enum! {
         // The numbers 35–47 are reserved for approvals.
         /// The first of two users requested the release of a halt under the two-person rule.
         48 ReleaseRequested "release_requested",
-        /// The time limit of a halt in drain mode expired.
+        /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.
         49 HaltExpired "halt_expired",
         /// An operator adjusted the amount that was charged for a call.
         50 Adjustment "adjustment",
@@ -298,12 +309,15 @@ pub fn entry_id(timestamp: Timestamp, chain_id: &str, sequence: u64) -> [u8; 16]
         .chain_update(sequence.to_be_bytes())
         .chain_update(chain_id.as_bytes())
         .finalize();
+    // A UUIDv7 starts with the low 6 bytes of the time in milliseconds. The hash supplies the other
+    // 10 bytes.
     let mut bytes = [0_u8; 16];
     let milliseconds = (nanoseconds / 1_000_000).to_be_bytes();
     let source = milliseconds.iter().skip(2).chain(digest.iter());
     for (byte, value) in bytes.iter_mut().zip(source) {
         *byte = *value;
     }
+    // Set the UUID version (7) in byte 6 and the variant (binary 10) in byte 8.
     let [.., version, _, variant, _, _, _, _, _, _, _] = &mut bytes;
     *version = (*version & 0x0f) | 0x70;
     *variant = (*variant & 0x3f) | 0x80;

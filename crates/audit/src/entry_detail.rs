@@ -2,6 +2,11 @@
 //!
 //! The format depends on the entry's kind. [`Detail`] writes it with `Display` and reads it with
 //! [`Detail::parse`]. The text is hashed, so changing it requires a new state machine version.
+//!
+//! A halt is an engaged kill switch, which stops the agents in its scope. A guard is a set of
+//! limits and policy rules. A hold is the budget that is reserved for an allowed call, and a
+//! settlement replaces it with the actual cost. A meter is a limit on cost, tokens or calls per
+//! calendar period. The tests at the end of this file show the text of most formats.
 
 use std::fmt;
 use std::str::FromStr;
@@ -233,7 +238,8 @@ impl Detail {
             | Kind::BudgetAlert
             | Kind::PeriodClosed
             | Kind::Allocation => Self::Text(words.rest()),
-            // A `#` means that the limit belongs to a meter and not to an account.
+            // A `#`, as in `org/acme#daily`, means that the limit belongs to a meter and not to an
+            // account.
             Kind::BudgetSet if text.contains('#') => Self::Text(words.rest()),
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_name(words.next()?)?);
@@ -306,6 +312,7 @@ impl Detail {
             }
             _ => Self::Empty,
         };
+        // Reject any text that is left over.
         words.0.is_empty().then_some(detail)
     }
 }

@@ -1,4 +1,10 @@
 //! Errors from signing, parsing and verifying audit data.
+//!
+//! The audit log is a chain of numbered entries, each of which contains the hash of the previous
+//! one. A seal signs a range of entries, with one signature per entry and one chain signature over
+//! the whole range. A checkpoint is a signed statement of the log's length and Merkle root, in the
+//! text format of the C2SP specifications. A witness is an external service that cosigns
+//! checkpoints. A ticket is a signed, single-use authorization to execute one call.
 
 use thiserror::Error;
 
@@ -24,10 +30,10 @@ pub enum Error {
     #[error("the start of the log is missing: the first entry is {found}")]
     HeadTruncated { found: u64 },
     /// The sequence numbers skip ahead to `found`.
-    #[error("the entry is missing: the next entry in the log is {found}")]
+    #[error("the entry is missing: the log skips ahead to entry {found}")]
     Missing { found: u64 },
     /// The sequence numbers go back to `found`.
-    #[error("found entry {found} instead: an entry was inserted, duplicated or moved")]
+    #[error("found entry {found} instead of this entry: an entry was inserted, duplicated or moved")]
     Misplaced { found: u64 },
     /// The entry has the unexpected chain ID `found`.
     #[error("the entry belongs to a different audit log, whose chain ID is {found:?}")]
@@ -46,38 +52,40 @@ pub enum Error {
     Empty,
     /// The hash of entry 1 differs from the pinned hash.
     #[error(
-        "the genesis hash (the hash of entry 1) does not match the pinned hash: this is a different audit log or a forgery"
+        "the genesis hash (the hash of entry 1) does not match the expected (pinned) hash: this is a different audit log or a forgery"
     )]
     OtherGenesis,
 
-    /// The SP/1.0 signature of an entry is invalid.
-    #[error(
-        "the entry's signature is invalid: the signature or one of the signed fields (1-13) was modified"
-    )]
+    /// The individual signature of an entry is invalid.
+    #[error("the entry's signature is invalid: the signature or one of the signed fields was modified")]
     EntrySignature,
     /// The chain signature of the seal for the entries `from..=to` is invalid.
-    #[error("invalid chain signature for entries {from} to {to}: entries were modified, removed or relinked")]
+    #[error(
+        "invalid signature for the range of entries {from} to {to}: entries in that range were modified, removed or reordered"
+    )]
     ChainSignature { from: u64, to: u64 },
     /// A seal starts at `from` and not directly after the previous seal.
     #[error(
-        "expected a seal (the signatures for a range of entries) that starts at this entry, but the next seal starts at entry {from}"
+        "the next batch of signatures should start at this entry, but starts at entry {from}: signatures are missing, duplicated or out of order"
     )]
     SealNotContiguous { from: u64 },
     /// A seal ends at entry `to`, which the verifier has not received.
-    #[error("the entry is missing: the log contains signatures for entries up to {to}")]
+    #[error("the entry is missing, although the log contains signatures for entries up to {to}")]
     SealBeyondEntries { to: u64 },
     /// The range `from..=to` is invalid or too long, or does not match the number of `signatures`.
-    #[error("malformed seal: it covers entries {from} to {to} and has {signatures} signatures")]
+    #[error(
+        "malformed batch of signatures for entries {from} to {to}: the range is invalid or too long, or does not match the number of signatures ({signatures})"
+    )]
     SealMalformed { from: u64, to: u64, signatures: u64 },
     /// The log ends at entry `to` with unsealed entries, and the caller does not allow that.
-    #[error("the entries from this one to {to} are not signed: no seal covers them")]
+    #[error("this entry and all later entries, up to entry {to}, are not signed")]
     Unsealed { to: u64 },
     /// More than `max` consecutive entries have no seal.
     #[error("too many consecutive entries are not signed: the limit is {max}")]
     TooManyUnsealed { max: u64 },
     /// The key `key_id` is not in the key ring.
     #[error(
-        "unknown signing key {key_id:?}: it is neither trusted nor registered by a signed entry of the log"
+        "unknown signing key {key_id:?}: the key is not one of the trusted keys, and no signed entry in the audit log registers the key"
     )]
     UnknownKey { key_id: String },
     /// The key `key_id` was used after the entry `retired_at`, which retired it.
@@ -96,32 +104,40 @@ pub enum Error {
     #[error("the `detail` field of a {kind} entry is malformed")]
     DetailMalformed { kind: Kind },
     /// The `detail` text is not a valid [`KeyChange`](crate::KeyChange).
-    #[error("malformed key registration or rotation")]
+    #[error("malformed record of a signing key's registration or rotation")]
     KeyChangeMalformed,
     /// A key rotation lacks a valid signature by the old key.
-    #[error("the key rotation is not signed by the key that it replaces")]
+    #[error("the key rotation is not signed by the old signing key")]
     KeyChangeSignature,
     /// The bytes are not an encoded ticket.
-    #[error("malformed ticket")]
+    #[error("malformed ticket: pass the signed ticket from the ALLOW response unchanged")]
     TicketMalformed,
     /// The ticket's signature was not made by the key that the ticket names.
     #[error("the ticket's signature is invalid")]
     TicketSignature,
     /// The entries are not between 1 and `max` consecutive entries of one chain.
-    #[error("a seal must cover 1 to {max} consecutive entries of one chain")]
+    #[error(
+        "cannot sign or verify this batch of audit entries: a batch must contain 1 to {max} consecutive entries from the same audit log"
+    )]
     InvalidSealRange { max: u64 },
 
     /// A checkpoint covers `size` entries, but the log has fewer.
-    #[error("the end of the log is missing: a checkpoint covers {size} entries")]
+    #[error(
+        "the end of the log is missing: a signed checkpoint shows that the log had at least {size} entries"
+    )]
     TailTruncated { size: u64 },
     /// The hash of entry `size` differs from the head hash in a checkpoint.
-    #[error("the checkpoint for {size} entries does not match the log: the hash of its last entry differs")]
+    #[error(
+        "the checkpoint for {size} entries does not match the log: the hash of the last entry that the checkpoint covers is different in the log"
+    )]
     CheckpointHead { size: u64 },
     /// The Merkle root of the first `size` entries differs from the root in a checkpoint.
     #[error("the checkpoint for {size} entries has a different Merkle root than the log")]
     CheckpointRoot { size: u64 },
     /// A checkpoint ends at entry `size`, before the verified range starts.
-    #[error("cannot compare the checkpoint for {size} entries: it ends before the first verified entry")]
+    #[error(
+        "cannot compare the checkpoint with the log: the checkpoint covers only the first {size} entries, and verification started at a later entry"
+    )]
     CheckpointNotCompared { size: u64 },
     /// A checkpoint has the unexpected chain ID `found`.
     #[error("the checkpoint belongs to a different audit log, whose chain ID is {found:?}")]
@@ -136,11 +152,13 @@ pub enum Error {
     #[error("the checkpoint has no signature by a known key")]
     CheckpointUnsigned,
     /// The `chain_id` cannot be used as a key name in a signed note.
-    #[error("invalid chain ID {chain_id:?}: it is empty or contains whitespace, a control character or '+'")]
+    #[error(
+        "invalid audit log ID (chain ID) {chain_id:?}: the ID must not be empty or contain whitespace, a control character or '+'"
+    )]
     ChainIdUnusable { chain_id: String },
     /// The text is not a C2SP verifier key for Ed25519 cosignatures.
     #[error(
-        "invalid witness key: expected NAME+HASH+KEY for Ed25519 cosignatures, with no space or '+' in NAME"
+        "invalid witness key: expected the witness's Ed25519 public key in the form NAME+HASH+KEY, with no space or '+' in NAME"
     )]
     WitnessKeyMalformed,
     /// The cosignature of the witness `name` is missing or invalid.

@@ -6,6 +6,12 @@
 //! verdict takes about 40 bytes.
 //!
 //! Section 16.4 of `docs/internals/specification.md` defines the format.
+//!
+//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
+//! agent receives before it calls a tool. A settlement replaces the budget that was reserved for a
+//! call (its hold) with the actual cost. A guard is a set of limits and policy rules. A guard in
+//! observe mode only records the calls that it would have stopped. A label is a mark on a session,
+//! which records, for example, that it has read untrusted data.
 
 mod display;
 
@@ -162,6 +168,7 @@ macro_rules! maps {
                         _ => return None,
                     }
                 }
+                // Skip the byte that ends the map.
                 decoder.set_position(decoder.position().saturating_add(1));
                 Some(self)
             }
@@ -240,7 +247,9 @@ impl<'f> DecisionInputs<'f> {
         }
     }
 
-    /// Encodes the facts for an entry with this nonce and parameter digest.
+    /// Encodes the facts for an entry with this nonce and parameter digest. The result has up to
+    /// three maps: the metadata, the enforced facts, and the differences between the observed and
+    /// the enforced facts.
     pub fn bytes(&self, nonce: Option<u64>, digest: Option<Digest>) -> Bytes {
         let mut bytes = self.metadata.bytes();
         self.enforced.write(&baseline(nonce, digest), &mut bytes);

@@ -8,10 +8,11 @@
 //!
 //! 1. Every replica calls [`link`] to append an [`Entry`]. Each entry contains the hash of the
 //!    previous one, so the entries form a hash chain.
-//! 2. In the background, the leader signs ranges of entries, which produces a [`Seal`]. SP/1.0's
-//!    signature for an entry covers only fields 1–13 and not the link. A seal therefore also has a
-//!    chain signature over the hash of its last entry, which covers all earlier entries through the
-//!    links.
+//! 2. In the background, the leader signs ranges of entries, which produces a [`Seal`]. Each entry
+//!    gets the signature that SP/1.0, the protocol that Haltgate implements, requires. That
+//!    signature covers only some of the fields, and not the link to the previous entry. A seal
+//!    therefore also has a chain signature over the hash of its last entry, which covers all
+//!    earlier entries through the links.
 //! 3. The nodes sign a [`Checkpoint`], which contains the root of a Merkle tree over all entries. A
 //!    checkpoint that is stored outside the cluster reveals truncation and rewriting.
 //!

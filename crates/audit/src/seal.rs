@@ -2,6 +2,10 @@
 //!
 //! Signing is too slow for the request path, so the leader signs committed entries in the
 //! background. Section 16.2 of `docs/internals/specification.md` defines the format.
+//!
+//! SP/1.0, the published protocol that Haltgate implements, requires one signature per entry. That
+//! signature covers only the entry's fields 1–13, and not the hash that links the entry to the
+//! previous one. A seal therefore also has a chain signature, which covers every field and link.
 
 use crate::canonical_encoding::{self, push_with_length};
 use crate::chain::is_chain_leading_to;
@@ -28,8 +32,8 @@ decision::stored! {
         1 to: u64,
         /// The ID of the key that made all the signatures.
         2 key_id: String,
-        /// One Ed25519 signature per entry, in order, over the entry's fields 1–13. This is field
-        /// 14 in SP/1.0.
+        /// One Ed25519 signature per entry, in order. Each is computed over the entry's fields
+        /// 1–13.
         #[cbor(with = "crate::cbor_array")]
         3 signatures: Vec<[u8; 64]>,
         /// An Ed25519 signature over a domain separator, the chain ID, the range and the hash of
@@ -102,11 +106,13 @@ impl Seal {
 
     /// Returns whether the signature of the entry `sequence` is valid for `key` and `signed_bytes`.
     pub fn entry_signature_verifies(&self, key: &PublicKey, sequence: u64, signed_bytes: &[u8]) -> bool {
+        // Use the batch equation even for one signature, so that the result always agrees with
+        // `verify`.
         self.signature(sequence)
             .is_some_and(|signature| key.verifies_batch(&[(signed_bytes, signature)]))
     }
 
-    /// Returns the signature (SP/1.0 field 14) of an entry, or `None` if it is outside the range.
+    /// Returns the signature of an entry, or `None` if it is outside the range.
     pub fn signature(&self, sequence: u64) -> Option<&[u8; 64]> {
         let offset = sequence.checked_sub(self.from)?;
         self.signatures.get(usize::try_from(offset).ok()?)

@@ -2,6 +2,10 @@
 //!
 //! Signatures show that the cluster wrote an entry. Replay also shows that the verdict follows from
 //! the recorded inputs, and that the log contains every guard that the entry refers to.
+//!
+//! A verdict is the answer (ALLOW, DENY or HITL, which means that a person must approve) that an
+//! agent receives before it calls a tool. A guard is a set of limits and policy rules. An entry
+//! refers to a guard by its digest, which is the hash of the guard's body (its encoded definition).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,13 +33,17 @@ pub enum ReplayError {
     )]
     UnreadableFacts,
     /// The recorded outcome (first) differs from the recomputed outcome (second).
-    #[error("the recorded verdict is {0}, but the recorded inputs result in {1}")]
+    #[error("the recorded verdict is {0}, but evaluating the recorded inputs again gives {1}")]
     VerdictMismatch(String, String),
     /// The entry's `policy_digest` is missing or is not the digest of its guards.
-    #[error("policy_digest is missing or does not match the entry's guards")]
+    #[error(
+        "the entry's policy_digest is missing or does not match the hash of the guards that the entry lists"
+    )]
     PolicyDigest,
     /// No entry contains the body of the guard with this digest.
-    #[error("the verdict refers to guard {0}, but the audit log does not contain that guard's definition")]
+    #[error(
+        "the verdict refers to a guard with the digest {0}, but the audit log does not contain that guard's definition"
+    )]
     MissingGuard(Digest),
 }
 
@@ -128,6 +136,8 @@ pub fn recompute_verdict(entry: &Entry) -> Result<(Decision, Vec<Digest>), Repla
         return Err(ReplayError::VerdictMismatch(describe(entry), describe(&replayed)));
     }
     let policy_digest = Digest::from_slice(&entry.policy_digest).ok_or(ReplayError::PolicyDigest)?;
+    // With one guard, the list is empty and `policy_digest` is that guard's digest. With several,
+    // `policy_digest` is the hash of the list.
     match inputs.metadata.guards {
         guards if guards.is_empty() => Ok((decision, vec![policy_digest])),
         guards if Digest::sha256_all(guards.iter().copied()) == policy_digest => Ok((decision, guards)),

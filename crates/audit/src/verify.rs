@@ -182,6 +182,8 @@ impl Verifier {
         if let Start::After { head, .. } = &start {
             anchored.add(TrustAnchor::Head, head.sequence);
         }
+        // Determine what is known before the first entry: the head, the Merkle tree and the last
+        // sealed position.
         let (head, tree, sealed) = match &start {
             Start::Genesis => (None, Some(Frontier::default()), Some((0, [0; 32]))),
             Start::After { head, tree } => {
@@ -248,6 +250,8 @@ impl Verifier {
     /// entries must have been pushed.
     pub fn push_seal(&mut self, seal: &Seal) -> Result<(), ChainError> {
         self.check_not_failed()?;
+        // Seals must be checked in order, so this one waits if an earlier one is waiting or if the
+        // chain's first key is still unknown.
         if !self.early_seals.is_empty() || !self.admit_first_key(seal) {
             self.early_seals.push(seal.clone());
             return Ok(());
@@ -302,6 +306,8 @@ impl Verifier {
         })
     }
 
+    /// Checks an entry's position, buffers it, and advances the head and the Merkle tree. If the
+    /// entry registers a key, the seals that are waiting for the first key are retried.
     fn accept_entry(&mut self, entry: &Entry) -> Result<(), ChainError> {
         let sequence = self.next_sequence();
         let has_valid_id = entry.entry_id == entry_id(entry.timestamp, &entry.chain_id, entry.sequence);
@@ -449,6 +455,8 @@ impl Verifier {
             return Err(error_at(from, Error::SealNotContiguous { from: seal.from }));
         }
         seal.check_shape().map_err(|cause| error_at(from, cause))?;
+        // Count the buffered entries that the seal covers. The seal's last entry must be among
+        // them.
         let is_covered = |entry: &&Pending| entry.sequence <= seal.to;
         let covered = self.pending.iter().take_while(is_covered).count();
         let last = covered.checked_sub(1).and_then(|index| self.pending.get(index));

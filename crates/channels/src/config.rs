@@ -1,4 +1,8 @@
 //! The `[[channel]]` sections of the node configuration, and the filters that they define.
+//!
+//! A channel notifies people about three kinds of audit entries: calls that need approval (the
+//! verdict HITL) and their outcomes, halts (changes to the kill switch), and alerts from meters
+//! (usage limits per period).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -224,6 +228,8 @@ impl ChannelConfig {
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired | Kind::BudgetAlert => false,
             _ => return None,
         };
+        // A halt or an alert also concerns the organization if its scope is global or lies within
+        // the organization.
         let matches_organization = |organization: &String| {
             let scope = format!("org/{organization}");
             // The detail of a halt or a budget alert starts with its scope.

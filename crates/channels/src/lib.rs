@@ -5,6 +5,9 @@
 //! and delivers the entries that match each channel's filters. The cluster stores a cursor for each
 //! channel, and a new leader resumes from it. Delivery is therefore at least once. A notification
 //! has the same ID on every attempt, which lets receivers discard duplicates.
+//!
+//! A channel is one configured destination together with its filters. Every audit entry has a
+//! sequence number, and a channel's cursor is the number up to which it has handled all entries.
 
 #![deny(missing_docs)]
 
@@ -50,8 +53,11 @@ pub struct Channel {
     config: ChannelConfig,
     /// The base URL for links to the console, or `None` if the console is disabled.
     console: Option<String>,
+    /// The current delivery failure, or `None` while deliveries succeed.
     failing: Mutex<Option<DeliveryFailure>>,
+    /// The number of successful attempts since the last call to `take_counts`.
     delivered: AtomicU64,
+    /// The number of failed attempts since the last call to `take_counts`.
     failed: AtomicU64,
 }
 
@@ -123,7 +129,8 @@ impl Channel {
         }
     }
 
-    /// Delivers notifications from the saved cursor until this node loses leadership.
+    /// Delivers notifications from the saved cursor until this node loses leadership. `start` is
+    /// the cursor to use if none has been saved yet.
     async fn run_as_leader(&self, node: &Node, start: u64) {
         let channel = self.name();
         let mut saved = match self.load_cursor(node, start).await {
@@ -136,6 +143,8 @@ impl Channel {
             let is_caught_up = self.enqueue_new_entries(node, &mut queue);
             let dequeued_one = self.send_one(node, &mut queue).await;
             let cursor = queue.cursor();
+            // Save the cursor as soon as a notification is finished, so that a new leader does not
+            // send it again. Otherwise, save it only once per interval.
             if cursor > saved
                 && (dequeued_one || saved_at.elapsed() >= CURSOR_SAVE_INTERVAL)
                 && self.save_cursor(node, cursor).await
@@ -190,8 +199,9 @@ impl Channel {
         }
     }
 
-    /// Sends the next notification that is due. Returns whether one left the queue, because it was
-    /// delivered, obsolete or abandoned.
+    /// Sends the next notification that is due, and updates the channel's counters and failure
+    /// status. Returns whether a notification left the queue, because it was delivered, obsolete or
+    /// abandoned.
     async fn send_one(&self, node: &Node, queue: &mut Queue) -> bool {
         let Some(entry) = queue.next(Instant::now()) else {
             return false;
@@ -206,7 +216,7 @@ impl Channel {
             }
             Err(error) => Err(error),
         };
-        let (is_done, reason) = match result {
+        let (left_queue, reason) = match result {
             Ok(()) => {
                 self.delivered.fetch_add(1, Ordering::Relaxed);
                 queue.done(sequence);
@@ -222,6 +232,6 @@ impl Channel {
         // delivery keeps the previous reason, because that notification may still be queued.
         let failing = queue.failing_since().zip(reason);
         *self.failing.lock() = failing.map(|(since, reason)| DeliveryFailure { since, reason });
-        is_done
+        left_queue
     }
 }

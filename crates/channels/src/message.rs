@@ -1,4 +1,10 @@
 //! Builds a notification from an audit entry. All transports use the same text and fields.
+//!
+//! There are notifications for three subjects:
+//! - An approval request asks a person to decide one tool call. It is opened by a HITL (human in
+//!   the loop) verdict.
+//! - A halt is an engaged kill switch, which stops the agents in a scope such as `org/acme`.
+//! - A budget alert reports the usage of a meter, which is a limit per calendar period.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -47,6 +53,7 @@ impl Message {
         if entry.kind == Kind::BudgetAlert {
             return Ok(Some(Self::for_budget_alert(entry, console)));
         }
+        // The channel queues only the three subjects, so an entry without an approval is a halt.
         if entry.approval_id.is_empty() {
             return Ok(Some(Self::for_halt(entry, console)));
         }
@@ -84,6 +91,7 @@ impl Message {
         Ok(Some(Self::for_approval(entry, &approval, console, params)))
     }
 
+    /// Builds the notification that an approval request was opened, was decided or has expired.
     fn for_approval(
         entry: &Entry,
         approval: &Approval,
@@ -188,6 +196,8 @@ impl Message {
         Self::new(entry, "budget.alert", summary, url, data)
     }
 
+    /// Builds a notification of the type `kind`, and adds the fields that all types share to
+    /// `data`.
     fn new(entry: &Entry, kind: &'static str, summary: String, url: Option<String>, mut data: Value) -> Self {
         if let Some(fields) = data.as_object_mut() {
             fields.insert("audit_sequence".to_owned(), entry.sequence.into());

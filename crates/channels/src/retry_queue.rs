@@ -1,7 +1,10 @@
-//! The undelivered notifications of one channel, with exponential backoff for retries.
+//! The undelivered notifications of one channel (destination), with exponential backoff for
+//! retries.
 //!
-//! The queue exists only in the leader's memory. The saved cursor never passes a queued entry, so a
-//! new leader rebuilds the queue from the audit log.
+//! Each notification is an entry of the audit log, and is identified by its sequence number. The
+//! queue exists only in the leader's memory. The cluster stores only a cursor, which is the
+//! sequence number up to which all entries have been handled. The cursor never passes a queued
+//! entry, so a new leader rebuilds the queue by reading the audit log from there.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -66,6 +66,7 @@ struct User {
 
 #[derive(Deserialize)]
 struct Action {
+    /// The value of the button, in the form `DECISION APPROVAL_ID INFO_DIGEST`.
     value: String,
     action_ts: String,
 }
@@ -111,7 +112,8 @@ impl Slack {
     }
 
     /// Builds the decision buttons. The approve button appears only if the message displays the
-    /// complete arguments.
+    /// complete arguments. Returns `None` if the message has no open approval request, or if the
+    /// channel is not configured to accept decisions.
     fn buttons(&self, message: &Message) -> Option<Value> {
         let (approval, digest) = message.open_request.as_ref().filter(|_| self.decide.is_some())?;
         let params = display_params(message).unwrap_or_default();
@@ -141,6 +143,7 @@ impl Slack {
         now: u64,
     ) -> Option<ButtonAction> {
         let decide = self.decide.as_ref()?;
+        // Slack signs the text `v0:TIMESTAMP:BODY`, and sends the signature as `v0=HEX`.
         let signed_at: u64 = timestamp.parse().ok()?;
         let secret = secret_file::read(&decide.signing_secret)
             .inspect_err(|error| tracing::warn!(%error, "cannot verify a Slack button click"));
@@ -148,12 +151,14 @@ impl Slack {
         mac.update(format!("v0:{timestamp}:").as_bytes());
         mac.update(body);
         mac.verify_slice(&unhex(signature.strip_prefix("v0=")?)?).ok()?;
+        // The body is a form whose `payload` field contains the JSON description of the click.
         let (_, payload) = form_urlencoded::parse(body).find(|(name, _)| name == "payload")?;
         let payload: Payload = serde_json::from_str(&payload).ok()?;
         let action = payload.actions.into_iter().next()?;
         let mut parts = action.value.split(' ').map(str::to_owned);
         let (decision, approval, info_digest) = (parts.next()?, parts.next()?, parts.next()?);
-        let request = Sha256::digest(format!(
+        // The user, the time of the click and the button identify the click across redeliveries.
+        let click_hash = Sha256::digest(format!(
             "{} {} {}",
             payload.user.id, action.action_ts, action.value
         ));
@@ -163,7 +168,7 @@ impl Slack {
             decision,
             approval,
             info_digest: unhex(&info_digest).unwrap_or_default(),
-            request_id: hex(&request),
+            request_id: hex(&click_hash),
             response_url: payload.response_url,
             message: payload.message.text,
         })

@@ -1,7 +1,8 @@
 //! The audit export format, which `audit export` writes and `audit verify` reads.
 //!
-//! An export is a JSON Lines file that contains every entry, seal and public key. Bytes are encoded
-//! as lowercase hexadecimal, and amounts are in nano-USD.
+//! An export is a JSON Lines file that contains every entry, seal and public key. A seal contains
+//! the signatures of a range of consecutive entries. Bytes are encoded as lowercase hexadecimal,
+//! and amounts are in nano-USD.
 
 use audit::{Entry, Kind, PublicKey, Seal};
 use decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
@@ -125,6 +126,7 @@ impl ExportField<String> for Vec<u8> {
     }
 }
 
+/// The facts are the encoded inputs of a verdict. An empty string means that there are none.
 impl ExportField<String> for Option<audit::facts::Bytes> {
     fn write(&self) -> String {
         self.as_ref().map_or(String::new(), |bytes| hex(bytes))
@@ -213,7 +215,7 @@ pub struct SealLine {
 
 /// The named field of an export line has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is malformed")]
+#[error("the field {0} is malformed")]
 pub struct MalformedFieldError(&'static str);
 
 impl From<&PublicKey> for KeyLine {
@@ -354,7 +356,7 @@ mod tests {
         ] {
             assert_eq!(
                 Entry::try_from(corrupted).unwrap_err().to_string(),
-                format!("{field} is malformed")
+                format!("the field {field} is malformed")
             );
         }
     }

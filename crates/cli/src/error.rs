@@ -30,7 +30,8 @@ pub enum ExitStatus {
     NeedsApproval,
     /// 4: the cluster or a witness is unavailable.
     Unavailable,
-    /// 5: an audit export is internally consistent, but no trust anchor covers all of it.
+    /// 5: an audit export is internally consistent, but no trusted key, checkpoint or witness
+    /// covers all of it.
     NotAuthenticated,
     /// 6: a halt was engaged for a scope that matches no session, account or guard.
     ScopeNotFound,

@@ -1,4 +1,8 @@
 //! The unary agent RPCs. Each RPC has one timeout that covers all of its attempts.
+//!
+//! An agent registers a session, which represents one run. Before each tool call it requests a
+//! verdict (ALLOW, DENY or approval required) with `pre_exec`, and afterward it reports the outcome
+//! with `post_exec`. A guard is a set of limits and policy rules that applies to the session.
 
 use std::collections::HashMap;
 use std::time::Duration;

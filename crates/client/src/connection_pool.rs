@@ -84,6 +84,8 @@ impl Connections {
         // Record the metadata before reading the files, so that a concurrent change causes another
         // reload.
         let file_versions = credentials.file_versions();
+        // Fail now if the files are unusable. Each connection builds its own TLS configuration
+        // later.
         credentials.tls()?;
         let channels = endpoints.iter().map(|endpoint| channel(endpoint, credentials));
         Ok(Self {
@@ -204,17 +206,18 @@ impl Pool {
         timeout: Duration,
     ) -> Result<Option<CommandSignature>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
-        let (_, by) = self.credentials.name().map_err(unusable)?;
-        if parse_user(&by).is_none() {
+        let (_, signer_name) = self.credentials.name().map_err(unusable)?;
+        if parse_user(&signer_name).is_none() {
             return Ok(None);
         }
+        // The signed statement includes the cluster ID, so that it is not valid on another cluster.
         let request = IdentitiesGetAuthoritiesRequest {};
         let cluster = self.send(&request, None, timeout).await?.cluster_id;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         let statement = Statement {
             cluster,
-            by,
+            by: signer_name,
             at,
             command,
         };
@@ -343,6 +346,7 @@ impl Pool {
                     }
                     return Ok(response.into_inner());
                 }
+                // The certificate may have been renewed, so retry immediately on new connections.
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && self.try_reconnect(opened) => {
                     continue;
                 }
@@ -354,6 +358,7 @@ impl Pool {
             if assigned == Some(node) && is_handshake_dropped(&status) {
                 (pinned, backoff) = (assigned, HANDSHAKE_RETRY_INTERVAL);
             }
+            // Remember an error that a node sent, and add the address to a connection error.
             let status = match error_detail(&status) {
                 Some(_) => {
                     node_error = Some(status.clone());

@@ -1,4 +1,8 @@
 //! Guarded sessions, which run a tool only after the cluster has allowed the call.
+//!
+//! A session is one run of an agent. The cluster's verdict on a call is ALLOW, DENY or HITL (human
+//! in the loop), which means that an approver must decide. A guard is a set of limits and policy
+//! rules, and a halt is an engaged kill switch, which also cancels running tools.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -18,7 +22,8 @@ use crate::watch_streams::run_watch_loop;
 /// The reason for a local denial when no node could provide a verdict.
 pub const UNAVAILABLE: &str = "daemon_unavailable";
 
-/// The heartbeat interval, which keeps an idle session from becoming stale (SP/1.0 §4.5).
+/// The heartbeat interval, which keeps an idle session from becoming stale. It comes from section
+/// 4.5 of SP/1.0, the published protocol that Haltgate implements.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A session that requests a verdict before each tool call. Create one with [`Client::guarded`].
@@ -110,7 +115,7 @@ pub enum RunError<E> {
     Hitl { reason: String, approval_id: String },
     /// The tool started, but was canceled for the given `reason`, such as a halt. The call was
     /// reported as failed.
-    #[error("aborted: {reason}")]
+    #[error("the tool was canceled while it was running: {reason}")]
     Aborted { reason: String },
     /// The tool ran and returned this error.
     #[error(transparent)]

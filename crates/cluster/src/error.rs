@@ -22,7 +22,9 @@ pub enum Unavailable {
     #[error("the leader cannot reach a quorum; check that a majority of the voters is running and connected")]
     NoQuorum,
     /// The leader cannot determine log time (the cluster's clock) yet.
-    #[error("the leader has not yet received clock readings from a majority of the voters; retry shortly")]
+    #[error(
+        "the leader cannot process requests yet, because it has not received the current time from a majority of the voters; retry shortly"
+    )]
     NoClock,
     /// The proposal queue, or the caller's share of it, is full. The command was not proposed.
     #[error(
@@ -137,13 +139,13 @@ pub enum OutOfService {
     },
     /// The leader no longer lists this node's Raft ID as a member.
     #[error(
-        "this data directory was removed from its cluster; add the node again with an empty directory, or shut \
+        "this node was removed from its cluster; add the node again with an empty data directory, or shut \
          it down"
     )]
     Removed,
     /// Applying the same log entries produced a different state than on a majority of the nodes.
     #[error(
-        "the state diverged from the other nodes at log index {index}; keep this data directory for analysis \
+        "this node's state diverged from the other nodes at log index {index}; keep this data directory for analysis \
          and rejoin with an empty one"
     )]
     Diverged {
@@ -254,22 +256,24 @@ pub enum Rejection {
         required: u32,
     },
     /// The joining node still has the log of a member that was removed.
-    #[error("{0} has the log of a removed member; start it with an empty data directory")]
+    #[error(
+        "cannot add {0}: its data directory belongs to a member that was removed from the cluster; start the node with an empty data directory"
+    )]
     RemovedLog(Member),
     /// A node asked to replace the given member, which is still running.
-    #[error("two nodes have the same name: {0} is still running with Raft ID {1}; stop one of them")]
+    #[error("two nodes have the same name: {0} is still running with Raft ID {1}; stop one of the two nodes")]
     DuplicateName(Member, u64),
     /// The removal would leave the cluster without redundancy.
     #[error(
-        "only one voter would be left, so a single disk failure would lose data; add another voter first, or \
+        "cannot remove the node: only one voter would be left, so a single disk failure would lose data; add another voter first, or \
          force the removal"
     )]
     SingleVoter,
     /// The voters that result from the change could not commit an entry.
     #[error(
-        "the change would leave no quorum: only {available} of {voters} voters are available ({problems}); \
-         repair or remove the unavailable nodes first. After a forced removal, the cluster is unavailable \
-         until they recover"
+        "the change would leave no quorum: only {available} of {voters} voters would be available ({problems}); \
+         repair or remove the unavailable nodes first. If you force a removal anyway, the cluster will be down \
+         until enough of the unavailable voters recover"
     )]
     NoQuorum {
         /// The number of resulting voters that are reachable and have caught up.
@@ -281,8 +285,8 @@ pub enum Rejection {
     },
     /// The removal would leave the complete audit log on only a minority of the voters.
     #[error(
-        "only {complete} of the {voters} remaining voters have the complete audit log; wait until `haltgate \
-         status` shows that they have fetched it, or force the removal"
+        "cannot remove the node: only {complete} of the {voters} remaining voters have the complete audit log; wait until `haltgate \
+         status` shows that the other voters have copied the audit log, or force the removal"
     )]
     IncompleteAuditLog {
         /// The number of remaining voters that have the complete audit log.
@@ -291,7 +295,7 @@ pub enum Rejection {
         voters: usize,
     },
     /// The named target of a leadership transfer is a learner.
-    #[error("node {0} is not a voter; promote it first")]
+    #[error("cannot transfer leadership: node {0} is not a voter; promote it first")]
     NotVoter(String),
     /// No voter is eligible to take over leadership.
     #[error("cannot transfer leadership: no other voter is reachable, healthy and caught up")]

@@ -33,6 +33,8 @@
 //! The clock, the random number generator and the network are injected through [`Setup`], so a test
 //! can run a cluster deterministically on one thread. The openraft types are confined to this crate
 //! and `store`.
+//!
+//! Log time is the cluster's monotonic clock, which the leader stores in each log entry.
 
 #![deny(missing_docs)]
 

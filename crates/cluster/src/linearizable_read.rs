@@ -3,6 +3,9 @@
 //! The leader confirms with a quorum that it is still the leader, and returns its commit index and
 //! the current log time. The reading node waits until it has applied that index and then reads its
 //! local state. Reads never rely on a leader lease.
+//!
+//! Log time is the cluster's monotonic clock. `injected_bug!` is always false in production. Tests
+//! use it to turn on a deliberate bug and check that they detect it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,7 +60,8 @@ impl LinearizableReader {
         }
     }
 
-    /// Implements [`Node::read`](crate::Node::read).
+    /// Waits until the local state includes every write that completed before this call, and then
+    /// runs `read` on it.
     pub async fn read<T>(
         &self,
         timeout: Duration,
@@ -158,6 +162,7 @@ impl LinearizableReader {
             }
         };
         self.replica.leadership.mark_reachable();
+        // `unavailable` is an error code, and 0 means success.
         if response.unavailable != 0 {
             return Err(match Unavailable::from_wire(response.unavailable) {
                 // `LeaderChanged` tells a caller that its command may have been applied, which

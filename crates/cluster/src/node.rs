@@ -175,7 +175,7 @@ impl Node {
         &self.0.snapshots
     }
 
-    /// Returns the interface for storing and fetching the parameters of pending calls.
+    /// Returns the interface for storing and fetching the parameters of calls that await approval.
     pub fn pending_params(&self) -> &ParamsReplicator {
         &self.0.pending_params
     }

@@ -2,6 +2,10 @@
 //!
 //! Each handler authorizes the sender (see `peer_auth`), decodes the request and delegates to
 //! the responsible component.
+//!
+//! The RPCs carry Raft's own messages, the commands and reads that followers forward to the leader,
+//! status polls, and two kinds of data that bypass the Raft log: old audit entries and the
+//! parameters of calls that await approval.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -247,6 +251,7 @@ impl Peer for PeerService {
 
     type ForwardCallsStream = ResponseStream<peer::ForwardCallsResponse>;
 
+    /// Proposes a stream of agent calls that a follower forwards in batches.
     async fn forward_calls(
         &self,
         request: Request<Streaming<peer::ForwardCallsRequest>>,
@@ -296,6 +301,8 @@ impl Peer for PeerService {
         }))
     }
 
+    /// Stores the parameters of a call that awaits approval. `successor` is set if they are an
+    /// approver's edited version. In the response, `held` says whether this node stored them.
     async fn put_pending_params(
         &self,
         request: Request<peer::PutPendingParamsRequest>,
@@ -315,6 +322,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::PutPendingParamsResponse { held }))
     }
 
+    /// Returns the stored parameters of a call. `held` is false if this node does not have them.
     async fn get_pending_params(
         &self,
         request: Request<peer::GetPendingParamsRequest>,
@@ -371,6 +379,7 @@ impl PeerService {
         }
         let response = self.0.replica.raft.append_entries(rpc).await;
         let response = response.map_err(raft_stopped)?;
+        // The message shows that the leader is alive.
         self.0.replica.leadership.record_contact();
         encode(&response).map_err(malformed)
     }
@@ -383,6 +392,7 @@ impl PeerService {
         messages: Streaming<peer::ForwardCallsRequest>,
     ) -> impl Stream<Item = Result<peer::ForwardCallsResponse, Status>> + Send {
         let in_flight = FuturesUnordered::<PendingCall>::new();
+        // Each step accepts new calls until a response is ready, and then yields a batch.
         stream::try_unfold((self, identity, messages, in_flight), async |mut state| {
             let (service, identity, messages, in_flight) = &mut state;
             loop {

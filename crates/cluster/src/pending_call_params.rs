@@ -141,6 +141,7 @@ impl ParamsReplicator {
         // An approval can have several proposed successors, so check that this is the requested
         // one.
         let matches = kind == ParamsKind::Call || ParamsKind::successor(&response.params) == Some(kind);
+        // `held` says whether the peer has the parameters.
         (response.held && matches).then(|| response.params.to_vec())
     }
 
@@ -205,6 +206,7 @@ impl ParamsReplicator {
     /// long ago.
     fn sweep(&self, orphans: &mut BTreeSet<(ApprovalId, ParamsKind)>) {
         let previous = std::mem::take(orphans);
+        // The closure returns whether to keep the parameters.
         self.store.retain(|approval, kind| {
             self.is_needed(approval, kind).unwrap_or_else(|| {
                 let key = (approval.clone(), kind);

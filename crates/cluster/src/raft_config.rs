@@ -78,6 +78,7 @@ impl Options {
             heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(shortest),
             election_timeout_max: millis(longest),
+            // These limit the entries in one write to the local log and in one replication message.
             max_append_entries: Some(4_096),
             max_payload_entries: 512,
             // A follower that lags by more than this gets a snapshot, which always brings its lag
@@ -86,6 +87,7 @@ impl Options {
             // `snapshot_scheduler` builds the snapshots. openraft only purges the log behind them.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.retained_entries,
+            // This is ten minutes, in milliseconds.
             install_snapshot_timeout: 600_000,
             enable_pre_vote: Some(true),
             // Tolerate a follower whose log has become shorter. `store` detects a lost log at

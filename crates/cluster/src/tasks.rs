@@ -1,4 +1,5 @@
-//! Periodic background work: timers, audit seals, session heartbeats, snapshots and archiving.
+//! Periodic background work: firing timers, signing and archiving the audit log, committing session
+//! heartbeats and building snapshots.
 //!
 //! Each task is a loop that runs under the supervisor until the node stops.
 

@@ -7,6 +7,9 @@
 //! Some fixtures deliberately omit fields or use the wrong type. This crate coerces such values in
 //! the same way as the Python reference implementation. The server does not: its API layer rejects
 //! them.
+//!
+//! SP/1.0 is the published protocol that Haltgate implements. It specifies when an agent's tool
+//! call is allowed, is denied or needs human approval (HITL, for "human in the loop").
 
 #![deny(missing_docs)]
 use std::collections::BTreeMap;
@@ -141,6 +144,8 @@ impl Check {
     }
 }
 
+/// Returns the hexadecimal SHA-256 digest of a value's canonical JSON. A missing value is hashed as
+/// `null`, and a value without a canonical form is hashed as an empty string.
 fn hash(value: Option<&Value<'_>>) -> String {
     let canonical = canonical_json(value.unwrap_or(&Value::Null)).unwrap_or_default();
     Digest::sha256(canonical.as_bytes()).to_string()
@@ -237,7 +242,11 @@ fn exceeds_depth(value: &Value<'_>, depth_left: u32) -> bool {
     }
 }
 
+/// Reads a fixture's `pending_transition`, which is a human's decision about an earlier call. The
+/// original is the call that needed approval, and the successor is the replacement that the human
+/// created by editing it.
 fn read_transition(pending: &Value<'_>, nonces: &mut Nonces) -> Transition {
+    // `fold` normalizes a name so that the comparison ignores differences such as letter case.
     let folded_field = |key: &str| text_field(Some(pending), key).map(fold).unwrap_or_default();
     let digest = |key: &str| {
         let text = text_field(Some(pending), key).filter(|text| !text.is_empty())?;
@@ -269,6 +278,8 @@ fn read_hitl(config: Option<&Value<'_>>) -> HitlRule {
     }
 }
 
+/// Parses a decimal fraction and clamps it to the range from 0 to 1. `billionths` returns a money
+/// type, but only its count of billionths is used here.
 fn ratio(text: &str) -> Option<PerBillion> {
     let parts = billionths(text)?
         .nanos()

@@ -161,6 +161,7 @@ function requestStreamLock(lockOptions) {
   lastConnectAt = Date.now();
   const holdLock = () => {
     stream = listen((name) => tabs.postMessage(name));
+    // The lock is held until this promise settles, which it never does.
     return new Promise(() => {});
   };
   navigator.locks.request("console", lockOptions, holdLock).catch(() => stream && stream.close());
@@ -183,7 +184,7 @@ function everySecond() {
     if (now - lastConnectAt > HEARTBEAT_TIMEOUT_MS) requestStreamLock({ steal: true });
   }
   elapsedSeconds += 1;
-  // `data-every` is the polling interval in seconds. It is absent on pages that do not poll.
+  // `data-every` is the polling interval in seconds. It is 0 on pages that do not poll.
   const pollInterval = Number(region().dataset.every);
   if (pollInterval && elapsedSeconds % pollInterval === 0) refresh();
 }

@@ -31,8 +31,8 @@ const CSRF_COOKIE: &str = "__Host-haltgate-forms";
 const LOGIN_COOKIE: &str = "__Host-haltgate-signin";
 /// The time that a user has to complete an OIDC login.
 const LOGIN_TIMEOUT_SECS: u32 = 600;
-/// Deciding an approval or releasing a halt requires a login within this time, because another
-/// person could be using an unattended browser.
+/// Deciding an approval request or releasing a halt (an engaged kill switch) requires a login
+/// within this time, because another person could be using an unattended browser.
 const RECENT_LOGIN_MAX_AGE: Duration = Duration::from_secs(15 * 60);
 
 /// The authenticated user of a request. The server stores this in the request's
@@ -159,6 +159,8 @@ pub async fn csrf_layer(mut request: Request, next: Next) -> Response {
         Login::Browser => SESSION_COOKIE,
         Login::Certificate => CSRF_COOKIE,
     };
+    // The token is a hash of the cookie's value. A cookie that is missing, or too short to be
+    // unguessable, is replaced by a random value.
     let existing = find_cookie(request.headers(), name).filter(|text| text.len() >= 32);
     let generated = existing.is_none().then(random_token);
     let secret = existing.or(generated.as_deref()).unwrap_or_default();

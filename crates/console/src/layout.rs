@@ -100,6 +100,7 @@ impl Notice {
     /// message.
     pub fn failed(summary: &'static str, failure: &RpcError) -> Self {
         let code = format!(" ({})", failure.code.as_str());
+        // Name the invalid field, unless the message already begins with its name.
         let field =
             Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
         let message = html![
@@ -161,6 +162,8 @@ impl PageContext {
             Refresh::Every(seconds) => ("", seconds),
             Refresh::Never => ("", 0),
         };
+        // The script reads `data-on` and `data-every` to decide when to refresh this region. An
+        // empty event name and an interval of 0 disable the respective trigger.
         let region = tag("div")
             .attr("id", "live-region")
             .attr("data-on", event)
@@ -174,6 +177,8 @@ impl PageContext {
         document(status, title, html![self.page_header(title, is_live), main])
     }
 
+    /// Renders the navigation bar and the user's name. If `is_live` is set, the page refreshes
+    /// itself, and the header also contains the connection indicator that the script updates.
     fn page_header(&self, title: &str, is_live: bool) -> Html {
         let nav_link = |link: Tag, name: &str, path| match name == title {
             true => link.to(&url(path)).attr("aria-current", "page").children(name),

@@ -16,6 +16,7 @@ pub fn render(json: &[u8]) -> Html {
     };
     let value = serde_json::from_str::<&RawValue>(text).ok();
     let tree = value.map(|value| render_value(value.get()));
+    // The raw JSON starts expanded only if it is short.
     html![
         tag("div").class("tree").children(tree),
         tag("details")

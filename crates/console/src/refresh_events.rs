@@ -22,6 +22,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// reconnects.
 pub async fn stream(ctx: PageContext) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Problem> {
     let changes = ctx.subscribe(admin::ApprovalsWatchRequest {}).await?;
+    // The RPC first sends the requests that are already open, then one message without an approval
+    // request as a marker, and then the changes. `is_ready` is set at the marker.
     let events = unfold((changes, false), async |(mut changes, mut is_ready)| {
         loop {
             let name = match timeout(HEARTBEAT_INTERVAL, changes.next()).await {

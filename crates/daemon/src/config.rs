@@ -3,6 +3,9 @@
 //! Settings come from one TOML file. `HALTGATE_<SECTION>_<KEY>` environment variables override the
 //! file, and command-line flags override both. Unknown keys are errors, because a misspelled limit
 //! would otherwise be ignored silently.
+//!
+//! A guard is a set of limits and policy rules for agents. PreExec is the RPC with which an agent
+//! asks whether it may call a tool, and Register is the RPC that opens its session.
 
 pub(crate) mod env;
 pub(crate) mod oidc;
@@ -565,6 +568,8 @@ impl Config {
     pub fn member(&self) -> Member {
         let entry = self.cluster.members.iter().find(|entry| entry.id == self.node.id);
         let (listen, entry) = (&self.listen, entry.cloned().unwrap_or_default());
+        // Prefer `listen.advertise_*`, then the entry in `cluster.members`, and finally the address
+        // on which the node listens.
         let address = |advertised: &Option<String>, listed: String, listening: SocketAddr| match advertised {
             Some(advertised) => advertised.clone(),
             None if listed.is_empty() => listening.to_string(),

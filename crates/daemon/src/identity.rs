@@ -142,6 +142,8 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
     };
     let mut parts = path.split('/');
     let mut next = || parts.next().unwrap_or_default();
+    // A missing segment and an empty one both appear as "". The `ends_with` conditions tell them
+    // apart, so that a trailing slash is rejected.
     let name = match (next(), next(), next(), next()) {
         ("org", organization, "agent", agents) if agents.ends_with('*') => {
             Name::Agents(organization_id(organization)?, prefix(agents)?)

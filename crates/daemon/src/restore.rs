@@ -47,9 +47,12 @@ pub async fn restore(
         }
     }
     let authorities = command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
+    // Make the files that the restore creates private to this user.
     umask(Mode::RWXG | Mode::RWXO);
     create_private_dir(&config.node.data_dir);
     let restoring = RestoreTarget::begin(&config.node.data_dir)?;
+    // The restored cluster gets a new ID, the chain ID, which is derived from random bytes and this
+    // node's public audit signing key.
     let public = Signer::from_seed(&audit_signing_key::load_or_create(&config.signing_key())?).public();
     let mut random = [0; 8];
     SystemEntropy.fill(&mut random);

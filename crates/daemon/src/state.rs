@@ -168,6 +168,7 @@ impl ServerState {
         } else if ctx.identity.organization().is_some() {
             self.limits.check_admin_command(ctx).await?;
         }
+        // A streamed call waits for space in a full queue instead of failing.
         let priority = match ctx.rpc {
             Rpc::PreExecStream => Priority::RetryIfFull,
             rpc => rbac::priority(rpc),

@@ -5,6 +5,14 @@
 //! later matches are recorded as additional reasons. Codes such as K1 and R5b are the variants of
 //! [`Rule`].
 //!
+//! The verdict is ALLOW, DENY or HITL (a human must approve the call). The session's guard, which
+//! is its set of limits and policy rules, can soften some denials in two ways. With `on_deny`, they
+//! become approval requests. In observe mode, they are only recorded and the call is allowed.
+//!
+//! A `Transition` is an approver's decision about a call. It identifies the call by the digest of
+//! its arguments and by its nonce, which is a number that a session can use for only one allowed
+//! call. If the approver edited the arguments, the edited call is the *successor*.
+//!
 //! All denials are checked before any rule that requests a new approval, so an approval request
 //! never hides a denial. Only a call that is already waiting for an approver (R4) gets HITL
 //! earlier. The random denial (X) comes last, because it applies only to a call that would be
@@ -82,6 +90,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
     }
     if session_limits_apply && !facts.budget_off {
+        // Both the total budget and the meters (limits per calendar period) must cover the call.
         let account_shortfall = facts
             .budget
             .and_then(|budget| Shortfall::check(budget.available.nanos(), facts.estimate.nanos()));
@@ -169,6 +178,7 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
 /// Returns whether the session has reached its limit on consecutive identical calls (rule R6).
 fn repeats_too_often(facts: &Facts<'_>) -> bool {
     facts.max_repeat.is_some_and(|max| {
+        // If the guard enables error amplification, a preceding error lowers the limit by one.
         let amplified = facts.error_amplification && facts.last_error_signal;
         facts.same_tool && facts.repeats >= session_limits::repeat_limit(max, amplified)
     })

@@ -8,6 +8,10 @@
 //! rules concern the kill switch and the session status, R rules are the core of the SP/1.0
 //! protocol that agents speak, P rules concern permissions and policy, Q rules are quotas, and X is
 //! probabilistic denial. A guard either *enforces* its rules or only *observes* them; see [`Mode`].
+//!
+//! A guard is a set of limits and policy rules, and an account is a budget. HITL is the verdict
+//! that requires approval by a human. A nonce is a number that identifies one attempt to execute a
+//! call, and a ticket is a signed, single-use authorization for one call.
 
 use crate::builtin_rule::RuleSet;
 use crate::value::digest::Digest;

@@ -16,6 +16,9 @@
 //! unresolved and never receives a proof. Internally, a function returns `None` to abandon an
 //! inspection, and `Inspection::run_guarded` then adds the unresolved signal.
 //!
+//! The work for one call is limited by *fuel*, a step counter. Each `fuel.take` charges a rough
+//! estimate of the cost of the next operation, and returns `None` once the fuel has run out.
+//!
 //! The [crate documentation](crate) has an example.
 
 mod confusables;
@@ -76,8 +79,8 @@ impl Inspectors {
 
 /// The inspection of one call in progress.
 ///
-/// Results accumulate, so that several guards can add their inspections without repeating earlier
-/// work.
+/// Several guards (sets of limits and policy rules) can apply to a call. Results accumulate, so
+/// that each guard can add its inspections without repeating earlier work.
 #[derive(Debug)]
 pub struct Inspection<'v> {
     /// The call's arguments.
@@ -135,6 +138,7 @@ impl<'v> Inspection<'v> {
                 this.inspect_value(inspect, value, found)
             });
         }
+        // The first mail inspection also searches all other arguments for possible recipients.
         if is_mail && self.recipients.is_none() {
             self.run_guarded(Kind::Mail, |this, found| {
                 let recipients = this.recipients.insert(Vec::new());

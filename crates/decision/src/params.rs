@@ -1,8 +1,9 @@
 //! Parsing and canonicalization of a call's JSON arguments.
 //!
-//! Approvals, tickets and repeat detection identify arguments by the SHA-256 digest of their
-//! canonical form, which section 8 of `docs/internals/specification.md` defines. That form must
-//! match the SP/1.0 reference implementation, which is written in Python, byte for byte.
+//! Approvals, tickets (signed authorizations for one call) and repeat detection identify arguments
+//! by the SHA-256 digest of their canonical form, which section 8 of
+//! `docs/internals/specification.md` defines. Haltgate implements the published protocol SP/1.0, so
+//! that form must match the protocol's Python reference implementation byte for byte.
 //!
 //! This module also detects an *opaque context*: an argument such as `"context": "unknown"`, which
 //! declares that the call depends on something that cannot be evaluated. Such a call requires
@@ -207,6 +208,8 @@ fn contains_marker(value: &Value<'_>, depth: SearchDepth) -> bool {
 ///
 /// The folding is exact only for characters that can occur in the context keys and markers.
 pub fn fold(text: &str) -> String {
+    // Unlike Rust, Python treats these four control characters as whitespace. Its case folding also
+    // replaces the long s and the `st` ligatures.
     let separators = '\u{1c}'..='\u{1f}';
     text.trim_matches(|c: char| c.is_whitespace() || separators.contains(&c))
         .to_lowercase()

@@ -1,8 +1,11 @@
 //! Session labels, which implement taint tracking.
 //!
-//! A guard can label a session when it calls a tool, for example with `untrusted` after it fetches
-//! a web page. Policy rules can then restrict what a labeled session does. Each label has a count,
-//! which the session's own calls can only increase.
+//! When a session calls a tool, its policy can add a label to the session, for example `untrusted`
+//! after it fetches a web page. Policy rules can then restrict what a labeled session does. Each
+//! label has a count, and the session's own calls never lower it.
+//!
+//! This module also defines `Findings`, which describes a session's labels and the inspectors'
+//! signals in the explanation of a verdict.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,12 +48,15 @@ impl Labels {
         } else {
             Keyword::overflow()
         };
+        // For a label that is not in the set, `self.count` returns the overflow count.
         self.0.insert(counted_as.clone(), count.max(self.count(label)));
         counted_as
     }
 
     /// Merges `other` into this set, keeping the higher count of each label.
     pub fn merge(&mut self, other: &Labels) {
+        // The first loop also applies the overflow count of `other` to labels that only `self` has.
+        // The second loop adds the labels that only `other` has.
         for (label, count) in &mut self.0 {
             *count = other.count(label).max(*count);
         }

@@ -3,6 +3,9 @@
 //! A response describes its reason in three ways: a precise, stable reason code for programs, the
 //! coarse [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
 //! `docs/reference/denial-reasons.md` describes each reason and its remedy.
+//!
+//! SP/1.0 is the published protocol that Haltgate implements. A guard is a set of limits and policy
+//! rules, and an account is a budget. A nonce identifies one attempt to execute a call.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -120,6 +123,7 @@ macro_rules! reasons {
             /// The number of variants.
             pub const COUNT: usize = [$($number),*].len();
 
+            /// Returns the reason code (or its prefix), the category and the explanation.
             const fn properties(&self) -> (&'static str, DenyReason, &'static str) {
                 match self { $(Reason::$name { .. } => ($code, DenyReason::$category, $text),)* }
             }
@@ -135,6 +139,8 @@ macro_rules! reasons {
             }
         }
     };
+    // The `@read` rules build a variant from the text after its code. There is one rule for
+    // variants without a payload, one for wrapped reasons, and one for all other payloads.
     (@read $name:ident $rest:ident) => { $rest.is_empty().then_some(Reason::$name) };
     // The caller has already removed the prefixes that wrap another reason.
     (@read $name:ident $rest:ident Box<Reason>) => {{ _ = $rest; None }};

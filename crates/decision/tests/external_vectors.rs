@@ -2,6 +2,9 @@
 //! SP/1.0 reference implementation, 1,500 call sequences evaluated by AgentBrake (another loop
 //! detector), and cases for the argument inspectors.
 //!
+//! SP/1.0 is the published protocol that Haltgate implements. An inspector analyzes an argument,
+//! such as a shell command, and reports its findings as signals.
+//!
 //! The files are not in this repository, so the tests are ignored by default. To run them, set
 //! `HALTGATE_CONFORMANCE` to the directory that contains the files and pass `--ignored`.
 //! `scripts/test-rust` selects them by the prefix `published_`.
@@ -116,6 +119,7 @@ fn check_sequence(case: &Value<'_>) -> usize {
         spent = spent
             .checked_add(number(step, "cost_usd"))
             .expect("the total cost overflowed");
+        // Each row has the name of an AgentBrake flag and whether our equivalent check matches.
         let rows = [
             (
                 "escalation",
@@ -197,6 +201,8 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
         .expect("failed to read the test data");
     for line in text.lines() {
         let case = Value::parse(line.as_bytes(), 4).expect("invalid JSON");
+        // In a case, `as` is the kind of inspector, `known` is the allowlist, `text` is the
+        // argument and `signals` is the expected result.
         let string = |key| case.field(key).and_then(Value::as_str).unwrap_or_default();
         let strings = |key| {
             case.field(key)
@@ -220,6 +226,9 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
     assert!(text.lines().count() > 50);
 }
 
+/// Agent Circuit Breaker is another tool that blocks dangerous commands. Each string that it blocks
+/// must produce a signal that reports a risk or an inconclusive analysis. Each string that it
+/// allows must be reported only as missing from the allowlist.
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {

@@ -4,6 +4,9 @@
 //! - retry storm: many calls to one tool that make no progress
 //! - cycle: a sequence of calls that repeats
 //! - error rate: too many failed calls
+//!
+//! A *result-aware* detector does not count a call as a repeat if its result has changed. A
+//! *polling tool* is declared as one that is called repeatedly, and is exempt from these detectors.
 
 #![expect(
     clippy::unwrap_used,
@@ -145,6 +148,9 @@ fn polling(breakers: Breakers, tool: &str) -> Breakers {
 }
 
 /// Columns: settings | calls, ending with the current call | matching detectors | description.
+///
+/// The function `settings` defines the keywords of the first column, and the function `call`
+/// defines the notation of the second. `loop` in the third column is the cycle detector.
 const BOUNDARY_CASES: &str = r#"
 strict                  | s/a                                           |        | no earlier calls
 off                      | s/a~ s/a~ s/a~ s/a~ s/a~ s/a                  |        | all detectors are disabled
@@ -451,7 +457,8 @@ fn productive_sessions_continue_and_loops_are_stopped() {
 
 #[test]
 fn error_rate_trips_only_after_a_full_window() {
-    // Columns: outcomes in order, window size, threshold in percent, whether the breaker trips.
+    // Columns: outcomes in order (`+` succeeded, `~` failed, `.` pending), window size, threshold
+    // in percent, whether the circuit breaker trips.
     let rows = [
         ("", 1, 100, false),
         ("~", 1, 100, true),

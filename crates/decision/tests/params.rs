@@ -1,6 +1,7 @@
-//! Tests the canonical form and digest of call arguments, which must match those of the SP/1.0
-//! reference implementation. Also tests the detection of opaque context, which is an argument that
-//! declares that it cannot be evaluated.
+//! Tests the canonical form and digest of call arguments. They must match those of the Python
+//! reference implementation of SP/1.0, the protocol that Haltgate implements. Also tests the
+//! detection of an opaque context, which is an argument such as `"context": "unknown"` that
+//! declares that the call cannot be evaluated.
 
 use decision::params::{Inspected, canonical_params, inspect};
 
@@ -80,6 +81,7 @@ fn keys_are_sorted_and_strings_minimally_escaped() {
 fn invalid_json_and_non_objects_are_malformed() {
     let nested = |levels: usize| format!("{}{}", r#"{"a":"#.repeat(levels), "{}") + &"}".repeat(levels);
     let long = |digits: usize| format!(r#"{{"x":-{}}}"#, "9".repeat(digits));
+    // Columns: input, whether it is malformed.
     let rows: Vec<(Vec<u8>, bool)> = vec![
         (b"{}".to_vec(), false),
         (b"".to_vec(), true),

@@ -1,4 +1,8 @@
 //! Tests policy rules: each predicate at its boundaries, validation, and general properties.
+//!
+//! A policy rule matches a tool call by its tool, its tags and predicates on its arguments. The
+//! rule's effect denies the call, requires approval for it (`Ask`) or raises its cost. A rule that
+//! cannot be evaluated denies the call under the reserved rule ID `error`.
 
 #![expect(
     clippy::unwrap_used,
@@ -212,6 +216,7 @@ fn predicates_match_miss_or_fail_closed() {
 #[test]
 fn evaluation_stops_at_the_first_false_predicate() {
     let guarded = ["amount exists", "amount > 100"];
+    // Columns: predicates of the rule `r`, arguments, ID of the denying rule.
     let rows: [(&[&str], &str, &str); 7] = [
         (&guarded, r#"{"amount":101}"#, "r"),
         (&guarded, r#"{"amount":100}"#, ""),
@@ -280,6 +285,7 @@ fn predicates_require_arguments_only_if_tool_and_tags_match() {
     other_tool.tools = vec![ToolPattern::parse("read_*").unwrap()];
     let mut tagged = deny("r", &["a exists"]);
     tagged.tags = vec![tag("env", "prod", false)];
+    // The call has no arguments. Columns: rule, whether arguments are needed, denying rule.
     let rows = [
         (deny("r", &["a exists"]), true, ""),
         (deny("r", &[]), false, "r"),
@@ -523,6 +529,7 @@ proptest! {
         let mut stricter = rules.clone();
         stricter.insert(position.min(rules.len()), extra_rule);
         let (before, after) = (call.evaluate_rules(&rules), call.evaluate_rules(&stricter));
+        // Rank the result: 0 is no denial, 1 is a denial, and 2 also trips the circuit breaker.
         let denial = |matched: &Matched| matched.denied.as_ref().map_or(0, |denied| 1 + u8::from(denied.trips));
         prop_assert!(denial(&after) >= denial(&before), "{:?} became {:?}", before, after);
         prop_assert!(after.approval_rule.is_some() >= before.approval_rule.is_some());

@@ -15,6 +15,8 @@ use decision::work_limit::Fuel;
 use decision::{Signal, ToolName, hex};
 use proptest::prelude::*;
 
+/// Evaluates `expr` for a call to the tool `Pay` with the JSON arguments `args`, the tag `env=prod`
+/// and the inspector finding `sql.write`. Returns `None` if the evaluation fails.
 fn run(expr: &Expr, args: &str) -> Option<bool> {
     let call = CallInput {
         tool: &ToolName::parse("Pay").unwrap(),
@@ -137,6 +139,7 @@ fn expressions_that_are_never_true_are_detected() {
     );
 }
 
+/// Some tools match keys case-insensitively, so they could read a different value than the rule.
 #[test]
 fn key_with_different_case_is_an_error() {
     check_table(
@@ -183,6 +186,7 @@ proptest! {
     #[test]
     fn arbitrary_text_and_trees_do_not_panic(text in r#"(args|\.a|\.all\(x,|x|has\(|[-+*!<()\[\]'",1é\\ ]|&&| in ){0,24}"#, swaps in any::<[(u8, u8); 3]>()) {
         let mut expr = Expr::parse(&text).or_else(|_| Expr::parse("args.a.all(x, -x < size([x] + args.a))")).unwrap();
+        // Swapping nodes produces invalid trees, which must also be evaluated without a panic.
         for (first, second) in swaps {
             run(&expr, r#"{"a": [1, "b"]}"#);
             let count = expr.nodes.len();

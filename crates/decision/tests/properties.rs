@@ -3,6 +3,11 @@
 //! The prefix of each test name refers to one of the properties D1 to D10 in section 19 of
 //! `docs/internals/specification.md`. Two rule IDs appear in the assertions: K1 is the kill switch,
 //! and R10 allows a call that no other rule matched.
+//!
+//! `Facts` are the inputs of a decision, and the verdict is ALLOW, DENY or HITL (a human must
+//! approve the call). A `Transition` is an approver's decision, which is bound to a call by the
+//! call's nonce and argument digest. An *extension* is a check that Haltgate adds to the SP/1.0
+//! protocol that it implements.
 
 use decision::breaker::session_limits::repeat_limit;
 use decision::facts::{

@@ -1,4 +1,7 @@
 //! Checks that the reference pages for denial reasons and signals agree with the code.
+//!
+//! A reason explains a verdict, and each denial reason belongs to a coarse category. A signal is a
+//! finding of an argument inspector, such as `sql.drop_table`.
 
 #[path = "inspect/run_inspectors.rs"]
 mod run_inspectors;
@@ -17,6 +20,7 @@ fn every_deny_reason_is_documented_with_its_number() {
     let rows = table_rows(DENIAL_REASONS);
     for category in DenyReason::ALL {
         let (name, number) = (wire_name(*category), category.number().to_string());
+        // A row of the category table starts with the name and the number.
         assert!(
             rows.iter().any(|row| row[0] == name && row[1] == number),
             "add {name} ({number}) to the categories in docs/reference/denial-reasons.md"
@@ -28,6 +32,7 @@ fn every_deny_reason_is_documented_with_its_number() {
 fn every_reason_code_is_documented_with_its_category() {
     let mut documented = BTreeSet::new();
     for row in table_rows(DENIAL_REASONS) {
+        // The first cell is the reason code. Fill in its placeholders, and skip other tables' rows.
         let code = row[0].replace("<scope>", "global").replace("<reason>", "timeout");
         let Some(reason) = Reason::parse(&code) else {
             continue;
@@ -53,6 +58,7 @@ fn every_reason_code_is_documented_with_its_category() {
 fn every_signal_is_documented_with_a_working_example() {
     let rows = table_rows(SIGNALS);
     for signal in Signal::ALL {
+        // Cell 0 of a row is the signal's name, cell 1 is its kind, and cell 3 is an example input.
         let Some(row) = rows.iter().find(|row| row[0] == signal.as_str()) else {
             panic!("add {signal} to docs/reference/signals.md");
         };

@@ -12,6 +12,7 @@ use decision::value::time::{DurationNs, Timestamp};
 #[test]
 fn timeout_counts_from_the_first_call() {
     let limit = DurationNs::from_nanos(10);
+    // Columns: time of the first call, current time, whether the session has timed out.
     let rows = [
         (None, 1_000, false),
         (Some(5), 14, false),
@@ -65,6 +66,7 @@ fn total_call_limit_is_inclusive() {
 
 #[test]
 fn error_lowers_the_repeat_limit_by_one_and_not_below_one() {
+    // Columns: configured limit, whether the previous call failed, effective limit.
     let rows = [
         (3, false, 3),
         (3, true, 2),
@@ -115,6 +117,8 @@ fn error_markers_match_case_insensitively() {
 #[test]
 fn denial_probability_grows_as_the_budget_shrinks() {
     const QUARTER: u32 = 1 << 30;
+    // Once less than 20% of the budget remains, a call is denied with the probability
+    // `jitter * (1 - available / initial)`. The random number is uniform over all `u32` values.
     // Columns: initial budget, available budget, jitter in percent, random number, denied.
     let rows = [
         (100, 20, 100, 0, false),
@@ -182,6 +186,7 @@ fn sliding_window_never_exceeds_the_rate() {
 
 #[test]
 fn sliding_window_state_is_bounded() {
+    // Columns: length of the window and time between calls, both in nanoseconds.
     let rows = [
         (1_u64, 1_u64),
         (63, 1),

@@ -8,6 +8,7 @@ use decision::verdict::{DenyReason, HaltScope, Reason, Verdict};
 
 #[test]
 fn dollar_amounts_are_parsed_and_formatted_exactly() {
+    // Columns: input, amount in billionths of a dollar or the error, formatted amount.
     let rows = [
         ("5.00", Ok(5_000_000_000), "5.00"),
         ("5", Ok(5_000_000_000), "5.00"),
@@ -98,6 +99,7 @@ fn ratios_are_compared_without_rounding() {
 #[test]
 fn identifiers_are_validated() {
     let long = |length| "a".repeat(length);
+    // Columns: kind of identifier, parser, valid inputs, invalid inputs.
     type Row = (&'static str, fn(&str) -> bool, Vec<String>, Vec<String>);
     let rows: [Row; 8] = [
         (
@@ -380,6 +382,7 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
             D::PolicyViolation,
         ),
     ];
+    // Count the distinct variants in the table.
     let kinds: Vec<_> = rows
         .iter()
         .map(|(reason, ..)| std::mem::discriminant(reason))

@@ -3,6 +3,9 @@
 //! An adapter lets a client use Haltgate without knowing its API. Each one converts the client's
 //! request into a [`ToolCall`] and converts the verdict into the client's response format. This
 //! module contains the steps in between, which all adapters share.
+//!
+//! A *run* is one execution of an agent, which Haltgate tracks as a session. A *halt* is an engaged
+//! kill switch. The verdict comes from the PreExec RPC.
 
 mod authzen;
 mod claude_code;
@@ -104,8 +107,10 @@ async fn decide_and_count(
     response
 }
 
-/// Decides a call in the same way as `POST /v1/calls`. It sets `follow_approval` because these
-/// clients cannot retry a call with its original request ID.
+/// Decides a call in the same way as `POST /v1/calls`, waiting up to `wait` for an approver.
+///
+/// These clients cannot retry a call with its original request ID. The request therefore sets
+/// `follow_approval`, which lets it use an approval for the same tool and arguments.
 async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> Result<Decision, RpcError> {
     let shared_session = matches!(tool_call.session, SessionChoice::Shared(_));
     let session_key = match tool_call.session {
@@ -139,6 +144,8 @@ async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> R
 /// An adapter that responds to several calls at once checks this last, because a halt may have been
 /// engaged after the first call was allowed.
 async fn halt_message(client: &CallerClient, session: &str) -> Result<Option<String>, RpcError> {
+    // Send a dry run for a placeholder tool. It changes no state, and its reason has the form
+    // `dry_run:<reason>`.
     let probe = proto::PreExecRequest {
         session_id: session.to_owned(),
         request_id: derive_id("look", &[session]),

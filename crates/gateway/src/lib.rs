@@ -31,8 +31,8 @@ pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
 pub use rpc_client::{AdapterMetrics, CallerClient, RpcClient, Rpcs};
 
-/// The size limit of a request body. Arguments that fit here but not in a PreExec request are
-/// replaced by their digest.
+/// The size limit of a request body. The PreExec RPC, which decides a tool call, has a separate
+/// limit. Arguments that fit here but not there are replaced by their digest.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
 const OPENAPI_PATH: &str = "/v1/openapi.json";

@@ -23,6 +23,7 @@ use crate::rpc_client::RpcClient;
 ))]
 struct ApiDoc;
 
+/// The pattern of an agent, approval or guard ID.
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
 /// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
 /// names (docs/internals/specification.md, section 18).
@@ -45,6 +46,9 @@ const PATTERNS: [(&str, &str); 12] = [
 ];
 
 /// The request schema of one path, derived from a body type that two paths share.
+///
+/// For example, a call is sent either to `/v1/calls` with a `session_key` in its body, or to a path
+/// that contains the session ID. `body` names the shared schema, and `schema_name` the derived one.
 struct BodyVariant {
     path: &'static str,
     body: &'static str,
@@ -100,6 +104,7 @@ pub fn openapi_document() -> Value {
     document["security"] = json!([{ "key": [] }]);
     document["components"]["securitySchemes"] = json!({ "key": { "type": "http", "scheme": "bearer" } });
     let schemas = &mut document["components"]["schemas"];
+    // Derive a schema for each path that shares a body type, and add the constraints.
     for variant in &BODY_VARIANTS {
         schemas[variant.schema_name] = variant.derive_schema(schemas[variant.body].clone());
     }
@@ -107,12 +112,14 @@ pub fn openapi_document() -> Value {
         add_constraints(&mut schemas[body]);
     }
     let paths = &mut document["paths"];
+    // Make each of those paths refer to its own schema.
     for variant in &BODY_VARIANTS {
         let body = &mut paths[variant.path]["post"]["requestBody"]["content"]["application/json"];
         body["schema"] = json!({ "$ref": format!("#/components/schemas/{}", variant.schema_name) });
     }
     // An empty body is equivalent to an empty object.
     paths["/v1/sessions"]["post"]["requestBody"]["required"] = json!(false);
+    // Describe every response, and add patterns to the path and header parameters.
     let operations = members(paths).flat_map(|(_, path)| members(path));
     for (_, operation) in operations {
         for (status, response) in members(&mut operation["responses"]) {
@@ -155,7 +162,9 @@ fn add_constraints(body: &mut Value) {
     for (name, member) in members(&mut body["properties"]) {
         match pattern(name) {
             Some(pattern) if is_required(name) => member["pattern"] = json!(format!("^{pattern}$")),
+            // An optional field may also be an empty string.
             Some(pattern) => member["pattern"] = json!(format!("^({pattern})?$")),
+            // A schema with `propertyNames` is a map, such as `tags` or `metadata`.
             None if member.get("propertyNames").is_some() => {
                 member["propertyNames"]["pattern"] = json!(format!("^[ -~]{{1,{PAIR_KEY_BYTES_MAX}}}$"));
                 let value = json!({ "type": "string", "maxLength": PAIR_VALUE_BYTES_MAX, "description": "The maximum length is measured in bytes." });

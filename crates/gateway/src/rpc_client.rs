@@ -25,7 +25,8 @@ const TRACEPARENT: &str = "traceparent";
 /// A node's gRPC services, including their middleware.
 pub type Rpcs = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
-/// Records adapter verdicts, which the RPC and HTTP status metrics do not show.
+/// Records the verdicts that the adapters for third-party protocols return. The RPC and HTTP status
+/// metrics do not show them.
 pub trait AdapterMetrics: fmt::Debug + Send + Sync {
     /// Counts one call through an adapter. `verdict` is `none` if an error prevented a verdict.
     fn record_verdict(&self, adapter: &str, verdict: &str);
@@ -36,7 +37,7 @@ pub trait AdapterMetrics: fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     rpcs: Rpcs,
-    /// The size limit of a PreExec request.
+    /// The size limit in bytes of a PreExec request, which asks whether a tool call may run.
     pub(crate) pre_exec_bytes: usize,
     pub(crate) metrics: Arc<dyn AdapterMetrics>,
 }

@@ -101,14 +101,16 @@ impl Nodes {
         command.arg("server").arg("--config").arg(&node.config);
         let mut process = command.stdout(Stdio::piped()).stderr(log).spawn()?;
         let (stdout, (sender, receiver)) = (process.stdout.take(), mpsc::channel());
-        // The thread ends after the first line or when the process exits.
+        // A node prints `ready` once it is listening. Read that line in a thread, so that the wait
+        // can time out. The thread ends after the first line or when the process exits.
         std::thread::spawn(move || sender.send(stdout.and_then(|out| BufReader::new(out).lines().next())));
         let (kind, message) = match receiver.recv_timeout(START_TIMEOUT) {
             Ok(Some(Ok(line))) if line == "ready" => {
                 node.process = Some(process);
                 return Ok(());
             }
-            // The injected-bug search matches "did not start"; see the store's `injected_bugs.rs`.
+            // Do not reword "did not start". The tests that inject bugs search for this text; see
+            // the store's `injected_bugs.rs`.
             Ok(_) => (io::ErrorKind::Other, "the node did not start"),
             Err(_) => (io::ErrorKind::TimedOut, "the node hung during startup"),
         };

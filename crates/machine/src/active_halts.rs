@@ -3,6 +3,10 @@
 //! A halt is an engaged kill switch. It applies to a session if it is engaged globally, or for the
 //! session's organization, its agent, one of its named guards, or the session itself.
 //!
+//! A named guard is a set of limits and policy rules that can have a parent guard. A session's
+//! *guard path* consists of all guards that apply to it. The *halt epoch* is a counter that
+//! increases whenever a halt is engaged or released.
+//!
 //! Halting a named guard also halts the agents that run under it, including their sessions under
 //! unrelated guards. An agent therefore cannot escape the halt by opening a new session.
 
@@ -71,11 +75,14 @@ impl ActiveHalts {
         Ok(halts)
     }
 
+    /// Records a halt. Only the first engaged halt of each mode is kept, so the caller must add the
+    /// outermost scopes first. A released halt affects only the epoch.
     fn add(&mut self, kind: HaltScope, halt: &Halt) {
         self.epoch = self.epoch.max(halt.epoch);
         if !halt.engaged {
             return;
         }
+        // A halt can refuse new sessions in addition to what its mode blocks.
         if halt.drains {
             self.drain.get_or_insert_with(|| kind.clone());
         }

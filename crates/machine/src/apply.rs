@@ -1,4 +1,8 @@
 //! The entry point of the state machine, which applies one batch of commands.
+//!
+//! Each Raft log entry contains a batch. The replicated state consists of records called *rows*,
+//! and commands write their changes to an in-memory *overlay* that the caller stores afterward. A
+//! *refusal* rejects one command, whereas a *fault* stops the node.
 
 use audit::Entry;
 
@@ -47,6 +51,8 @@ pub fn apply<'c, R: Rows>(
         }
         let active = ctx.version();
         version::check(active)?;
+        // Skip a command that was built for another state machine version, and report the active
+        // version in its reply.
         if batch.version != active {
             replies.push(Reply::OtherVersion(active));
             continue;
@@ -75,9 +81,11 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
     let Some(caller) = command.by() else {
         return Ok(());
     };
+    // `cluster.revoked` is unset if nothing is revoked, which saves the lookup.
     if ctx.cluster.revoked.is_some() && ctx.rows.get::<Revoked>(&caller.name)?.is_some() {
         return Err(ctx.permission_denied(caller, AccessError::CertificateRevoked));
     }
+    // A caller that used an API key or a console login also needs that credential to be valid.
     match &caller.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.
         Some(id)

@@ -3,6 +3,9 @@
 //! Command handlers change the state only through an [`ApplyContext`]. It reads and writes rows,
 //! schedules timers, checks authorization, stores replies for retries, appends audit entries and
 //! generates deterministic random values.
+//!
+//! Log time is the cluster's clock, which the leader writes into each Raft log entry. The audit
+//! chain is the audit log, whose entries are linked by hashes.
 
 use std::fmt;
 
@@ -113,7 +116,9 @@ pub(crate) struct ApplyContext<'t> {
     input: ApplyInput<'t>,
     /// The random seed of the current command.
     seed: Digest,
+    /// The node that authenticated the caller of the current command.
     authenticated_by_node: Option<&'t String>,
+    /// The API key or console token that the caller presented, if any.
     credential: Option<&'t CredentialId>,
     /// The proof that the user signed the current command, if it has a valid one.
     pub proof: Option<String>,
@@ -121,6 +126,7 @@ pub(crate) struct ApplyContext<'t> {
     clock: Option<Timestamp>,
     /// The number of random values that the current command has generated.
     random_count: u32,
+    /// The audit entries that this batch has appended so far.
     entries: Vec<Entry>,
     /// Audit entries for side effects of the current command. They are appended after its own
     /// entries.
@@ -129,6 +135,7 @@ pub(crate) struct ApplyContext<'t> {
 }
 
 impl<'t> ApplyContext<'t> {
+    /// Starts a batch by loading the cluster and chain rows, which `close` saves again.
     pub fn open(rows: &'t mut dyn RowsMut, input: ApplyInput<'t>) -> Result<Self, Fault> {
         let cluster = rows.cluster()?;
         let initialized = cluster.is_some();
@@ -156,7 +163,8 @@ impl<'t> ApplyContext<'t> {
         })
     }
 
-    /// Prepares for the command with this index in the batch.
+    /// Prepares for the command with the index `ordinal` in the batch. This advances log time,
+    /// records the start of a new leader's term, and derives the command's random seed.
     pub fn begin(&mut self, batch: &'t Batch, ordinal: u64) {
         // INVARIANT: log time never moves backwards, even if a new leader's clock is behind.
         self.cluster.now = self.cluster.now.max(batch.proposed);
@@ -217,6 +225,7 @@ impl<'t> ApplyContext<'t> {
 
     // Rows and timers.
 
+    /// Loads a row as of the current log time, or returns `None` if it does not exist.
     pub fn find<T: Table>(&self, id: &T::Id) -> Result<Option<Record<T>>, Fault> {
         let found = self.rows.get::<T>(id)?;
         Ok(found.map(|row| Record::new(id.clone(), row.at(&self.cluster))))
@@ -371,10 +380,10 @@ impl<'t> ApplyContext<'t> {
     // Idempotency.
 
     /// Executes a request at most once. A retry gets the stored reply, or a conflict if its payload
-    /// differs.
+    /// differs. A command without a request ID is always executed.
     ///
-    /// The reply to a call or report is stored until that call is deleted. All other replies are
-    /// stored for one day.
+    /// The reply to a call or to its cost report is stored until that call is deleted. All other
+    /// replies are stored for one day.
     pub fn idempotent<'r>(
         &mut self,
         requester: Requester,
@@ -437,7 +446,8 @@ impl<'t> ApplyContext<'t> {
         }
     }
 
-    /// Appends an entry to the audit chain and returns its sequence number.
+    /// Appends an entry to the audit chain and returns its sequence number. The entry is first
+    /// completed with the log position and with how the caller was authenticated.
     pub fn record(&mut self, mut entry: Entry) -> u64 {
         entry.log_term = self.input.at.term;
         entry.log_index = self.input.at.index;
@@ -445,10 +455,12 @@ impl<'t> ApplyContext<'t> {
         if let Some(credential) = self.credential {
             credential.as_str().clone_into(&mut entry.credential_id);
         }
+        // Attach the user's signature only to the kinds of entry that record a signed command.
         if self.proof.is_some() && signed_command::from_entry(&entry).is_some() {
             entry.signed_command.clone_from(&self.proof);
         }
         let Linked { entry, head } = link(&self.chain.head, entry);
+        // The frontier is the right edge of the Merkle tree over all entries.
         self.chain.frontier.push(&head.hash);
         self.chain.head = head;
         self.entries.push(entry);

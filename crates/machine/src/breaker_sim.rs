@@ -3,6 +3,9 @@
 //!
 //! `haltgate breakers simulate` uses this to try breaker settings on past traffic. The simulation
 //! uses the same code as the handler for real calls, `op::pre_exec`.
+//!
+//! A guard is a set of limits and policy rules. It includes the breaker settings. A session trips
+//! when its circuit breaker opens, and its calls are then denied until an operator resets it.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +50,8 @@ impl<'g> BreakerSimulator<'g> {
     }
 
     /// Evaluates a call and returns the reasons for denying it, in rule order. The result is empty
-    /// if the call is allowed.
+    /// if the call is allowed. This also updates the session's counters and can trip the circuit
+    /// breaker. `digest` is the hash of the call's parameters.
     pub fn evaluate(&mut self, number: u64, tool: ToolName, digest: Digest) -> Vec<Reason> {
         if self.tripped {
             return vec![Reason::CircuitOpen];
@@ -72,6 +76,7 @@ impl<'g> BreakerSimulator<'g> {
         };
         let decision = decide(&behavior_facts(&self.session, self.guard, &call));
         match decision.rule {
+            // A repeated call trips at once, whereas the first few loop denials are only warnings.
             Rule::R6 => self.tripped = true,
             Rule::Q6 => {
                 record_loop_denial(&mut self.session, &call, self.guard, &decision.reason);

@@ -50,9 +50,11 @@ impl Canonical {
         Self(format!("{label}\n").into_bytes())
     }
 
+    /// Appends a field, unless its value is `None`.
     pub fn put<T: Encode<()>>(mut self, tag: u8, value: &T) -> Self {
         if !value.is_nil() {
             self.0.push(tag);
+            // Reserve four bytes for the length, and fill them in once the value has been encoded.
             let before = self.0.len();
             self.0.extend([0; 4]);
             append(value, &mut self.0);
@@ -71,8 +73,10 @@ impl Canonical {
         self.0
     }
 
-    /// Decodes the field with this tag from a canonical encoding.
+    /// Decodes the field with this tag from a canonical encoding. An absent optional field gives
+    /// `Some(None)`. The result is `None` if a required field is absent or the data is corrupt.
     pub fn field<'b, T: Decode<'b, ()>>(bytes: &'b [u8], tag: u8) -> Option<T> {
+        // Skip the label, which ends at the first newline.
         let mut rest = bytes.splitn(2, |byte| *byte == b'\n').nth(1)?;
         while let Some(([found, length @ ..], tail)) = rest.split_first_chunk::<5>() {
             let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;

@@ -1,4 +1,6 @@
 //! Combines and evaluates the guards that apply to a session.
+//!
+//! A guard is a set of limits and policy rules.
 
 pub(crate) mod ancestors;
 pub mod applicable_guards;

@@ -3,6 +3,12 @@
 //! The invariants must be true between any two commands. Golden scripts, property tests and the
 //! simulation check them, for example that the amount held on each account equals the sum of its
 //! open holds, and that every timer belongs to an existing row.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
+//! meter limits an account's cost, tokens or calls per calendar period. An allocation is an account
+//! whose budget is reserved from another account, which is called its source. A halt is an engaged
+//! kill switch. A nonce is a number that only one allowed call of a session can use, which prevents
+//! replays. A scope state stores the session counts of an organization, agent or named guard.
 
 mod guards_and_sessions;
 mod meters;
@@ -35,6 +41,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
     let first_organization = OrganizationId::below_all;
     let last_account = || AccountId::Guard(OrganizationId::above_all(), GuardId::above_all());
+    // Each pair is the key range of one table. The upper bound is excluded.
     let tables = [
         (Key::Cluster, Key::Chain),
         (
@@ -133,6 +140,8 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             _ => {}
         }
     }
+    // The order matters. `allocations` adds to `held`, which `accounts` then compares with the
+    // stored amounts.
     check.allocations();
     check.meters();
     check.accounts();
@@ -144,7 +153,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
 /// The state of one consistency check. Each method checks the rows that it is named after.
 struct Check<'a> {
     rows: &'a BTreeMap<Key, Row>,
-    /// The amount held on each account, recomputed from the open holds.
+    /// The amount held on each account, recomputed from the open holds and the allocations.
     held: BTreeMap<AccountId, NanoUsd>,
     /// The state of each scope, recomputed from the sessions.
     scope_states: BTreeMap<AccountId, ScopeState>,
@@ -152,6 +161,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
+    /// Records a violation unless `condition` is true.
     fn require(&mut self, condition: bool, describe: impl FnOnce() -> String) {
         if !condition {
             self.violations.push(describe());
@@ -203,6 +213,7 @@ impl Check<'_> {
         });
     }
 
+    /// Checks a session's pending calls, status and index entries, and adds it to `scope_states`.
     fn session(&mut self, id: &SessionId, session: &Session) {
         self.count_session(session);
         let waiting = session.waiting.len();
@@ -266,6 +277,7 @@ impl Check<'_> {
         });
     }
 
+    /// Checks that a call's phase agrees with its session, hold, ticket and nonce.
     fn call(&mut self, id: &SessionId, number: u64, call: &Call) {
         let reply_number = call.reply.call_number;
         self.require(reply_number == number, || {
@@ -314,7 +326,7 @@ impl Check<'_> {
     }
 
     /// Checks that an approval is pending in its session and has an expiry timer until it is
-    /// finished.
+    /// finished, and that its organization's index lists it.
     fn approval(&mut self, id: &ApprovalId, approval: &Approval) {
         let is_pending = self
             .find_session(&approval.session)
@@ -338,9 +350,11 @@ impl Check<'_> {
         });
     }
 
+    /// Checks a hold against its call and its expiry timer, and adds its open amount to `held`.
     fn hold(&mut self, id: &SessionId, number: u64, hold: &Hold) {
         self.hold_accounts(id, number, hold);
         for account in &hold.accounts {
+            // If the account was an allocation that has been returned, its source now has the hold.
             let source = self
                 .find_account(account)
                 .and_then(|row| hold.returned_to(account, row));
@@ -394,6 +408,7 @@ impl Check<'_> {
         });
     }
 
+    /// Checks each account's amounts, and compares its held amount with the sum in `held`.
     fn accounts(&mut self) {
         for (key, row) in self.rows {
             let (Key::Account(id), Row::Account(account)) = (key, row) else {

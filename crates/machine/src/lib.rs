@@ -25,6 +25,10 @@
 //!
 //! The [`query`] module serves read requests. Section numbers and rule names such as R5 refer to
 //! the specification, `docs/internals/specification.md`.
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A hold is the
+//! budget that is reserved for an allowed call until its actual cost is reported. A ticket is a
+//! single-use authorization to run an allowed call.
 
 #![deny(missing_docs)]
 

@@ -1,5 +1,5 @@
-//! The command handlers, grouped by subject. These modules never use each other; shared logic
-//! belongs in `step`.
+//! The operations of the state machine: one handler for each command, grouped by subject. These
+//! modules never use each other. Logic that several handlers share belongs in the `step` module.
 
 pub(crate) mod allocation;
 pub(crate) mod api_key;

@@ -3,6 +3,13 @@
 //! The queries are pure functions over any [`Rows`]. List queries are paginated with cursors and
 //! return only what the caller may access. They never scan the rows of other tenants, so not even
 //! their timing reveals anything about those rows.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. A guard is a
+//! set of limits and policy rules. A session's guard path is the list of all guards that apply to
+//! it. The ceiling is the cluster operator's guard, which applies to every session. A halt is an
+//! engaged kill switch. A label is a mark on a session that policy rules can test, for example that
+//! it has read untrusted data. A session key is a name that a client chooses, so that it can find
+//! its session without storing the ID.
 
 mod accounts;
 mod api_keys;
@@ -553,6 +560,8 @@ fn organization_ranges(owner: &OrganizationId) -> [ScopeRange; 4] {
 
 /// Lists the rows of a table that is keyed by scope, one range after another. `key` returns the
 /// table's key for a scope, and `item` converts a row to a list item or filters it out.
+///
+/// If a page has a cursor, each range starts after it, and the ranges that precede it are skipped.
 fn list_by_scope<R: Rows, T>(
     rows: &R,
     ranges: Vec<ScopeRange>,
@@ -591,10 +600,13 @@ fn list_by_scope<R: Rows, T>(
                     Ok(list.push(found, ScopeCursor::Named(scope)))
                 })?;
             }
+            // A session's scope does not name its organization, so find the sessions in the session
+            // index and then read each one's row.
             ScopeRange::Sessions(owner, agent) => {
                 let (mut first, last) = session_index_range(&owner, agent.as_ref());
                 match &page.after {
                     Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
+                    // Guard scopes sort after sessions, so all sessions have already been listed.
                     Some(ScopeCursor::Named(Scope::Guard(..))) => continue,
                     Some(ScopeCursor::Named(_)) | None => {}
                 }
@@ -624,7 +636,9 @@ fn list_by_scope<R: Rows, T>(
 struct List<T, P> {
     items: Vec<T>,
     limit: usize,
+    /// The number of rows that have been examined, including those that were filtered out.
     scanned: usize,
+    /// The cursor of the last row that was examined.
     last: Option<P>,
     /// The cursor for the next page. It is set when this page is complete.
     next: Option<P>,
@@ -683,6 +697,7 @@ fn scan<R: Rows>(
         let chunk = rows.scan(&from, last, ROWS_PER_SCAN)?;
         let is_full = chunk.len() >= ROWS_PER_SCAN;
         for (key, row) in chunk {
+            // Each chunk starts at the last key of the previous one, which has been visited.
             if last_visited.as_ref() == Some(&key) {
                 continue;
             }

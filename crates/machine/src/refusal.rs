@@ -6,6 +6,11 @@
 //!
 //! The message of an [`AccessError`] is also written to the audit log, where it is hashed. Changing
 //! one therefore needs a new [state machine version](crate::version).
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A meter limits an
+//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
+//! rules can test, for example that it has read untrusted data. A cluster operator is a caller that
+//! belongs to no organization.
 
 use audit::signed_command::CommandKind;
 use decision::{
@@ -160,22 +165,22 @@ decision::stored! {
         0 RequestIdReused(RequestId),
         #[error("call_number {0} was already used by another request in this session")]
         1 CallNumberReused(u64),
-        #[error("call {0} was already settled at {1} USD; use `haltgate budget adjust` to change the amount")]
+        #[error("the final cost of call {0} was already recorded as {1} USD; use `haltgate budget adjust` to change the amount")]
         2 AlreadySettled(u64, NanoUsd),
         #[error("approval {0} is already {1}")]
         3 ApprovalClosed(ApprovalId, ApprovalStatus),
         #[error("approval {0} has expired")]
         4 ApprovalExpired(ApprovalId),
-        #[error("info_digest, the hash of what you reviewed, does not match the approval; fetch the approval and review it again")]
+        #[error("the approval request differs from the one that you reviewed (info_digest does not match); fetch the request and review it again")]
         5 InfoDigestMismatch,
-        #[error("guard {scope} is at version {current}, not {expected}; fetch it and apply your change again")]
+        #[error("guard {scope} is at version {current}, not {expected}; fetch the current version and apply your change again")]
         6 GuardVersion { 0 scope: GuardScope, 1 current: u64, 2 expected: u64 },
         #[error("API key {0} already exists")]
         7 ApiKeyExists(CredentialId),
-        #[error("this console token ID is already in use; request a new link")]
+        #[error("cannot create the console sign-in token, because its ID is already in use; request a new sign-in link")]
         8 ConsoleTokenExists,
         #[error(
-            "cannot add signatures for entries {from} to {to}: they do not continue the audit log, which has {head} entries \
+            "cannot add signatures for entries {from} to {to}: the range must start at the first unsigned entry and end within the audit log, which has {head} entries \
              and is signed up to entry {sealed_to}"
         )]
         9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
@@ -185,9 +190,9 @@ decision::stored! {
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum InvalidError {
-        #[error("call_number {number} is more than {max} above the session's highest call number, {highest}")]
+        #[error("call_number {number} is too high: it is more than {max} above the session's highest call number, {highest}")]
         0 CallNumberTooHigh { 0 number: u64, 1 highest: u64, 2 max: u64 },
-        #[error("call_number {number} is more than {max} below the session's highest call number, {highest}")]
+        #[error("call_number {number} is too old: it is more than {max} below the session's highest call number, {highest}")]
         1 CallNumberTooLow { 0 number: u64, 1 highest: u64, 2 max: u64 },
         #[error("{0} must not be negative")]
         2 Negative(String),
@@ -199,11 +204,11 @@ decision::stored! {
         5 PartialWithoutRequestId,
         #[error("label {0} is not defined by any guard of this session")]
         6 UnknownLabel(Keyword),
-        #[error("the nonce of the modified call (successor.nonce) was already used in this session")]
+        #[error("cannot approve the call with modified parameters: the nonce given for the modified call (the field successor.nonce) was already used in this session; choose a new nonce, or omit the field")]
         7 SuccessorNonceUsed,
         #[error("failed to generate a unique session ID; retry the registration")]
         8 SessionIdCollision,
-        #[error("the budget limit must be an amount greater than zero, unlimited or suspended")]
+        #[error("the budget limit must be `unlimited`, `suspended` or an amount greater than zero")]
         9 LimitNotPositive,
         #[error("the budget adjustment must not be zero")]
         10 ZeroAdjustment,
@@ -213,13 +218,13 @@ decision::stored! {
         12 GrantOverflow,
         #[error("the reported cost would make the spend of one of the call's budget accounts negative or too large")]
         13 SettlementOutOfRange,
-        #[error("cannot allocate budget from {0}, because it is not an ancestor of the guard {1}")]
+        #[error("cannot allocate budget from {0}, because that account is not the organization or an ancestor of the guard {1}")]
         14 SourceNotAncestor(AccountId, GuardId),
         #[error("meter.{} {}", .0.field(), .0)]
         15 Meter(MeterError),
         #[error("an account cannot have more than {0} meters")]
         16 TooManyMeters(usize),
-        #[error("the guard has {0} bytes, but the limit is {1}; distribute its rules over a tree of guards")]
+        #[error("the guard has {0} bytes, but the limit is {1}; move some of its rules to a parent guard or a child guard")]
         17 GuardTooLarge(usize, usize),
         #[error("{0}")]
         18 Breakers(String),
@@ -233,15 +238,15 @@ decision::stored! {
         22 ParentWithoutOrganization(GuardScope),
         #[error("the parent guard {0} does not exist; create it first")]
         23 ParentMissing(GuardScope),
-        #[error("guard {0} would be its own ancestor")]
+        #[error("cannot set this parent: guard {0} would be its own ancestor")]
         24 GuardCycle(GuardScope),
-        #[error("cannot add a guard below {0}, because a guard tree has at most {1} levels")]
+        #[error("cannot add a guard below {0}, because guards can be nested at most {1} levels deep")]
         25 TreeTooDeep(GuardScope, usize),
-        #[error("a TTL is valid only in drain mode; a halt or pause lasts until it is released")]
+        #[error("a TTL is valid only when the kill switch is engaged in drain mode; a halt or pause lasts until it is released")]
         26 TtlWithoutDrain,
-        #[error("cannot reset a circuit breaker latch for this scope: the scope must be an agent or a named guard")]
+        #[error("cannot reset the circuit breaker for this scope: the scope must be an agent or a named guard")]
         27 LatchScope,
-        #[error("an API key must belong to an agent, or to a sidecar with at least one agent")]
+        #[error("an API key can be issued only to an agent, or to a sidecar (a proxy that acts for agents) that lists at least one agent")]
         28 ApiKeyHolder,
         #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
         29 ApiKeyTtl,
@@ -255,11 +260,11 @@ decision::stored! {
         33 SigningKey(String),
         #[error("invalid signatures for the audit log: {0}")]
         34 Seal(String),
-        #[error("invalid chain ID: {0}")]
+        #[error("invalid audit log ID (chain ID): {0}")]
         35 ChainId(String),
         #[error("node {from} cannot register a signing key for node {owner}")]
         36 ForeignSigningKey { 0 from: String, 1 owner: String },
-        #[error("the command-signing CAs can only be set on the leader")]
+        #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
         37 ForwardedTrustStore,
     }
 
@@ -304,21 +309,21 @@ decision::stored! {
     #[derive(thiserror::Error)]
     #[expect(missing_docs, reason = "the message describes each variant")]
     pub enum PreconditionError {
-        #[error("this session_key belongs to a session under another guard; end that session or use another key")]
+        #[error("this session_key is already used by a session that has a different guard; end that session or use another session_key")]
         0 SessionKeyInUse,
         #[error("sessions of this agent must register under the guard {0} or one of its descendants")]
         1 GuardRequired(GuardId),
         #[error("{0} accepts no new sessions, because its kill switch is engaged in drain mode")]
         2 Draining(String),
-        #[error("{0} has {1} open sessions and has reached its guard's limit; end a session or raise the limit")]
+        #[error("cannot open a session: {0} has {1} open sessions, the most that its guard allows; end a session or raise the limit")]
         3 TooManySessions(AccountId, u32),
-        #[error("the sessions of one agent cannot run under more than {0} guards at once; end some sessions")]
+        #[error("cannot open a session with another guard: the sessions of one agent can use at most {0} different guards at once; end some sessions")]
         4 TooManyGuards(usize),
         #[error("the session has ended")]
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]
         6 NotTripped,
-        #[error("cannot pause the session: it is stale (it has sent no recent call or heartbeat), so its calls are already denied")]
+        #[error("cannot pause the session: its calls are already denied, because the session is stale (no recent call or heartbeat)")]
         7 SessionStale,
         #[error("the session is not paused")]
         8 NotPaused,
@@ -326,11 +331,11 @@ decision::stored! {
         9 NoLabels,
         #[error("the session has no label {0}")]
         10 LabelNotSet(Keyword),
-        #[error("{0} is not blocked by a tripped circuit breaker, so there is no latch to reset")]
+        #[error("{0} is not blocked by a tripped circuit breaker, so there is nothing to reset")]
         11 NotLatched(AccountId),
         #[error("this session has no call with request_id {0}")]
         12 UnknownCallRequest(RequestId),
-        #[error("cannot report the cost of call {0}, because it was never allowed in this session")]
+        #[error("cannot report the cost of call {0}, because no call with that number was allowed in this session")]
         13 CallNotAllowed(u64),
         #[error("cannot accept a partial cost report for call {0}, because its budget reservation has expired; send the final report")]
         14 HoldExpired(u64),
@@ -338,7 +343,7 @@ decision::stored! {
         15 TooManyPartials(u64, usize),
         #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]
         16 NoLimitAmount(AccountId),
-        #[error("cannot change account {0}, because its budget was allocated from another account; return the allocation first")]
+        #[error("cannot change account {0}, because its budget was allocated from another account; return the allocated budget to that account first")]
         17 IsAllocation(AccountId),
         #[error("account {0} is not a budget allocation: its budget was not allocated from another account")]
         18 NotAllocation(AccountId),
@@ -346,35 +351,35 @@ decision::stored! {
         19 NestedAllocation(AccountId),
         #[error("cannot allocate budget to {0}, because it already has an allocation, has spent money or has budget reserved for calls")]
         20 AllocationTargetInUse(AccountId),
-        #[error("cannot allocate {1} USD, because account {0} has less than that available")]
+        #[error("cannot allocate {1} USD, because account {0} does not have that much budget available")]
         21 InsufficientBudget(AccountId, NanoUsd),
-        #[error("cannot return the allocation: charging its {1} USD of spend to {0} would make that account's spend too large; adjust that account's spend first")]
+        #[error("cannot return the allocated budget to {0}: adding the {1} USD that was spent from the allocation would make that account's total spend too large; adjust that account's spend first")]
         22 ReturnOverflow(AccountId, NanoUsd),
-        #[error("a meter's unit, period and offset cannot be changed; set a new meter and remove this one")]
+        #[error("a meter's unit, period and UTC offset cannot be changed; create a meter with a new name and remove this one")]
         23 MeterChanged,
         #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
         24 ParentChanged(GuardScope),
-        #[error("cannot move an agent out of the guard tree {0} while that tree is halted")]
+        #[error("cannot change the parent of the agent's guard: the agent would no longer be under {0}, which is halted; release the halt first")]
         25 LeavesHaltedGuard(Scope),
-        #[error("this request_id was already used for a halt on {0}, which has since been released; use a new request_id to halt it again")]
+        #[error("this request_id was already used for a halt on {0}, and that halt has since been released; use a new request_id to engage a new halt")]
         26 HaltAlreadyReleased(Scope),
         #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
         27 TooManyApiKeys(OrganizationId, usize),
-        #[error("{0} has reached the limit of {1} console sessions; end them with `haltgate console revoke`")]
+        #[error("{0} has reached the limit of {1} console sessions; end those sessions with `haltgate console revoke`")]
         28 TooManyConsoleSessions(String, usize),
         #[error("you cannot revoke your own identity; another admin must do it")]
         29 SelfRevocation,
         #[error("cannot revoke this node, because another node was revoked in the meantime; check which nodes remain, then try again")]
         30 ConcurrentNodeRevocation,
-        #[error("the revocation list is full; reinstate identities whose certificates have expired")]
+        #[error("the revocation list is full; to make room, reinstate revoked identities whose certificates have expired (those certificates stay unusable)")]
         31 TooManyRevocations,
         #[error("cannot retire the signing key: {0}")]
         32 RetireKey(String),
         #[error("this node's signing key was retired; give the node a new key")]
         33 SigningKeyRetired,
-        #[error("cannot activate version {requested}, because it does not directly follow the active version {active}")]
+        #[error("cannot activate state machine version {requested}: versions must be activated one at a time and in order, and the active version is {active}")]
         34 VersionNotNext { 0 active: u32, 1 requested: u32 },
-        #[error("the cluster's members changed while the new version was being activated (confirmed by {confirmed:?}, members now {members:?}); try again")]
+        #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
     }
 }

@@ -5,6 +5,14 @@
 //!
 //! INVARIANT: a restore is not a command. It cannot be put into the log, so no node can apply it to
 //! a running cluster.
+//!
+//! A halt is an engaged kill switch. A hold is the budget that is reserved for an allowed call
+//! until its actual cost is reported. The audit chain is the audit log, whose entries are linked by
+//! hashes. A guard is a set of limits and policy rules. A session key is a name that a client
+//! chooses, so that it can find its session without storing the ID.
+//!
+//! A restore runs in steps. The first step starts the new chain and engages the halt. Each later
+//! step sweeps part of a table, which means that it closes or deletes rows of the old cluster.
 
 use audit::signed_command::TrustStore;
 use audit::{ChainHead, Detail, Entry, KeyRing, Kind};
@@ -75,6 +83,7 @@ impl Restore {
     ) -> Result<Result<Step, Refusal>, Fault> {
         let mut ctx = ApplyContext::open(rows, at.into())?;
         version::check(ctx.version())?;
+        // The context takes its time and node name from a batch, so build one without commands.
         let batch = Batch {
             proposed: self.now,
             seed: [0; 16],
@@ -99,7 +108,8 @@ impl Restore {
         }
     }
 
-    /// Starts the new audit chain, registers the node's signing key and engages the global halt.
+    /// Starts the new audit chain, registers the node's signing key, engages the global halt and
+    /// applies the revocations. Returns the key at which the sweep starts.
     fn begin(&self, ctx: &mut ApplyContext<'_>) -> ApplyResult<Option<Key>> {
         let keys = ctx.rows.keys()?.unwrap_or_default();
         let is_retired = |key: &audit::PublicKey| key.public == self.node.public && key.retired_at.is_some();
@@ -126,6 +136,8 @@ impl Restore {
         Ok(swept_ranges().into_iter().map(|(first, _)| first).next())
     }
 
+    /// Writes the first entry of the new chain, which names `head`, the end of the old chain. This
+    /// also replaces the command-signing CAs.
     fn record_genesis(&self, ctx: &mut ApplyContext<'_>, head: ChainHead) -> Result<(), Fault> {
         let guard = ctx.require::<SharedGuard>(&GuardScope::Default)?;
         let backup = self.backup;
@@ -175,6 +187,7 @@ impl Restore {
         let Some((_, until)) = remaining_tables.next() else {
             return Ok(None);
         };
+        // Read one extra row, whose key becomes the start of the next step.
         let rows = ctx.scan(from, &until, WORK_PER_COMMAND_MAX + 1)?;
         for (count, (key, _)) in rows.into_iter().enumerate() {
             match key {
@@ -185,6 +198,7 @@ impl Restore {
                     let console_session = ctx.require::<Credential>(&id)?;
                     credential::remove(ctx, console_session);
                 }
+                // Seals (audit signatures) and notification cursors refer to the old audit chain.
                 obsolete => ctx.delete_key(obsolete),
             }
         }

@@ -4,6 +4,12 @@
 //! contain no command logic. The [`Rows`] trait abstracts the storage, which is RocksDB in a node
 //! and an in-memory map in tests and offline evaluation. The [`Table`] and [`Read`] traits add
 //! typed access.
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A hold is the
+//! budget that is reserved for an allowed call until its actual cost is reported. A nonce is a
+//! number that only one allowed call of a session can use, which prevents replays. The audit chain
+//! is the audit log, whose entries are linked by hashes. Log time is the cluster's clock, which the
+//! leader writes into each Raft log entry.
 
 pub mod account;
 pub mod approval;
@@ -236,6 +242,7 @@ macro_rules! tables {
             tables!(@at $row $($kind)*);
         }
     )*};
+    // The `@open` rules take a row out of its box, and the `@at` rules generate `Table::at`.
     (@open $row:ident boxed $($timed:ident)?) => { *$row };
     (@open $row:ident) => { $row };
     (@at $row:ident boxed timed) => {
@@ -320,6 +327,7 @@ pub trait Read: Rows {
         let Some(session) = self.get::<Session>(id)? else {
             return Ok(None);
         };
+        // Only an active session can become stale, so the others do not need the cluster's time.
         let cluster = match session.status {
             SessionStatus::Active => self.cluster()?,
             SessionStatus::Paused | SessionStatus::Terminated | SessionStatus::Stale => None,

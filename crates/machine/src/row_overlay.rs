@@ -24,12 +24,13 @@ pub enum Change {
 pub trait RowsMut: Rows {
     fn put(&mut self, key: Key, row: Row);
     fn delete(&mut self, key: Key);
-    /// Appends the changes since the last call to `buffer`, in key order. Each change is encoded as
-    /// a CBOR pair of the key and the row, or null for a deletion.
+    /// Finishes the current batch, and appends its changes to `buffer` in key order. Each change is
+    /// encoded as a CBOR pair of the key and the row, or null for a deletion. The chain row is left
+    /// out, because it stores the digest of these changes.
     fn append_changes(&mut self, buffer: &mut Vec<u8>);
 }
 
-/// Allows a second overlay on top, to validate changes without applying them.
+/// Lets an overlay be the base of another one, which can validate changes without applying them.
 impl Rows for &(dyn RowsMut + '_) {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         (**self).read(key)
@@ -53,40 +54,52 @@ struct OverlayEntry {
 pub struct Overlay<'a, R> {
     base: &'a R,
     /// The changes of finished batches.
-    changed: BTreeMap<Key, OverlayEntry>,
+    finished_batches: BTreeMap<Key, OverlayEntry>,
     /// The changes of the current batch, which take precedence.
-    current: BTreeMap<Key, OverlayEntry>,
-    /// Speeds up repeated scans from the same start key. The first key of the pair is that start
-    /// key. All base rows from there up to the second key have been replaced or deleted in this
-    /// overlay, so the next scan skips them. Without this, firing many timers would take quadratic
-    /// time, because each scan would reread all timers that have already been deleted.
+    current_batch: BTreeMap<Key, OverlayEntry>,
+    /// Speeds up repeated scans from the same start key. The pair is `(start, last_shadowed)`. A
+    /// base row is shadowed if this overlay has replaced or deleted it. All base rows from `start`
+    /// to `last_shadowed` are shadowed, so the next scan from `start` skips them.
+    ///
+    /// Without this, firing many timers would take quadratic time, because each scan would reread
+    /// all timers that have already been deleted.
     shadowed: RefCell<Option<(Key, Key)>>,
 }
 
 impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        match self.current.get(key).or_else(|| self.changed.get(key)) {
+        match self
+            .current_batch
+            .get(key)
+            .or_else(|| self.finished_batches.get(key))
+        {
             Some(entry) => Ok(entry.row.clone()),
             None => self.base.read(key),
         }
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
+        // Skip the base rows that an earlier scan from the same key found to be shadowed.
         let shadowed = self
             .shadowed
             .take()
-            .filter(|(start, last_hidden)| start == from && last_hidden < until);
-        let begin = shadowed.as_ref().map_or(from, |(_, last_hidden)| last_hidden);
+            .filter(|(start, last_shadowed)| start == from && last_shadowed < until);
+        let base_from = shadowed.as_ref().map_or(from, |(_, last_shadowed)| last_shadowed);
         // Changes may shadow some base rows, so read that many more.
-        let hidden = self.changes_in(begin, until).count();
-        let found = self.base.scan(begin, until, limit.saturating_add(hidden))?;
-        let is_hidden =
-            |(key, _): &&(Key, Row)| self.changed.contains_key(key) || self.current.contains_key(key);
-        let last_hidden = found.iter().take_while(is_hidden).last();
-        let shadowed = last_hidden
+        let change_count = self.changes_in(base_from, until).count();
+        let found = self
+            .base
+            .scan(base_from, until, limit.saturating_add(change_count))?;
+        // Remember how far the shadowed rows at the start of the range now extend.
+        let is_shadowed = |(key, _): &&(Key, Row)| {
+            self.finished_batches.contains_key(key) || self.current_batch.contains_key(key)
+        };
+        let last_shadowed = found.iter().take_while(is_shadowed).last();
+        let shadowed = last_shadowed
             .map(|(key, _)| (from.clone(), key.clone()))
             .or(shadowed);
         self.shadowed.replace(shadowed);
+        // Apply the overlay's changes to the base rows.
         let mut rows: BTreeMap<Key, Row> = found.into_iter().collect();
         for (key, entry) in self.changes_in(from, until) {
             match &entry.row {
@@ -103,8 +116,8 @@ impl<'a, R: Rows> Overlay<'a, R> {
     pub fn over(base: &'a R) -> Self {
         Self {
             base,
-            changed: BTreeMap::new(),
-            current: BTreeMap::new(),
+            finished_batches: BTreeMap::new(),
+            current_batch: BTreeMap::new(),
             shadowed: RefCell::default(),
         }
     }
@@ -112,7 +125,7 @@ impl<'a, R: Rows> Overlay<'a, R> {
     /// Returns the changes in key order.
     pub fn into_changes(mut self) -> Vec<Change> {
         self.finish_batch(|_, _| ());
-        self.changed
+        self.finished_batches
             .into_iter()
             .map(|(key, entry)| match entry.row {
                 Some(row) => Change::Put(key, row, entry.bytes),
@@ -126,28 +139,28 @@ impl<'a, R: Rows> Overlay<'a, R> {
             row,
             bytes: Vec::new(),
         };
-        self.current.insert(key, entry);
+        self.current_batch.insert(key, entry);
     }
 
     /// Iterates over the changes in a key range. If a key occurs twice, its newest change comes
     /// last.
     fn changes_in(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
-        let newest = self.current.range(from..until);
-        self.changed.range(from..until).chain(newest)
+        let newest = self.current_batch.range(from..until);
+        self.finished_batches.range(from..until).chain(newest)
     }
 
     /// Finishes the current batch: encodes its changes, passes each one to `visit`, and merges them
     /// into those of the earlier batches.
     fn finish_batch(&mut self, mut visit: impl FnMut(&Key, &OverlayEntry)) {
-        for (key, entry) in &mut self.current {
+        for (key, entry) in &mut self.current_batch {
             entry.bytes = entry.row.as_ref().map(bytes).unwrap_or_default();
             visit(key, entry);
         }
-        let current = std::mem::take(&mut self.current);
-        if self.changed.is_empty() {
-            self.changed = current;
+        let current_batch = std::mem::take(&mut self.current_batch);
+        if self.finished_batches.is_empty() {
+            self.finished_batches = current_batch;
         } else {
-            self.changed.extend(current);
+            self.finished_batches.extend(current_batch);
         }
     }
 }
@@ -216,6 +229,7 @@ mod tests {
             let keys: Vec<Key> = rows.into_iter().map(|(key, _)| key).collect();
             let wanted: Vec<Key> = expected.by_ref().take(10).map(Key::Seal).collect();
             assert_eq!(keys, wanted, "round {round}");
+            // A scan rereads the 11 rows that it has not learned to skip yet, and 10 new ones.
             assert!(base.1.get() <= 21, "round {round} read {} rows", base.1.get());
             keys.into_iter().for_each(|key| overlay.delete(key));
         }

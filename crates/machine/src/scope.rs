@@ -1,4 +1,7 @@
 //! The hierarchical names of halts, accounts and guards.
+//!
+//! A halt is an engaged kill switch. An account is a budget. A guard is a set of limits and policy
+//! rules. A named guard is one that sessions register under by name, and it can have a parent.
 
 use std::fmt;
 use std::str::FromStr;

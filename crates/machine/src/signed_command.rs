@@ -2,6 +2,9 @@
 //!
 //! The client derives the text from its request, and the state machine derives it again from the
 //! command. A node between them therefore cannot change any field that the text contains.
+//!
+//! The text consists of a command kind and a list of named fields. `with` adds one field, and
+//! `with_each` adds one for each value of a list or an `Option`.
 
 mod verify;
 
@@ -18,6 +21,7 @@ use crate::scope::GuardScope;
 /// of agents and nodes, and those that only stop something.
 pub fn from_command(command: &Command) -> Option<AdminCommand> {
     Some(match command {
+        // A drill is a self-test of the kill switch, and releases its own halt without a signature.
         Command::Release(command)
             if verify::is_drill(
                 &command.by.name,
@@ -181,12 +185,16 @@ fn with_request(kind: CommandKind, request: &Request, reason: &str) -> AdminComm
         .with("reason", reason)
 }
 
+/// Adds a guard (a set of limits and policy rules) and the version that it replaces. The version 0
+/// stands for any version, and is left out.
 fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCommand {
     let replaces = (guard.version != 0).then_some(guard.version);
     text.with("guard", verify::guard_identifier(scope, guard.clone()))
         .with_each("replaces", replaces)
 }
 
+/// Returns the text to sign for an approver's decision, or `None` for a rejection, which only stops
+/// a call. The field `shown` is the digest of the details that the approver reviewed.
 fn decision(decide: &Decide) -> Option<AdminCommand> {
     let text = with_request(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)

@@ -37,6 +37,7 @@ pub fn rejection_reason(
             SessionStatus::Active => Status::Active,
         },
         circuit_tripped: session.trip.is_some(),
+        // `decide` denies with the name in this field, so it also serves for a failed ticket check.
         delegation_failed: failed,
         ..Facts::default()
     });
@@ -65,6 +66,7 @@ fn failed_check(
         Some("ticket_redeemed")
     } else if now >= ticket.expires_at {
         Some("ticket_expired")
+    // The call's cost has been reported or its reservation has expired, so the call is over.
     } else if call.phase != Phase::Allowed {
         Some("ticket_settled")
     } else if ticket.policy_digest != path.digest()

@@ -1,6 +1,6 @@
 //! Performance regression tests for one simple call. They limit the rows read, rows encoded,
 //! instructions and allocations. The tests compare counts instead of times, so load on the machine
-//! does not affect them.
+//! does not affect them. One optional test prints timings without asserting them.
 
 #![expect(
     clippy::unwrap_used,
@@ -186,6 +186,7 @@ fn funded_cluster() -> CountingRows {
     rows
 }
 
+/// Checks the totals against `MAX_ROWS_READ` and `ROWS_WRITTEN`, which list the expected rows.
 #[test]
 fn call_reads_and_writes_each_row_once() {
     let mut rows = funded_cluster();
@@ -194,6 +195,7 @@ fn call_reads_and_writes_each_row_once() {
     println!("one call: {reads} reads, {encoded} rows encoded");
     assert!(reads <= MAX_ROWS_READ, "one call read {reads} rows");
     assert_eq!(encoded, ROWS_WRITTEN);
+    // The figures for a whole batch are printed for information only.
     let batch_size = 100;
     let (_, reads, encoded) = rows.apply((2..2 + batch_size).map(|number| call(&session, number)).collect());
     println!("{batch_size} calls in one batch: {reads} reads, {encoded} rows encoded");
@@ -205,6 +207,7 @@ fn call_reads_and_writes_each_row_once() {
 fn long_session_does_not_scan_for_old_calls() {
     let mut rows = funded_cluster();
     let session = rows.register();
+    // A session remembers 4,096 call numbers, so the last calls push the first one out.
     for number in [1, 4_097, 4_098, 4_099] {
         rows.apply(vec![call(&session, number)]);
     }
@@ -212,7 +215,8 @@ fn long_session_does_not_scan_for_old_calls() {
 }
 
 /// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
-/// (including the ceiling), three accounts, four halts, the nonces, and the agent's scope state.
+/// (those of the agent and the organization, the default and the cluster operator's), three
+/// accounts, four halts, the nonces, and the state that the agent's sessions share.
 const MAX_ROWS_READ: usize = 17;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
 /// accounts, and the nonces.
@@ -257,8 +261,7 @@ fn workload_for_valgrind() {
 /// The number of timed batches, which follow `BATCHES` warm-up batches.
 const TIMED_BATCHES: u64 = 1_000;
 
-/// Prints the time that deciding, applying and encoding take. This does not use Criterion, which
-/// would add dependencies and features to every build for figures that no test asserts.
+/// Prints the time that deciding, applying and encoding take.
 #[test]
 #[ignore = "prints timings and does not assert them"]
 #[expect(
@@ -288,13 +291,13 @@ fn measure_decide_apply_encode() {
 
     let mut rows = funded_cluster();
     let sessions: Vec<SessionId> = (0..SESSIONS).map(|_| rows.register()).collect();
-    let (mut applying, mut encoding, mut encoded) = (Duration::ZERO, Duration::ZERO, 0);
+    let (mut total_apply_time, mut total_encode_time, mut rows_encoded) = (Duration::ZERO, Duration::ZERO, 0);
     for number in 1..=BATCHES + TIMED_BATCHES {
         let calls = sessions.iter().map(|session| rotating_tool_call(session, number));
         let (at, batch) = rows.batch(calls.collect());
         let started = Instant::now();
         let (replies, changes) = black_box(rows.compute_changes(at, &batch));
-        let applied = started.elapsed();
+        let apply_time = started.elapsed();
         assert!(replies.iter().all(is_allowed), "{replies:?}");
         let written = changes.iter().filter_map(|change| match change {
             Change::Put(_, row, _) => Some(row),
@@ -306,18 +309,18 @@ fn measure_decide_apply_encode() {
             black_box(bytes(*row));
         }
         if number > BATCHES {
-            encoding += started.elapsed();
-            applying += applied;
-            encoded += written.len();
+            total_encode_time += started.elapsed();
+            total_apply_time += apply_time;
+            rows_encoded += written.len();
         }
         rows.store_changes(changes);
     }
     let calls = u32::try_from(SESSIONS * TIMED_BATCHES).unwrap();
     println!(
         "apply ({SESSIONS} calls per batch, rows in memory): {:?} per call, of which encoding {:.1} rows takes {:?}",
-        applying / calls,
-        f64::from(u32::try_from(encoded).unwrap()) / f64::from(calls),
-        encoding / calls
+        total_apply_time / calls,
+        f64::from(u32::try_from(rows_encoded).unwrap()) / f64::from(calls),
+        total_encode_time / calls
     );
 }
 
@@ -339,6 +342,7 @@ fn is_allowed(reply: &Reply) -> bool {
 fn instructions_and_allocations_stay_within_the_baseline() {
     let (instructions, allocations) = callgrind_counts("workload_for_valgrind");
     println!("{instructions} instructions and {allocations} allocations per call");
+    // The ratio 21/20 is the tolerance of 5%.
     assert!(
         instructions * 20 <= BASELINE_INSTRUCTIONS * 21,
         "{instructions} instructions per call is more than 5% above the baseline"
@@ -377,14 +381,15 @@ fn allocations(profile: &str) -> u64 {
     let mut ids = Vec::new();
     let mut sum = 0;
     for (line, next) in profile.lines().zip(profile.lines().skip(1)) {
-        let Some((kind, function)) = line.split_once("fn=") else {
+        let Some((prefix, function)) = line.split_once("fn=") else {
             continue;
         };
         let (id, name) = function.split_once(' ').unwrap_or((function, ""));
         if ["malloc", "calloc", "realloc"].contains(&name) {
             ids.push(id);
         }
-        if kind == "c" && ids.contains(&id) {
+        // A prefix of "c" means that the line starts with `cfn=`, which is a call.
+        if prefix == "c" && ids.contains(&id) {
             let calls = next
                 .strip_prefix("calls=")
                 .and_then(|calls| calls.split(' ').next());

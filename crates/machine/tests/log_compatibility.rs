@@ -39,6 +39,7 @@ use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
+/// The number of batches in a recorded log.
 const BATCHES: usize = 600;
 
 fn directory() -> PathBuf {
@@ -75,6 +76,8 @@ fn record_log_for_current_version() {
     let steps = vec(step::step(), 1..5);
     let (mut rows, mut generator, mut now) = (Rows::new(), Generator::default(), 1_000_000_000);
     let (mut log, mut chain) = (Vec::new(), Vec::new());
+    // The first batch initializes the cluster with test guard 0. Each later batch is generated from
+    // one to four random steps.
     let mut commands = Generator::initial_commands(0);
     while log.len() < BATCHES {
         let batch = batch(log.len(), now, commands);

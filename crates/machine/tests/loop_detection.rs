@@ -1,6 +1,8 @@
 //! Runs the loop detectors on 300 short call sequences, and checks which detectors match at each
 //! step and when the circuit breaker trips. The `notes` in `loop_detection.json` describe the
 //! format of the cases.
+//!
+//! A guard is a set of limits and policy rules. The detectors' settings are part of it.
 
 #![expect(
     clippy::unwrap_used,
@@ -16,6 +18,7 @@ use machine::{BreakerSimulator, Guard};
 #[test]
 fn loop_detectors_match_the_table() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
+    // The second argument is the maximum nesting depth.
     let table = Value::parse(&text, 16).unwrap();
     let cases = table.field("cases").and_then(Value::as_array).unwrap();
     let mut failures = Vec::new();
@@ -75,6 +78,7 @@ fn guard(base: &str, overrides: &Value<'_>) -> Guard {
             Value::Number(text) => text.parse::<u32>().unwrap(),
             other => panic!("{name}: {other:?}"),
         };
+        // In the table, a limit of 0 disables its detector.
         let limit = || Some(number()).filter(|limit| *limit > 0);
         let flag = || matches!(value, Value::Bool(true));
         match &**name {
@@ -102,6 +106,13 @@ fn guard(base: &str, overrides: &Value<'_>) -> Guard {
 }
 
 /// Runs a case's steps and returns the result of each step, in the format of its `expect` field.
+///
+/// A step is `tool/arguments`, followed by `+` (succeeded), `~` (failed) or neither (not reported),
+/// and then by the result if it is known. A step such as `@3+r` reports the outcome of step 3 late.
+/// For example, `s/a+1 s/a~2` has two identical calls, of which the second fails.
+///
+/// The output has one comma-separated item per step. It is empty for an allowed call, and otherwise
+/// lists the matching detectors, followed by `!` if the circuit breaker trips.
 fn run(guard: &Guard, steps: &str) -> String {
     let mut session = BreakerSimulator::new(guard).unwrap();
     let mut actual: Vec<String> = Vec::new();
@@ -117,6 +128,7 @@ fn run(guard: &Guard, steps: &str) -> String {
         let result = result.map(|result| Digest::sha256(result.as_bytes()));
         if let Some(earlier) = head.strip_prefix('@') {
             let earlier: usize = earlier.parse().unwrap();
+            // An empty item means that the earlier call was allowed, so it can be reported.
             if let (Some(failed), true) = (failed, actual[earlier - 1].is_empty()) {
                 session.report(u64::try_from(earlier).unwrap(), failed, result);
             }

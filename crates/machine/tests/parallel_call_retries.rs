@@ -24,6 +24,7 @@ use machine::row::{ApprovalStatus, Key, Row};
 use machine::{Command, Guard, ToolLimit};
 use proptest::prelude::*;
 
+/// The number of parallel calls.
 const CALLS: u64 = 8;
 /// The numbers of the calls that require approval.
 const NEEDS_APPROVAL: [u64; 2] = [3, 6];
@@ -164,6 +165,8 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    // `order` has each call number three times, shuffled. `decided_at` has the positions in `order`
+    // at which an approver acts. `with_ids` is whether the calls have request IDs.
     fn each_parallel_call_is_allowed_exactly_once(
         order in Just((0..3 * CALLS).map(|index| index % CALLS + 1).collect::<Vec<_>>()).prop_shuffle(),
         decided_at in proptest::collection::vec(0..24_usize, 2),

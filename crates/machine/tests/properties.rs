@@ -1,5 +1,9 @@
 //! Property tests that apply random sequences of commands and check the state machine's guarantees
 //! after each batch. The commands use a small set of names so that they often affect the same rows.
+//!
+//! A step is a randomly generated action that becomes a command. `guard` is the index of the sample
+//! limits and rules that the cluster starts with. A hold is the budget that is reserved for an
+//! allowed call until its actual cost is reported. A halt is an engaged kill switch.
 
 #![expect(
     clippy::unwrap_used,
@@ -64,6 +68,7 @@ proptest! {
             harness.apply_steps(batch).map_err(TestCaseError::fail)?;
         }
         let mut rows = harness.rows.clone();
+        // The last argument is an arbitrary seed for the new cluster's signing key.
         restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
         prop_assert_eq!(machine::invariants::violations(&rows), [""; 0]);
         prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
@@ -74,12 +79,16 @@ proptest! {
                 (_, Some(Row::Credential(credential))) => prop_assert!(credential.console.is_none()),
                 (Row::Seal(_) | Row::ChannelCursor(_), after) => prop_assert_eq!(after, None),
                 (Row::Account(before), Some(Row::Account(after))) => {
+                    // No call holds budget any more. Only the sub-budgets (`allocated`) remain
+                    // reserved.
                     prop_assert_eq!(after.held, after.allocated.unwrap_or_default());
                     prop_assert!(after.spent >= before.spent);
                 }
                 (Row::Hold(before), Some(Row::Hold(after))) => {
+                    // The amount that was still reserved has been charged.
                     prop_assert_eq!(after.charged, before.charged.saturating_add(before.open));
                 }
+                // A halt that was engaged is still engaged.
                 (Row::Halt(before), Some(Row::Halt(after))) => prop_assert!(after.engaged >= before.engaged),
                 (Row::SharedGuard(_) | Row::Revoked(_), after) => prop_assert_eq!(after, Some(before)),
                 _ => {}
@@ -161,6 +170,7 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let steps = vec(step(), 100..150);
     let mut seen = std::collections::BTreeSet::new();
+    // Try up to 5,000 sequences, and stop as soon as every outcome has occurred.
     for guard in (0..GUARDS).cycle().take(5_000) {
         if EXPECTED_OUTCOMES.iter().all(|name| seen.contains(*name)) {
             break;

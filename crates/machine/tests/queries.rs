@@ -1,4 +1,10 @@
 //! Tests the read-only queries: pagination, tenant isolation, and the lookup of halts and guards.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. A guard is a
+//! set of limits and policy rules. A halt is an engaged kill switch. A hold is the budget that is
+//! reserved for an allowed call until its actual cost is reported. A latch is a tripped circuit
+//! breaker that also blocks other sessions of an agent or guard until an operator resets it. The
+//! number 9 that is passed to `sessions` is an arbitrary log index.
 
 #![expect(
     clippy::unwrap_used,
@@ -80,7 +86,8 @@ fn halt(engaged: bool) -> Row {
 }
 
 /// Returns rows for two organizations: acme has two agents and three sessions, and globex has one
-/// of each.
+/// of each. The rows also include guards, accounts and halts. The halt of `org/acme` is released,
+/// and all others are engaged.
 fn sample_rows() -> Table {
     let mut rows = Table::new();
     rows.insert(
@@ -393,10 +400,12 @@ fn approval_metering_encoding_is_stable() {
     let before = approval.review_bytes(&id);
     let metering = &mut approval.metering;
     (metering.model, metering.tokens, metering.exceeded_meter) = ("m".to_owned(), 7, "s".to_owned());
+    // The stored encoding is the CBOR array ["m", 7, "s"].
     assert_eq!(
         decision::hex(&minicbor::to_vec(metering).unwrap()),
         "83616d076173"
     );
+    // The reviewed details gain the same three fields, each with a 4-byte length prefix.
     assert_eq!(
         decision::hex(approval.review_bytes(&id).strip_prefix(&*before).unwrap()),
         "000000016d0000000800000000000000070000000173"
@@ -465,6 +474,7 @@ fn lists_are_unaffected_by_other_tenants_rows() {
             "pages of {limit}"
         );
     }
+    // Make sure that the comparison above was not between empty lists.
     assert!(listed_items(&acme_only, &caller, 100).len() > 16);
 }
 

@@ -5,6 +5,8 @@
 //! `PRECEDENCE` shows each ID next to its reason code, which says what the rule checks. For
 //! example, K1 is the kill switch (`run_halted`), and R5b is a call that costs more than the
 //! remaining budget (`budget_overrun`).
+//!
+//! A guard is a set of limits and policy rules. HITL is the verdict that requires human approval.
 
 #![expect(
     clippy::unwrap_used,
@@ -86,6 +88,8 @@ const PRECEDENCE: [RuleSetup; 28] = [
     RuleSetup { name: "P3 params", reason_code: "policy_violation:params_required", on_deny_eligible: true, guard: |guard| guard.require_params = true, call: |call| call.params = Params::HashOnly, ..DENY },
     RuleSetup { name: "P3 policy", reason_code: "policy:no-delete", on_deny_eligible: true, matched: |matched| matched.denied = Some(Denied { rule: RuleId::parse("no-delete").unwrap(), trips: false }), ..DENY },
     RuleSetup { name: "P3 price", reason_code: "call_limit_exceeded", guard: |guard| guard.max_call = Some(NanoUsd::new(4)), ..DENY },
+    // The fixture's earlier calls reserve 3 nanodollars, and the call under test costs 5. A limit
+    // of 3 therefore leaves nothing (R5), and a limit of 7 leaves too little (R5b).
     RuleSetup { name: "R5", reason_code: "budget_exhausted", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(3))), ..SESSION_LIMIT },
     RuleSetup { name: "R5b", reason_code: "budget_overrun", prepare: |world| world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(7))), ..SESSION_LIMIT },
     RuleSetup { name: "Q1", reason_code: "parent_guard_denied:org/acme/agent/bot-1", on_deny_eligible: true, prepare: |world| world.fund("org/acme/agent/bot-1", Limit::Suspended), ..DENY },
@@ -112,6 +116,8 @@ const RANDOM_DENIAL: RuleSetup = RuleSetup {
     reason_code: "probabilistic",
     on_deny_eligible: false,
     prepare: |world| {
+        // Leave one nanodollar of a large budget, because random denial becomes more likely as the
+        // budget runs out.
         world.fund(&world.session_account(), Limit::Amount(NanoUsd::new(1_000_000_003)));
         world.adjust(999_999_999);
     },
@@ -304,6 +310,7 @@ fn approval_overrides_only_the_sessions_own_limits() {
         );
         // Ending the session also cancels the approval.
         let also = Vec::from_iter((setup.name == "K2").then_some("hitl_transition:terminal_no_effect"));
+        // All reasons after the first are the secondary ones.
         assert_eq!(reasons(&reply).split_off(1), also, "{}", setup.name);
     }
     // The approval also overrides all of the session's own limits at once.

@@ -5,6 +5,10 @@
 //! After every command, the runner also checks that the invariants in `machine::invariants` hold,
 //! that the audit entries form a valid chain and can be replayed, and that log time has not moved
 //! backward.
+//!
+//! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A seal is a set
+//! of signatures over a range of audit entries. Log time is the cluster's clock, which the leader
+//! writes into each Raft log entry.
 
 #![expect(
     clippy::unwrap_used,
@@ -66,8 +70,10 @@ struct Script {
     index: u64,
     now: Timestamp,
     last_entry_at: Timestamp,
+    /// The last entry of the audit chain, or `None` before the first batch.
     head: Option<ChainHead>,
     entries: Vec<Entry>,
+    /// Recomputes each verdict from its audit entry, and fails if the result differs.
     replayer: audit::verdict_replay::Replayer,
     /// The IDs of sessions and approvals, in creation order. Scripts refer to them by number.
     sessions: Vec<SessionId>,
@@ -97,6 +103,7 @@ impl goldenscript::Runner for Script {
     fn run(&mut self, line: &Line, _context: &Context) -> Result<String, ScriptError> {
         let mut args = line.consume_args();
         let mut output = match line.name.as_str() {
+            // Sets the clock, as in `at 90s`.
             "at" => {
                 let offset = parse_duration(args.next_pos().ok_or("missing time")?)?;
                 self.now = Timestamp::ZERO.plus(offset);
@@ -120,6 +127,7 @@ impl goldenscript::Runner for Script {
             }
         };
         args.reject_next()?;
+        // Replace the generated IDs with short names, so that the output is readable.
         for (number, id) in self.sessions.iter().enumerate() {
             output = output.replace(id.as_str(), &format!("s{}", number + 1));
         }
@@ -274,6 +282,7 @@ impl Script {
             "register-key" => Command::RegisterKey(RegisterKey {
                 node: args.take_key("node").unwrap_or("n1").to_owned(),
                 public: match args.next_pos() {
+                    // The all-zero key is invalid, so the state machine must refuse it.
                     Some("weak") => [0; 32],
                     seed => signer(seed.unwrap_or("1"))?.public(),
                 },
@@ -468,7 +477,8 @@ impl Script {
         Ok(output)
     }
 
-    /// Restores a new cluster from the current rows, as if they were a backup.
+    /// Restores a new cluster from the current rows, as if they were a backup. `key` is the seed of
+    /// the new signing key. The output shows the old chain's last hash as `HEAD`.
     fn restore_from_backup(&mut self, key: u8) -> Result<String, ScriptError> {
         let chain = match restore::restore(&mut self.rows, self.now, key) {
             Ok(chain) => chain,

@@ -1,5 +1,12 @@
 //! Tests that a compromised node cannot forge or alter signed admin commands, either when they are
 //! applied or in an audit export (docs/internals/specification.md, section 23).
+//!
+//! A user signs an admin command with the key of a certificate. The state machine verifies the
+//! signature and records it in the audit log, so that an auditor can verify it again in an export.
+//! The cluster's trust store (`authorities`) lists the CAs that may issue these certificates.
+//!
+//! Log time is the cluster's monotonic clock, which is stored in the Raft log. In these tests, the
+//! cluster ID is `chain`.
 
 #![expect(
     clippy::unwrap_used,
@@ -42,6 +49,7 @@ const SECOND: u64 = 1_000_000_000;
 #[derive(Clone, Default)]
 struct World {
     rows: Rows,
+    /// The audit log, oldest entry first.
     chain: Vec<Entry>,
     log_index: usize,
     /// The log time of the next batch, in nanoseconds.
@@ -51,6 +59,8 @@ struct World {
 }
 
 impl World {
+    /// Returns an initialized cluster with the trust store `authorities`. The setup commands are
+    /// signed with certificates from `authority`.
     fn initialized(authority: &Authority, authorities: Option<TrustStore>) -> Self {
         let mut world = Self {
             now: 3_600 * SECOND,
@@ -78,6 +88,7 @@ impl World {
         signer.sign(command, "chain", self.now)
     }
 
+    /// Applies one command, appends its audit entries to `chain` and returns its reply.
     fn send(&mut self, command: Command) -> Reply {
         let mut batch = log_batches::batch(self.log_index, self.now, vec![command]);
         batch.clock = self.clock.map(Timestamp::from_nanos);
@@ -112,6 +123,7 @@ fn verify_export(chain: &[Entry]) -> Result<(u64, u64), SignedCommandError> {
     Ok((verifier.signed, verifier.unsigned))
 }
 
+/// Returns the principal for an identity such as `org/acme/admin/ann` or `cluster/admin/root`.
 fn principal(name: &str) -> Principal {
     let organization =
         parse_user(name).and_then(|(organization, _)| OrganizationId::parse(organization?).ok());
@@ -121,6 +133,7 @@ fn principal(name: &str) -> Principal {
     }
 }
 
+/// Returns a command that increases the budget of the organization `acme`. `id` is the request ID.
 fn grant(by: Principal, id: &str) -> Command {
     Command::GrantBudget(GrantBudget {
         by,
@@ -155,19 +168,21 @@ fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<Comma
             if let Command::Decide(decide) = &mut command {
                 decide.by.name = decide.by.name.replace("/admin/", "/approver/");
             }
-            let verb = signed_command::from_command(&command).map(|admin_command| admin_command.kind);
-            let before = verb
-                .filter(|verb| !first_by_kind.contains_key(verb))
-                .map(|verb| (verb, world.clone()));
+            // If no command of this kind has succeeded yet, save the state before the command.
+            let kind = signed_command::from_command(&command).map(|admin_command| admin_command.kind);
+            let before = kind
+                .filter(|kind| !first_by_kind.contains_key(kind))
+                .map(|kind| (kind, world.clone()));
             let signed = world.signed(authority, command.clone());
-            let (entries, reply) = (world.chain.len(), world.send(signed.clone()));
+            let (entry_count, reply) = (world.chain.len(), world.send(signed.clone()));
             assert!(!format!("{reply:?}").contains("signature is"), "{reply:?}");
-            if let Some((verb, before)) = before.filter(|_| {
-                world.chain[entries..]
+            // The command succeeded if it created an audit entry with a signature.
+            if let Some((kind, before)) = before.filter(|_| {
+                world.chain[entry_count..]
                     .iter()
                     .any(|item| item.signed_command.is_some())
             }) {
-                first_by_kind.insert(verb, (before, signed));
+                first_by_kind.insert(kind, (before, signed));
             }
             generator.learn(&world.rows, &command, &reply);
         }
@@ -182,17 +197,21 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
     assert!(signed > 500 && unsigned == 0, "{signed}, {unsigned}");
     assert!(first_by_kind.len() >= 14, "{:?}", first_by_kind.keys());
     for (verb, (mut before, original)) in first_by_kind {
-        // Only seals read earlier entries, and none of these commands is a seal.
+        // Discard the audit log, so that it contains only the entries of the command under test.
+        // None of these commands reads earlier entries.
         before.chain.clear();
-        let entries = |command: Command| {
+        // Returns the audit entries that a command creates, except for records of denied access.
+        let entries_created_by = |command: Command| {
             let mut world = before.clone();
             world.send(command);
             world.chain.retain(|entry| entry.kind != Kind::AccessDenied);
             world.chain
         };
-        let (intended, mut unsigned) = (entries(original.clone()), original.clone());
+        let (intended, mut unsigned) = (entries_created_by(original.clone()), original.clone());
         let signature = unsigned.by_mut().unwrap().signature.take();
-        assert_eq!(entries(unsigned.clone()), [], "{verb}");
+        assert_eq!(entries_created_by(unsigned.clone()), [], "{verb}");
+        // Flip each bit of the encoded command in turn, and attach the original signature. The
+        // changed command must have either no effect or exactly the effect of the original.
         let bytes = machine::row::bytes(&unsigned);
         for bit in 0..bytes.len() * 8 {
             let mut bytes = bytes.clone();
@@ -204,7 +223,7 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
                 continue;
             };
             changed.by_mut().unwrap().signature.clone_from(&signature);
-            let actual = entries(changed.clone());
+            let actual = entries_created_by(changed.clone());
             assert!(
                 actual.is_empty() || actual == intended,
                 "{changed:?}\nfor {original:?}"
@@ -221,6 +240,7 @@ fn forged_commands_in_an_export_are_detected() {
         |entry| entry.operator_id.push('x'),
         |entry| entry.request_id.push('x'),
         |entry| entry.chain_id.push('x'),
+        // Change the signing time, which the signed text contains in a line `at <nanoseconds>`.
         |entry| {
             entry.signed_command = entry
                 .signed_command
@@ -252,6 +272,8 @@ fn forged_commands_in_an_export_are_detected() {
             );
         }
         assert_eq!(verifier.push(original), Ok(()));
+        // A second copy of the entry is a replay. A membership change is exempt, because it has no
+        // request ID and is legitimately recorded again if its reply was lost.
         let expected_error = (verb != CommandKind::ChangeMembers).then_some(SignedCommandError::Replayed);
         assert_eq!(verifier.push(original).err(), expected_error, "{verb}");
     }
@@ -265,6 +287,7 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         grant(principal(name), "g")
     });
     let tenant = "org/globex/admin/cem";
+    // Each case is an invalid command and a part of the expected error message.
     let rows = [
         (make_command(ROOT), "is not signed"),
         (
@@ -315,6 +338,7 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
     for (command, expected_text) in rows {
         world.assert_rejected(command, expected_text);
     }
+    // A signature is valid for 300 seconds. Sending it twice succeeds, but takes effect only once.
     let (command, before) = (
         root.sign(make_command(ROOT), "chain", now - 300 * SECOND),
         world.chain.len(),
@@ -329,6 +353,8 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         "a replayed command must have no effect"
     );
 
+    // Revoke the signer's public key. A certificate's revocation keys are `serial/<number>` and
+    // `spki/<hash of the public key>`, in that order.
     let key_name = revocation_keys(&root.certificate).remove(1);
     let revoke = Command::SetRevocation(SetRevocation {
         by: principal("cluster/admin/eve"),
@@ -346,7 +372,8 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
         "revoked (spki/",
     );
 
-    // Move log time two years ahead. The signature is accepted once the clocks are correct again.
+    // Move log time two years ahead, past the certificate's expiry. A signature is accepted again
+    // once the leader's wall clock and the signing time are correct.
     let root = authority.issue(ROOT);
     world.now += 730 * 86_400 * SECOND;
     world.assert_rejected(
@@ -364,18 +391,21 @@ fn signature_is_bound_to_user_role_cluster_and_time() {
 #[test]
 fn ca_change_needs_a_signer_trusted_before_and_after() {
     let (old, new) = (Authority::new(), Authority::new());
+    // The cluster starts without a trust store. Even the command that sets one must be signed.
     let mut world = World::initialized(&old, None);
     world.assert_rejected(set_authorities(old.trust_store(), "a"), "not signed");
     assert_eq!(
         world.rejection(world.signed(&old, set_authorities(old.trust_store(), "a"))),
         None
     );
+    // Replacing the old CA in one step fails, because neither signer is trusted by both stores.
     for signer in [&old, &new] {
         world.assert_rejected(
             world.signed(signer, set_authorities(new.trust_store(), "b")),
             "not issued by a command-signing CA",
         );
     }
+    // Trust both CAs, and exempt some users from signing.
     let mut both = old.trust_store();
     both.certificates.push(new.certificate.clone().into());
     both.signing_exempt = vec!["cluster/admin/r*".into(), "org/acme/approver/*".into()];
@@ -394,8 +424,10 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
         grant(principal("org/acme/approver/ada"), "d"),
         "role does not permit",
     );
+    // Even an exempt user must sign a change of the CAs.
     world.assert_rejected(set_authorities(new.trust_store(), "e"), "not signed");
 
+    // A user of the new CA can now remove the old one.
     assert_eq!(
         world.rejection(world.signed(&new, set_authorities(new.trust_store(), "e"))),
         None
@@ -407,6 +439,8 @@ fn ca_change_needs_a_signer_trusted_before_and_after() {
     assert_eq!(verify_export(&world.chain), Ok((3, 5)));
 }
 
+/// In the web console, a key that the browser derives from the session's secret signs commands. The
+/// cluster accepts that key only if the user's own signature authorized the session.
 #[test]
 fn browser_key_signs_only_during_a_signed_console_session() {
     let authority = Authority::new();
@@ -444,6 +478,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         BTreeSet::from_iter(opened.map(|item| world.rejection(item))),
         [None].into()
     );
+    // Reject an unauthorized session, the keys of other credentials, and a missing credential.
     world.assert_rejected(
         browser_signed("d", grant(with_credential("d"), "g")),
         "not signed",
@@ -461,6 +496,7 @@ fn browser_key_signs_only_during_a_signed_console_session() {
         world.rejection(browser_signed("b", grant(with_credential("b"), "g"))),
         None
     );
+    // After the user signs out, the browser key is no longer accepted.
     let end = EndConsole {
         by: principal(ROOT),
         user: principal(ROOT),
@@ -475,7 +511,9 @@ fn browser_key_signs_only_during_a_signed_console_session() {
     assert_eq!(verify_export(&world.chain), Ok((6, 1)));
 }
 
-/// An attacker who has a node's key can send any command that needs no signature.
+/// An attacker who has a node's key can send any command that needs no signature, such as a
+/// revocation. The two-person rule means that two users are needed to undo a revocation. The
+/// attacker must not be able to remove that requirement by revoking the same identity without it.
 #[test]
 fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     let authority = Authority::new();
@@ -490,7 +528,7 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     };
     world.assert_rejected(Command::OpenConsole(open), "role does not permit");
 
-    let make_command = |by: Principal, key_name: &str, revoke, two_person, id: &str| {
+    let set_revocation = |by: Principal, key_name: &str, revoke, two_person, id: &str| {
         Command::SetRevocation(SetRevocation {
             by,
             revocation_key: format!("org/acme/operator/{key_name}"),
@@ -506,6 +544,7 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
         || principal("org/acme/admin/ann"),
         || Principal::cluster_wide("org/acme/admin/x"),
     );
+    // Each case is an identity and its revocations in order, as (revoker, `two_person`).
     let cases = [
         ("olga", [(ann(), true), (attacker(), false)]),
         ("omar", [(attacker(), false), (ann(), true)]),
@@ -513,11 +552,14 @@ fn unsigned_commands_cannot_break_the_export_or_two_person_rule() {
     for (key_name, revocations) in cases {
         for (by, two_person) in revocations {
             assert_eq!(
-                world.rejection(make_command(by, key_name, true, two_person, "revoke")),
+                world.rejection(set_revocation(by, key_name, true, two_person, "revoke")),
                 None
             );
         }
-        let restore = world.signed(&authority, make_command(ann(), key_name, false, false, "restore"));
+        let restore = world.signed(
+            &authority,
+            set_revocation(ann(), key_name, false, false, "restore"),
+        );
         assert!(
             matches!(world.send(restore), Reply::NeedsSecondApprover(_)),
             "{key_name}"

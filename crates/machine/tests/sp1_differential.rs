@@ -8,6 +8,13 @@
 //! The cases come from two sources: this file, and the 10,000 cases published with the reference
 //! implementation. A published case is skipped if the API would reject it or if rows cannot
 //! represent it.
+//!
+//! PreExec is the command with which an agent asks whether it may call a tool. The verdict is
+//! ALLOW, DENY or HITL (a human must approve the call). The core takes *facts*, which are plain
+//! input values, whereas the state machine reads *rows*, which are the records of its state. A
+//! *nonce* identifies one attempt to execute a call. A *transition* is SP/1.0's description of an
+//! approver's decision, and it is *bound* to a call if it names that call's nonce and parameter
+//! digest.
 
 #![expect(
     clippy::unwrap_used,
@@ -37,8 +44,9 @@ type Rows = BTreeMap<Key, Row>;
 /// The reason for skipping a case: the API would reject it, or rows cannot represent it.
 type SkipReason = &'static str;
 
-/// A nonce that no case uses, and the number of the call under test.
+/// A nonce that no case uses.
 const FRESH_NONCE: u64 = 1 << 40;
+/// The number of the call under test. Call 1 is the earlier call that requested approval, if any.
 const CALL_NUMBER: u64 = 2;
 
 #[test]
@@ -103,6 +111,7 @@ fn pre_exec_matches_the_core_for_every_reason() {
     assert_eq!(reasons.len(), 20, "{reasons:?}");
 }
 
+/// One JSON case per line, in the same format as the published cases.
 const BUILT_IN_CASES: &str = r#"
 {"config":{},"state":{},"call":{"tool_name":"t","params":{},"nonce":1},"expected_verdict":"ALLOW","expected_reason":"within_thresholds"}
 {"config":{},"state":{},"call":{"tool_name":"t","params":[1],"nonce":1},"expected_verdict":"DENY","expected_reason":"policy_violation:malformed_input"}
@@ -129,6 +138,7 @@ const BUILT_IN_CASES: &str = r#"
 /// Runs one case and checks the reply. Returns the verdict's reason, or the reason for skipping the
 /// case.
 fn run_case(cluster: &Rows, line: &str) -> Result<String, SkipReason> {
+    // The second argument limits the nesting depth.
     let case = Value::parse(line.as_bytes(), 256).expect(line);
     let request = case.field("call");
     let params = request.and_then(|call| call.field("params"));
@@ -231,6 +241,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
         // Represent an approval that is not bound to any call as an approval ID without a row.
         if !unbound {
             let approval = approval(transition, facts, &call)?;
+            // While the approval request is undecided, the call under test is a retry of call 1.
             if approval.status.is_open() {
                 call.call_number = 1;
                 call.approval = None;
@@ -250,6 +261,7 @@ fn guard(facts: &Facts<'_>) -> Guard {
     }
 }
 
+/// Returns a session whose circuit breaker and previous call match the facts.
 fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
     Session {
         trip: facts.circuit_tripped.then_some(Trip {
@@ -291,6 +303,7 @@ fn account(facts: &Facts<'_>) -> Result<Option<Account>, SkipReason> {
         _ if threshold => return Err("a threshold on a negative budget"),
         _ => Limit::Suspended,
     };
+    // An account stores the spent amount, so derive it from the remaining amount.
     let spent = granted.max(NanoUsd::ZERO).checked_sub(available).unwrap();
     if spent.is_negative() {
         return Err("a threshold on a budget whose remainder exceeds its initial amount");
@@ -360,6 +373,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         findings: None,
         metering: Box::default(),
     };
+    // Skip the case unless the stored approval converts back to an equivalent transition.
     let stored = approval.transition(Timestamp::from_nanos(1));
     if normalized(&stored, facts) == normalized(transition, facts) {
         Ok(approval)
@@ -413,6 +427,7 @@ fn normalized(transition: &Transition, facts: &Facts<'_>) -> Transition {
     normalized
 }
 
+/// Returns an approving decision that is not bound to any call.
 fn unbound_transition() -> Transition {
     Transition {
         decision: HumanDecision::Approve,
@@ -471,6 +486,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));
 }
 
+/// Marks a nonce as used. Each `Nonces` row is a bitmap of 256 nonces in four 64-bit words.
 fn mark_nonce_seen(rows: &mut Rows, nonce: u64) {
     let mut nonces = Nonces::default();
     let (word, bit) = (usize::try_from(nonce >> 6 & 3).unwrap(), 1_u64 << (nonce & 63));
@@ -485,6 +501,8 @@ fn pre_exec(rows: &Rows, call: PreExec) -> VerdictReply {
     }
 }
 
+/// Applies one command without modifying `rows`. Returns its reply and the changes that it would
+/// make.
 fn run(rows: &Rows, command: Command) -> (Reply, Vec<Change>) {
     let batch = Batch {
         proposed: Timestamp::from_nanos(1),

@@ -4,6 +4,11 @@
 //! This file also tests behavior that must be the same in every version: batch metadata (the
 //! authenticating node and the state digest), seals, stored replies and guard digests. The Makefile
 //! runs it a second time with the `next-version` feature.
+//!
+//! A batch is the list of commands in one Raft log entry, and it names the version under which it
+//! was proposed. This binary supports the versions from `OLDEST` to `VERSION`. A seal contains the
+//! signatures for a range of audit entries. A guard is a set of limits and policy rules, and a halt
+//! is an engaged kill switch.
 
 #![expect(
     clippy::unwrap_used,
@@ -23,6 +28,7 @@ use machine::{
     ApplyInput, Batch, Change, Command, Guard, Overlay, Position, Refusal, Reply, Scope, VERSION, apply,
 };
 
+/// The Raft IDs of the cluster's members.
 const MEMBERS: [u64; 3] = [3, 5, 8];
 
 /// An in-memory state machine and its audit log.
@@ -45,6 +51,8 @@ impl World {
         self.send_with_nodes(version, commands, Vec::new())
     }
 
+    /// Applies one batch and returns its replies. `authenticated_by_node` names the node that
+    /// authenticated each command, in the same order as `commands`.
     fn send_with_nodes(
         &mut self,
         version: u32,
@@ -113,6 +121,7 @@ fn activate(version: u32, members: &[u64]) -> Command {
     })
 }
 
+/// Returns a simple command that creates one audit entry. The tests use it as an arbitrary command.
 fn membership_change(change: &str) -> Command {
     Command::RecordMembership(RecordMembership {
         by: root(),
@@ -160,6 +169,7 @@ fn invalid_version_activations_are_rejected() {
         members: MEMBERS.to_vec(),
     });
     let is_rejected = |reply: &Reply| matches!(reply, Reply::Refused(Refusal::Precondition(_)));
+    // These activate the current version, go back, skip a version and omit a member.
     for command in [
         activate(OLDEST, &MEMBERS),
         activate(OLDEST - 1, &MEMBERS),
@@ -228,7 +238,8 @@ fn unsupported_version_is_a_version_fault_not_corruption() {
     let actual = fault.to_string();
     assert!(actual.contains(&format!("version {needs}")), "{actual}");
     assert!(!actual.contains("damaged"), "{actual}");
-    // The binary must also stop instead of rejecting an activation that newer nodes may apply.
+    // A binary that does not support the next version must stop when it is activated. It must not
+    // reject the activation, because newer nodes may apply it and the states would then diverge.
     let fault = World::initialized().send(OLDEST, vec![activate(OLDEST + 1, &MEMBERS)]);
     assert_eq!(fault.is_err(), OLDEST == VERSION, "{fault:?}");
     let mut empty = World::default();
@@ -250,6 +261,7 @@ fn audit_entries_record_the_authenticating_node() {
         .iter()
         .map(|entry| entry.authenticated_by_node.as_str())
         .collect();
+    // The first entry belongs to the command that initialized the cluster.
     assert_eq!(names, ["", "n2", "", ""]);
 }
 
@@ -281,6 +293,7 @@ fn seal_with_an_invalid_signature_is_rejected() {
 
 #[test]
 fn state_digest_is_independent_of_batch_grouping() {
+    // Returns the state digest before and after applying two batches.
     let digests = |in_one_overlay: bool| {
         let mut world = World::initialized();
         let digest = |world: &World| world.rows.chain().unwrap().unwrap().state;
@@ -339,7 +352,8 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
         })
     };
     let mut world = World::initialized();
-    // The last two requests are retries.
+    // Each case is a request ID, whether the halt was already engaged before that request, and the
+    // length of the halt's history in the reply. The last two requests are retries.
     for (id, already_engaged, history_length) in [
         ("a", false, 1),
         ("b", true, 2),
@@ -359,6 +373,7 @@ fn engage_reply_includes_the_halt_but_the_stored_reply_does_not() {
             "{id}"
         );
     }
+    // The replies that are stored for retries of `a`, `b` and `c` must omit the halt.
     let is_stored_without_halt = |row: &Row| match row {
         Row::IdempotencyRecord(recorded) => matches!(&recorded.reply, StoredReply::Reply(reply)
             if matches!(&**reply, Reply::Halt(reply) if reply.halt.is_none())),
@@ -407,6 +422,7 @@ fn guard_digests_are_stable() {
 /// After a restore, the new audit log must contain the body of every guard that a verdict can cite.
 #[test]
 fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
+    // Each value of `calls` gives the guard a different digest.
     let put = |scope: &str, calls: u32| {
         Command::PutGuard(machine::command::PutGuard {
             by: root(),
@@ -435,6 +451,7 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     let digests_before_restore = Vec::from_iter(world.entries.drain(..).map(|entry| entry.policy_digest));
     assert_eq!(digests_before_restore.len(), 129);
     world.entries = restore::restore(&mut world.rows, Timestamp::from_nanos(world.index), 1).unwrap();
+    // Replace two guards before the timers have finished recording them.
     world
         .send(VERSION, vec![put("org/o100", 2), put("org/o226", 3)])
         .unwrap();
@@ -458,5 +475,6 @@ fn restore_records_each_guard_once_even_if_it_is_replaced_meanwhile() {
     for digest in digests_before_restore {
         assert_eq!(bodies.iter().filter(|body| digest == body.as_bytes()).count(), 1);
     }
+    // No guard is still waiting to be recorded.
     assert_eq!(world.rows.cluster().unwrap().unwrap().unrecorded_from, None);
 }

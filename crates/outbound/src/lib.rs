@@ -93,6 +93,8 @@ impl HttpClient {
     /// Fails if the file cannot be read or contains no valid certificate.
     pub fn new(ca: Option<&Path>, allow_private_addresses: bool) -> Result<Self, CaError> {
         let ca_error = |reason: &dyn fmt::Display| CaError {
+            // Without a CA file, only the TLS configuration can fail, so the error names "tls"
+            // instead.
             file: ca.unwrap_or(Path::new("tls")).to_owned(),
             reason: reason.to_string(),
         };
@@ -139,11 +141,13 @@ impl HttpClient {
             _ => return Err(invalid_url()),
         };
         let authority = parts.uri.authority().cloned().ok_or_else(invalid_url)?;
+        // An IPv6 address is enclosed in brackets in a URL, but not in a lookup or a TLS name.
         let host = authority.host().trim_start_matches('[').trim_end_matches(']');
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
         let name = ServerName::try_from(host.to_owned()).map_err(|_not_a_name| invalid_url())?;
         let host_header = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| invalid_url())?;
         parts.headers.insert(HOST, host_header);
+        // The HTTP/1.1 request line contains only the path and the query.
         let path = parts.uri.path_and_query().cloned();
         parts.uri = path.map(Into::into).unwrap_or_default();
         let request = Request::from_parts(parts, Full::new(Bytes::from(body)));
@@ -166,6 +170,7 @@ impl HttpClient {
     }
 }
 
+/// Sends one request on an open connection, and reads the response up to the size limit.
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,

@@ -1,4 +1,4 @@
-//! Classifies IP addresses as public or private, for SSRF protection.
+//! Classifies IP addresses as public or private, to prevent server-side request forgery (SSRF).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,14 +19,22 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
     let [a, b, c, _] = address.octets();
     !matches!(
         (a, b, c),
+        // The current network, a private network, loopback, and multicast or reserved addresses.
         (0 | 10 | 127 | 224.., _, _)
+            // Carrier-grade NAT.
             | (100, 64..=127, _)
+            // Link-local addresses.
             | (169, 254, _)
+            // Private networks.
             | (172, 16..=31, _)
             | (192, 168, _)
+            // Benchmarking.
             | (198, 18 | 19, _)
+            // IETF protocol assignments (192.0.0.0/24) and documentation (192.0.2.0/24).
             | (192, 0, 0 | 2)
+            // 6to4 relays.
             | (192, 88, 99)
+            // Documentation.
             | (198, 51, 100)
             | (203, 0, 113)
     )

@@ -38,7 +38,7 @@ pub struct Backup {
     data: SnapshotData,
     /// The head of the audit log when the backup was taken.
     pub head: ChainHead,
-    /// The log time of the last command that the backup includes.
+    /// The cluster's clock (log time) at the last command that the backup includes.
     pub time: Timestamp,
     /// The state machine version that was active.
     pub version: u32,
@@ -68,8 +68,9 @@ impl Backup {
         if <[u8; 32]>::from(hasher.finalize()) != data.info().sha256 {
             return Err(reject(BackupError::Contents(SnapshotError::Checksum)));
         }
-        // The cluster row and the chain row have the lowest keys, so they are the first two
-        // records.
+        // The first two records are the cluster row, which has the version and the time, and the
+        // chain row, which has the head of the audit log. They come first because they have the
+        // lowest keys.
         let first = data.chunk(0).and_then(|chunk| snapshot::records(&chunk.bytes));
         let first = first.map(|(records, _)| records).unwrap_or_default();
         let mut rows = first.iter().map(|op| match op {
@@ -103,6 +104,7 @@ impl Backup {
 fn diagnose_footer(file: &Path) -> BackupError {
     let mut end = [0; MAGIC.len()];
     let read = File::open(file).and_then(|mut file| {
+        // Read the last 8 bytes, which is the length of `MAGIC`.
         file.seek(SeekFrom::End(-8))?;
         file.read_exact(&mut end)
     });
@@ -162,6 +164,7 @@ impl RestoreTarget {
         data_dir.open_log()?.write(&log, Durability::Synced)?;
         data_dir.set_cluster_id(&restore.chain_id)?;
         // The log cannot reproduce this state, so joining nodes need a snapshot.
+        // The row cache has a capacity of 0, because building a snapshot does not use it.
         let current = CurrentState::new(StateDb::new(state, 0), Some(log_id), Progress::default());
         snapshot::build(&current, &data_dir)?;
         fail_point!(RestoreDone);

@@ -8,6 +8,9 @@
 //! - An enum variant is one byte, and these bytes increase in declaration order.
 //!
 //! All of these bytes are part of the storage format. Never reuse one for another purpose.
+//!
+//! A row is one record of the replicated state, and each variant of `Key` is a table. The `machine`
+//! crate, which defines `Key`, documents what each table contains.
 
 use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,

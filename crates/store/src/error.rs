@@ -63,7 +63,7 @@ pub enum StoreError {
     Busy(&'static str),
     /// Storing the parameters of a pending call would exceed a size limit.
     #[error(
-        "cannot store {0} bytes of parameters for a pending call: the limit for one call, one organization or this \
+        "cannot store {0} bytes of parameters for a call that is waiting for approval: the storage limit for a single call, for the organization or for this \
          node would be exceeded"
     )]
     PendingParamsLimit(usize),
@@ -133,7 +133,8 @@ pub enum SnapshotError {
     /// A record starts with this unknown keyspace tag.
     #[error("a record has the unknown tag {0}")]
     UnknownTag(u8),
-    /// The snapshot cannot be installed because it is not a file.
+    /// The snapshot has no file that could be moved into place, for example because it is a
+    /// placeholder without contents.
     #[error("the snapshot is not stored in the data directory")]
     NotAFile,
 }
@@ -165,24 +166,27 @@ pub enum BackupError {
     Version(Fault),
 }
 
-/// The reason why audit entries from a peer were not added to the archive.
+/// The reason why audit entries from a peer were not added to the archive. A node fills the gaps in
+/// its archive from newest to oldest, one signed range of entries (a seal) at a time. The number in
+/// each variant is the sequence number of an entry.
 #[derive(Debug, thiserror::Error)]
 pub enum BackfillError {
-    /// The seal ends at this entry, which is not the end of the newest gap.
+    /// The received range ends at this entry, which is not the newest entry that the node lacks.
     #[error(
-        "the received entries end at entry {0}, but this node fetches missing entries from newest to oldest, and that is not the newest one that it lacks"
+        "the peer sent the wrong range: the range ends at entry {0}, but must end at the newest entry that this node is missing"
     )]
     NotMissing(u64),
-    /// The seal starts at this entry, which the node already has.
+    /// The received range starts at this entry, which the node already has.
     #[error("the received entries start at entry {0}, which this node already has")]
     Overlap(u64),
-    /// The entries that end at this entry do not link to the node's hash chain.
-    #[error("the received audit entries up to sequence {0} do not match this node's hash chain")]
+    /// The received range, which ends at this entry, does not link to the node's hash chain.
+    #[error("the received audit entries up to sequence {0} do not match the hashes in this node's audit log")]
     OtherChain(u64),
     /// The seal's key is unknown or a signature is invalid.
     #[error(transparent)]
     Seal(#[from] audit::Error),
-    /// The signing key was registered after this entry, and it is not the first key.
+    /// The signing key was registered after this entry. Only the cluster's first key may sign
+    /// entries that precede its registration, because the log starts before any key is registered.
     #[error("entry {0} is signed with a key that was registered only after that entry")]
     LateKey(u64),
 }

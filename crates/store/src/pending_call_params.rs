@@ -104,7 +104,8 @@ impl PendingParams {
         Self(Arc::new(Mutex::new(Inner::new(Backend::Memory(BTreeMap::new())))))
     }
 
-    /// Stores parameters, replacing any that have the same approval and kind.
+    /// Stores parameters. Any earlier ones with the same approval and kind are deleted first, even
+    /// if this call then fails.
     ///
     /// # Errors
     /// Fails if a size limit would be exceeded or if the file cannot be written.
@@ -231,14 +232,15 @@ impl Inner {
     }
 }
 
+/// Returns `<approval ID>.call` or `<approval ID>.<digest of the successor>` in `dir`.
 fn file_path(dir: &Path, (approval, kind): &(ApprovalId, ParamsKind)) -> PathBuf {
     // An approval ID is a safe file name: it has only letters, digits, dots and hyphens, and it
     // does not start with a dot.
     dir.join(format!("{approval}.{}", kind.suffix()))
 }
 
-/// Reads and parses a file. Returns `None` if it is unreadable, or if its name or first line is
-/// invalid.
+/// Reads a file, and returns its key, its organization and the parameters. Returns `None` if it is
+/// unreadable, or if its name or first line is invalid.
 fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8>)> {
     let name = path.file_name()?.to_str()?;
     let (approval, suffix) = name.rsplit_once('.')?;
@@ -247,6 +249,7 @@ fn read(path: &Path) -> Option<((ApprovalId, ParamsKind), OrganizationId, Vec<u8
     let (organization, bytes) = text.split_at_checked(end)?;
     let organization = OrganizationId::parse(std::str::from_utf8(organization).ok()?).ok()?;
     let approval = ApprovalId::parse(approval).ok()?;
+    // Skip the newline that ends the organization ID.
     let bytes = bytes.get(1..)?;
     let kind = match suffix {
         "call" => ParamsKind::Call,

@@ -4,6 +4,15 @@
 //! `caller` parameter is the authenticated identity that sent the request. They do not check that
 //! the caller is authorized. Each fails with a [`ValidationError`] that names the first invalid
 //! field.
+//!
+//! Most commands carry a fingerprint, which is a hash of the request's fields. The cluster uses it
+//! to distinguish a retry from a different request that reuses the same `request_id`.
+//!
+//! A *scope*, such as `org/acme`, names what a request applies to. A *halt* is an engaged kill
+//! switch, and the *halt epoch* is a counter of kill switch changes. An *account* is a budget, and
+//! a *hold* is the part of it that is reserved for a running call. A *guard* is a set of limits and
+//! policy rules. A *session* is one run of an agent. The `two_person` flag means that two users are
+//! needed to undo a halt or a revocation.
 
 pub mod approval;
 pub mod dry_run;
@@ -151,7 +160,10 @@ pub fn set_budget(
         Some(NewLimit::Unlimited(())) => Limit::Unlimited,
         Some(NewLimit::Suspended(())) => Limit::Suspended,
         Some(NewLimit::Meter(_) | NewLimit::RemoveMeter(_)) | None => {
-            return reject("limit", "must be one of amount_nanos, unlimited and suspended");
+            return reject(
+                "limit",
+                "must set one of the fields `amount_nanos`, `unlimited` or `suspended`",
+            );
         }
     };
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
@@ -194,7 +206,8 @@ pub fn grant_budget(
     })
 }
 
-/// Parses a `Budgets.Adjust` request.
+/// Parses a `Budgets.Adjust` request, which corrects an account's spending by a positive or
+/// negative amount.
 pub fn adjust_budget(
     message: &proto::BudgetsAdjustRequest,
     caller: Principal,
@@ -246,7 +259,8 @@ pub fn set_meter(
     }))
 }
 
-/// Parses a `Budgets.Allocate` request.
+/// Parses a `Budgets.Allocate` request, which reserves a part of an account's budget (an
+/// allocation) for one named guard.
 pub fn allocate(
     message: &proto::BudgetsAllocateRequest,
     caller: Principal,
@@ -266,7 +280,8 @@ pub fn allocate(
     })
 }
 
-/// Parses a `Budgets.Return` request.
+/// Parses a `Budgets.Return` request, which gives an allocation back to the account that it came
+/// from.
 pub fn return_allocation(
     message: &proto::BudgetsReturnRequest,
     caller: Principal,
@@ -333,7 +348,7 @@ fn above_zero(field: &'static str, nanos: i64) -> Result<NanoUsd, ValidationErro
     match money::exact(field, nanos)? {
         NanoUsd::ZERO => reject(
             field,
-            "must be above 0; to set no limit use unlimited, and to block spending use suspended",
+            "must be above 0; use `unlimited` to remove the limit, or `suspended` to block spending",
         ),
         amount => Ok(amount),
     }
@@ -360,6 +375,7 @@ pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result
     })
 }
 
+/// Parses the `scope` and `config` fields of a request that writes a guard.
 pub(crate) fn scoped_guard(
     scope: &str,
     config: Option<&GuardConfig>,
@@ -370,7 +386,7 @@ pub(crate) fn scoped_guard(
     Ok((scope, guard))
 }
 
-/// Converts a stored guard to a message.
+/// Converts a stored guard to a message, leaving `updated_by` and `updated_at_ns` empty.
 pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
     proto::Guard {
         scope: scope.to_string(),
@@ -442,7 +458,8 @@ pub fn session_command(
     })
 }
 
-/// Parses a `Sessions.ClearLabels` request.
+/// Parses a `Sessions.ClearLabels` request. A label marks a session that has, for example, read
+/// untrusted data.
 pub fn clear_labels(
     message: &proto::SessionsClearLabelsRequest,
     caller: Principal,
@@ -522,6 +539,8 @@ pub fn reinstate(
     )
 }
 
+/// Builds the command that revokes (`revoke` is `true`) or reinstates an identity. `revocation_key`
+/// is an identity name, a certificate's `serial/<number>` or a public key's `spki/<hash>`.
 fn set_revocation(
     request_id: &str,
     revocation_key: &str,
@@ -652,7 +671,7 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
 
 // --- Cluster ---
 
-/// Parses a `Cluster.RetireKey` request.
+/// Parses a `Cluster.RetireKey` request, which retires a key that signs the audit log.
 pub fn retire_key(
     message: &proto::ClusterRetireKeyRequest,
     caller: Principal,

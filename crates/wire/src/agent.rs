@@ -4,6 +4,13 @@
 //! about them, such as their digest, become part of the command, so the parameters never enter the
 //! Raft log. Responses are also filtered here, because an agent sees less about a verdict than an
 //! operator does.
+//!
+//! An agent opens a session with Register. It sends PreExec before each tool call to get a verdict
+//! (ALLOW, DENY, or HITL if a human must approve), and PostExec afterward to report the cost. These
+//! messages belong to SP/1.0, the published protocol that Haltgate implements and extends. A
+//! *guard* is a set of limits and policy rules, and a *halt* is an engaged kill switch. A
+//! *fingerprint* is a hash of a request's fields, which a retry with the same `request_id` must
+//! match.
 
 pub mod labels;
 pub mod session;
@@ -231,7 +238,9 @@ fn optional_name(field: &'static str, text: &str) -> Result<Option<String>, Vali
 
 /// The facts about a call's parameters, together with their parsed value.
 struct Inspected<'m> {
+    /// The digest of the canonical parameters, or `None` if they are malformed.
     digest: Option<Digest>,
+    /// Whether the parameters are inspectable, opaque, malformed or given only as a digest.
     params: Params,
     numbers: Vec<Number>,
     value: Option<Value<'m>>,
@@ -291,6 +300,7 @@ pub fn post_exec(
     caller: Principal,
 ) -> Result<PostExec, ValidationError> {
     let session = session_id(&message.session_id)?;
+    // A report identifies its call either by the call's request ID or by its number.
     let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
     if call.is_none() {
         above_zero("call_number", message.call_number)?;
@@ -307,6 +317,7 @@ pub fn post_exec(
     // zero. If it is absent and no cost is reported, the state machine computes the cost from the
     // token counts and the model's prices. Without token counts, it charges the amount that was
     // reserved.
+    // `model` is the model whose prices to use, so it is set only if `cost_known` is absent.
     let (actual, model) = match message.cost_known {
         Some(false) => (None, None),
         Some(true) => (Some(reported.unwrap_or(NanoUsd::ZERO)), None),
@@ -326,7 +337,7 @@ pub fn post_exec(
     if message.partial && request.is_none() {
         return reject(
             "request_id",
-            "is required for a partial report, so that a retry is not charged twice",
+            "is required for a partial cost report, so that a retry is not charged twice",
         );
     }
     Ok(PostExec {
@@ -399,7 +410,8 @@ fn report_fingerprint(
 pub struct ParsedHeartbeat {
     /// The session to keep alive.
     pub session: SessionId,
-    /// The remaining budget according to the agent. It is used only to detect drift.
+    /// The remaining budget according to the agent. It is used only to detect a difference (drift)
+    /// from the cluster's balance.
     pub reported_remaining: NanoUsd,
 }
 
@@ -443,6 +455,7 @@ fn has_invisible_marks(text: &str) -> bool {
 
 /// Returns whether a word contains both ASCII characters and a homoglyph from another script.
 fn mixes_look_alikes(word: &str) -> bool {
+    // A character is foreign if it is not in the same script as the Latin letter `a`.
     let is_foreign = |c: &char| !format!("a{c}").as_str().is_single_script();
     let looks_ascii =
         |c: char| skeleton(c.encode_utf8(&mut [0; 4])).all(|prototype| prototype.is_ascii_alphabetic());
@@ -522,7 +535,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         }
         .into(),
         human_readable_reason: match &reply.blocked_by {
-            // The `#` in the name of the blocking scope identifies it as a meter.
+            // A meter is a usage limit per calendar period. Only the name of a meter contains `#`.
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }
@@ -573,6 +586,7 @@ pub fn heartbeat_ack(
     halt_reason: Option<String>,
     now: Timestamp,
 ) -> proto::HeartbeatAck {
+    // Tolerate a difference of one nano-USD, because the agent reports a rounded double.
     let drift = available
         .is_some_and(|available| available.nanos().abs_diff(heartbeat.reported_remaining.nanos()) > 1);
     proto::HeartbeatAck {

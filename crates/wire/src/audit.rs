@@ -5,6 +5,9 @@
 //!
 //! The messages come from two protobuf packages. `shackle` belongs to the SP/1.0 protocol and
 //! defines the audit entry, and `proto` is Haltgate's own audit service.
+//!
+//! The entries form a hash chain. A seal has one signature for each entry in its range, and a chain
+//! signature that covers the whole range. A checkpoint is a signed Merkle tree head of the log.
 
 use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};

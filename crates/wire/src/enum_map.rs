@@ -26,6 +26,7 @@ macro_rules! map_enums {
             Ok(match parse_enum(field, value)? { $(proto::$message::$message_variant => $domain::$domain_variant,)* })
         }
 
+        // This implementation allows the enum to be a field of a guard (a set of limits and rules).
         impl Setting<i32> for $domain {
             fn read(field: &'static str, wire: i32, _: Self) -> Result<Self, ValidationError> {
                 $read(field, wire)
@@ -38,6 +39,7 @@ macro_rules! map_enums {
     )*};
 }
 
+// Each entry is: to_protobuf from_protobuf DomainEnum ProtobufEnum { Domain = Protobuf, ... }
 map_enums! {
     deny_reason read_deny_reason DenyReason DenyReason {
         Unspecified = Unspecified, BudgetExhausted = BudgetExhausted, MaxRepeatExceeded = MaxRepeatExceeded,

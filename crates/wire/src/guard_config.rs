@@ -5,6 +5,9 @@
 //! Guard files in TOML and JSON are deserialized directly into `GuardConfig`, using serde
 //! attributes that `build.rs` adds. A key that a file omits takes its value from
 //! [`default_config`].
+//!
+//! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
+//! and repeated failures. The default guard is the one that a node's configuration defines.
 
 mod breakers;
 mod catalog;
@@ -52,6 +55,7 @@ macro_rules! settings {
             let proto::GuardConfig { $($field_name $(, $extra_field)*),* } = config.clone();
             let defaults = Guard::default();
             Ok(Guard {
+                // `$field_name` is the message field that errors refer to.
                 $($setting: Setting::read(stringify!($field_name), ($field_name $(, $extra_field)*), defaults.$setting)?,)*
             })
         }
@@ -65,6 +69,7 @@ macro_rules! settings {
     };
 }
 
+// Each entry is `field of Guard = fields of GuardConfig`.
 settings! {
     version = version;
     budget = budget_usd;
@@ -140,6 +145,7 @@ pub fn keys() -> BTreeMap<String, bool> {
         .collect()
 }
 
+/// Parses a list of tool name patterns.
 fn tools(field: &'static str, texts: &[String]) -> Result<Vec<ToolPattern>, ValidationError> {
     texts.iter().map(|text| tool(field, text)).collect()
 }
@@ -157,6 +163,7 @@ fn patterns(field: &'static str, texts: &[String]) -> Result<Vec<Pattern>, Valid
     texts.iter().map(|text| pattern(field, text)).collect()
 }
 
+/// Converts each item of a list to a string.
 fn texts<'t, T: ToString + 't>(list: impl IntoIterator<Item = &'t T>) -> Vec<String> {
     list.into_iter().map(T::to_string).collect()
 }

@@ -1,9 +1,9 @@
 //! Conversion between the floating-point numbers in messages and the integers that are used
 //! internally.
 //!
-//! SP/1.0 represents amounts and ratios as doubles. Replicas must compute identical results, so the
-//! rest of Haltgate uses only integers: nano-USD for amounts and parts per billion for ratios
-//! (docs/internals/specification.md, section 5).
+//! The agent protocol (SP/1.0) represents amounts and ratios as doubles. Replicas must compute
+//! identical results, so the rest of Haltgate uses only integers: nano-USD for amounts and parts
+//! per billion for ratios (docs/internals/specification.md, section 5).
 
 use decision::{NanoUsd, PerBillion};
 

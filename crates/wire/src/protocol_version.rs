@@ -1,4 +1,5 @@
-//! Negotiation of the SP/1.0 protocol version between a client and this server.
+//! Negotiation of the protocol version between a client and this server. The protocol is the
+//! SHACKLE Protocol (SP), which agents use to call Haltgate.
 
 use std::fmt;
 

@@ -133,6 +133,7 @@ pub trait ServerStreaming: prost::Message + Clone + Default + 'static {
     type Reply: prost::Message + Default + 'static;
 }
 
+/// Generates the `Rpc` enum, its routes and the message trait implementations from the table.
 macro_rules! declare {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*

@@ -1,5 +1,9 @@
 //! Tests the conversion of admin commands (`haltgate.admin.v1`) and audit messages
 //! (`haltgate.audit.v1`).
+//!
+//! A halt is an engaged kill switch, a guard is a set of limits and policy rules, and a meter is a
+//! usage limit per calendar period. A seal contains the signatures for a range of audit entries. A
+//! request's fingerprint (`payload`) is the hash that a retry must match.
 
 use audit::{Entry, Kind, Seal, Signer, link, seal};
 use decision::{DenyReason, NanoUsd, OrganizationId, Timestamp, Verdict};
@@ -38,6 +42,7 @@ fn engage() -> proto::HaltsEngageRequest {
 
 #[test]
 fn halt_requests_report_invalid_field() {
+    // Each row is the field that must be reported, or `None` if the request is valid, and a change.
     let rows: [(Option<&str>, Change<proto::HaltsEngageRequest>); 16] = [
         (None, |_| {}),
         (None, |engage| engage.scope = "global".to_owned()),
@@ -219,6 +224,7 @@ fn page_size_and_token_are_validated() {
             "{size} {token}"
         );
     }
+    // Each row is a scope, a page token (`ORG/AGENT/SESSION`) and the invalid field, if any.
     let rows = [
         ("", "", None),
         ("org/acme", "acme/bot-1/ses_1", None),
@@ -255,6 +261,8 @@ fn page_size_and_token_are_validated() {
     }
 }
 
+/// The epoch counts kill switch changes. This halt was released at epoch 3, engaged at epoch 5 and
+/// engaged again at epoch 6, so it has been in effect since epoch 5.
 #[test]
 fn halt_reports_epoch_of_first_engagement() {
     let change = |engaged, at, epoch| HaltChange {
@@ -303,6 +311,7 @@ fn available_amount_is_set_only_for_numeric_limit() {
         held: NanoUsd::new(5),
         ..Account::new(limit)
     };
+    // Each row is a limit, the expected available amount and the expected overdraft.
     let rows = [
         (Limit::Amount(NanoUsd::new(20)), Some(8), 0),
         (Limit::Amount(NanoUsd::new(10)), Some(-2), 2),
@@ -372,6 +381,7 @@ fn entries_seals_and_keys_round_trip() {
         assert_eq!(wire_audit::entry(&message).unwrap(), *entry);
         assert_eq!(message.signature, seal.signature(entry.sequence).unwrap());
         assert_eq!(message.key_id, signer.key_id());
+        // Only the last of the three sealed entries carries the chain signature.
         assert_eq!(message.chain_signature.is_empty(), entry.sequence != 3);
     }
     assert_eq!(wire_audit::seal(&wire_audit::seal_message(&seal)).unwrap(), seal);
@@ -416,6 +426,7 @@ fn malformed_audit_entry_is_rejected() {
 
 #[test]
 fn audit_range_is_validated() {
+    // Each row is the requested (from, to, follow), and the parsed range or the invalid field.
     let rows = [
         ((0, 0, false), Ok((1, None, false))),
         ((5, 9, false), Ok((5, Some(9), false))),
@@ -442,6 +453,7 @@ fn invalid_meter_reports_its_field() {
     use wire::proto::haltgate::admin::v1::Meter;
     let valid = Meter {
         name: "daily".to_owned(),
+        // The protobuf values 1 and 3 mean USD and one day.
         unit: 1,
         period: 3,
         offset_minutes: -840,

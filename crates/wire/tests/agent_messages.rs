@@ -1,4 +1,7 @@
 //! Tests the parsing of agents' requests and the content of their responses (`shackle.v1`).
+//!
+//! An agent sends PreExec to ask whether it may call a tool, and PostExec to report the call's
+//! cost.
 
 use std::collections::HashMap;
 
@@ -69,6 +72,7 @@ fn map_with_entries(pairs: usize) -> HashMap<String, String> {
         .collect()
 }
 
+/// Returns a map with one entry, whose key and value have the given lengths.
 fn map_with_sizes(key: usize, value: usize) -> HashMap<String, String> {
     HashMap::from([("k".repeat(key), "v".repeat(value))])
 }
@@ -145,6 +149,7 @@ fn valid_pre_exec_is_accepted() {
 
 #[test]
 fn estimate_is_read_from_either_unit() {
+    // Each row is the estimate in USD, the estimate in nano-USD and the expected result.
     let rows = [
         (0.0, None, None),
         (-0.0, None, None),
@@ -257,6 +262,8 @@ fn invalid_doubles_are_rejected_in_every_field() {
 fn parameters_are_classified_and_hashed() {
     let digest = |text: &[u8]| Digest::sha256(text);
     let canonical = digest(b"{\"a\":1}");
+    // Each row is the parameters, the digest that the agent sends, the expected classification and
+    // the expected digest.
     let rows = [
         (&b"{\"a\":1}"[..], None, Params::Inspectable, Some(canonical)),
         (b" { \"a\" : 1 } ", None, Params::Inspectable, Some(canonical)),
@@ -496,6 +503,8 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
     }
 }
 
+/// If the budget is low, calls can be denied at random (a probabilistic denial). The agent must not
+/// be able to distinguish this from an exhausted budget.
 #[test]
 fn response_has_one_reason_and_hides_probabilistic_denial() {
     let rows = [

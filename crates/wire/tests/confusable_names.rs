@@ -83,6 +83,7 @@ fn agent() -> Principal {
 #[test]
 fn variant_spellings_are_rejected_or_limited() {
     let tool = || ToolPattern::parse("pay").unwrap();
+    // Give the tool `pay` a price and a repeat limit, and require approval (HITL) for it.
     let guard = Guard {
         prices: Prices {
             tools: vec![ToolPrice {
@@ -129,6 +130,7 @@ fn variant_spellings_are_rejected_or_limited() {
     }
     println!("{rejected} rejected, {limited} limited");
     assert_eq!(rejected + limited, PAY_VARIANTS.len());
+    // At least the five spellings that differ only in case must be accepted and limited.
     assert!(limited >= 5);
 }
 

@@ -1,5 +1,7 @@
 //! Tests that a guard converts without loss between its protobuf message, its TOML or JSON file and
 //! its domain type, and that invalid guards are rejected.
+//!
+//! A guard is a set of limits and policy rules for agents.
 
 #![expect(
     clippy::unwrap_used,
@@ -86,7 +88,7 @@ fn rules() -> Vec<Rule> {
     ]
 }
 
-/// Returns a guard in which every setting differs from its default.
+/// Returns a guard in which almost every setting differs from its default.
 fn fully_configured_guard() -> Guard {
     let window = Some(Window {
         duration: DurationNs::from_secs(10),
@@ -219,8 +221,8 @@ fn guard_round_trips_through_message() {
     for original in guards() {
         assert_eq!(guard(&guard_config(&original)).unwrap(), original);
     }
-    // In an empty message, SP/1.0's limits are disabled and Haltgate's extensions have their
-    // defaults.
+    // In an empty message, the limits of the base protocol (SP/1.0) are disabled, and Haltgate's
+    // extensions have their defaults.
     let empty = Guard {
         max_repeat_calls: None,
         error_amplification: false,
@@ -270,6 +272,7 @@ fn omitted_keys_take_default_values() {
 
 #[test]
 fn guard_file_with_typo_is_rejected() {
+    // Each row is an invalid file and a part of the expected error message.
     let rows = [
         ("budget = 5.0", "budget"),
         ("hitl_mode = \"sometimes\"", "never, on_deny"),
@@ -404,6 +407,8 @@ fn malformed_guard_reports_invalid_field() {
     }
 }
 
+/// `on_deny_rules` lists the built-in rules that may require approval instead of denying a call.
+/// Section 7 of docs/internals/specification.md defines their codes, such as R5.
 #[test]
 fn on_deny_rules_accepts_only_eligible_rules() {
     let parse = |name: &str| {

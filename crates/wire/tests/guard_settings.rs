@@ -4,6 +4,9 @@
 //! Most numbers, ratios and booleans are tested automatically, on the assumption that 0 disables a
 //! limit, that a smaller value is tighter, and that `true` is tighter. Any other setting needs an
 //! entry in `values`.
+//!
+//! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
+//! and repeated failures.
 
 #![expect(
     clippy::unwrap_used,
@@ -150,6 +153,7 @@ fn all_keys() -> Vec<String> {
     let breakers = defaults.as_object().unwrap().keys().cloned();
     // This key is not serialized if it is empty, as it is by default.
     let breakers = breakers.chain(["polling_tools".to_owned()]);
+    // `keys` omits these, because the default guard cannot have them.
     let others = ["version", "parent_guard_id", "agents"].map(str::to_owned);
     keys()
         .into_keys()
@@ -174,6 +178,7 @@ fn guard_with(key: &str, value: &Value) -> Guard {
     guard(&config).unwrap_or_else(|invalid| panic!("{key} {value}: {invalid}"))
 }
 
+/// Returns `first` after it has been tightened with the settings of `second`.
 fn tightened(first: &Guard, second: &Guard) -> Guard {
     let mut combined = first.clone();
     combined.tighten(second);

@@ -82,8 +82,10 @@ fn requests_with_id() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-/// Checks that `rows` covers every field of a message and that each change has the expected effect.
-/// Removes the message from `unchecked`.
+/// Checks that `rows` covers every field of the message `name`, and that each change to `base` has
+/// the expected effect. `request` parses a message into its request ID and fingerprint (`payload`).
+/// `unchecked` maps the remaining messages to their fields, and this function removes `name` from
+/// it.
 fn check_fields<M: Clone + Debug>(
     unchecked: &mut BTreeMap<String, BTreeSet<String>>,
     name: &str,
@@ -249,6 +251,8 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.actual_cost_usd = 1.0
             }),
             ("success", Changed, |message| message.success = true),
+            // Only the presence of a known error pattern, such as "timeout", affects the
+            // fingerprint.
             ("error_message", Unchanged, |message| {
                 message.error_message = text("in other words")
             }),
@@ -354,6 +358,8 @@ fn check_session_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ("SessionsResumeRequest", SessionAction::Resume),
         ("SessionsTerminateRequest", SessionAction::Terminate),
     ] {
+        // These three messages have the same fields, so [session ID, justification] stands for
+        // them.
         let base = [text("ses_1"), text("test")];
         let request = |[session_id, justification]: &[String; 2]| {
             let command = wire::admin::SessionCommand {

@@ -31,8 +31,10 @@ fn rpc_table_matches_proto_files() {
     assert_eq!(listed.len(), Rpc::ALL.len(), "each RPC must have a unique route");
     for rpc in Rpc::ALL {
         assert_eq!(Rpc::from_route(rpc.route()), Some(*rpc));
+        // A route is the path with a leading slash.
         assert_eq!(format!("/{}", rpc.path()), rpc.route());
     }
+    // This service exists, but it has no such method.
     assert_eq!(Rpc::from_route("/haltgate.admin.v1.Halts/Forget"), None);
 }
 

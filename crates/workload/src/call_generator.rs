@@ -1,7 +1,10 @@
-//! The call generator.
+//! Generates the tool calls of the benchmark.
 //!
 //! Each connection has its own seeded pseudorandom sequence. 95% of the calls go to healthy
 //! sessions and must be allowed. The rest go to sessions in which they must be denied.
+//!
+//! A session is one run of an agent. Each call has a call number, which increases within its
+//! session, and a nonce, which a session may use for only one allowed call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,6 +100,7 @@ pub struct Calls {
     connection: u64,
     connections: u64,
     run_id: u64,
+    /// The number of calls that this generator has produced.
     sequence: u64,
     first_call_number: u64,
     /// The number of calls made in each healthy session that this connection owns.
@@ -116,6 +120,7 @@ impl Calls {
         hot: bool,
         shared: Arc<SharedCounters>,
     ) -> Self {
+        // Seed the generator from the repetition and the connection, using SplitMix64's constants.
         let rng_state = repeat.wrapping_mul(0x9E37_79B9_7F4A_7C15)
             ^ connection.wrapping_add(1).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -157,21 +162,27 @@ impl Calls {
             97..=98 => Pool::Tripped,
             _ => Pool::Replay,
         };
+        // The replay pool repeats a nonce that was used during setup. Other nonces combine the run,
+        // the connection and a counter, which makes them unique.
         let nonce = match pool {
             Pool::Replay => 1,
             _ => self.run_id << 48 | self.connection << 36 | self.sequence,
         };
+        // Choose a session. Each healthy session belongs to one connection, the one whose number is
+        // the session's index modulo `connections`. All connections share the other sessions.
         let shared_session = (session_random >> 16) % OTHER_SESSIONS;
-        let stride = (HEALTHY_SESSIONS / self.connections).max(1);
-        let owned_session = ((session_random >> 16) % stride) * self.connections + self.connection;
-        let (session, shared) = match pool {
+        let sessions_per_connection = (HEALTHY_SESSIONS / self.connections).max(1);
+        let owned_session =
+            ((session_random >> 16) % sessions_per_connection) * self.connections + self.connection;
+        let (session, shared_counter) = match pool {
             Pool::Healthy if self.hot => (0, Some(&self.shared.hot)),
             Pool::Healthy => (owned_session % HEALTHY_SESSIONS, None),
             Pool::Exhausted => (shared_session, self.shared.counter(0, shared_session)),
             Pool::Tripped => (shared_session, self.shared.counter(1, shared_session)),
             Pool::Replay => (shared_session, self.shared.counter(2, shared_session)),
         };
-        let previous_calls = match shared {
+        // Count the call in its session, to obtain the call number.
+        let previous_calls = match shared_counter {
             Some(counter) => counter.fetch_add(1, Ordering::Relaxed),
             None => {
                 let calls = self.owned_counters.entry(session).or_insert(0);
@@ -194,6 +205,8 @@ impl Calls {
 }
 
 impl SharedCounters {
+    /// Returns a session's counter. `pool` is 0 for the exhausted pool, 1 for the tripped pool and
+    /// 2 for the replay pool.
     fn counter(&self, pool: usize, session: u64) -> Option<&AtomicU64> {
         self.by_pool.get(pool)?.get(usize::try_from(session).ok()?)
     }

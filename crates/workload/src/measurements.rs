@@ -24,8 +24,12 @@ pub struct Measurements {
 }
 
 impl Measurements {
-    /// Checks the verdict of a call whose latency is measured from `due_at`. The call is counted
-    /// only if that time is after the warm-up, which ends at `start`.
+    /// Records the verdict and latency of a call that has just completed. Calls from the healthy
+    /// pool must be allowed and all others must be denied. Any other verdict is a mismatch. `None`
+    /// means that the target makes no decisions, and counts as allowed.
+    ///
+    /// The latency is measured from `due_at`, the time at which the call was due to be sent. The
+    /// call is counted only if that time is after the warm-up, which ends at `start`.
     pub fn record(&mut self, pool: Pool, verdict: Option<Verdict>, due_at: Instant, start: Instant) {
         let allows = verdict.as_ref().is_none_or(|verdict| verdict.allows);
         // A wrong verdict invalidates the run even during the warm-up.
@@ -43,13 +47,13 @@ impl Measurements {
             &mut self.denied
         };
         *count = count.saturating_add(1);
-        self.latencies_us.push(microseconds(due_at));
+        self.latencies_us.push(microseconds_since(due_at));
     }
 
     /// Records a call that was rejected because of overload, unless it was due during the warm-up.
     pub fn record_rejection(&mut self, due_at: Instant, start: Instant) {
         self.rejections_us
-            .extend((due_at >= start).then(|| microseconds(due_at)));
+            .extend((due_at >= start).then(|| microseconds_since(due_at)));
     }
 
     /// Records a failed call.
@@ -106,7 +110,7 @@ impl Measurements {
     }
 }
 
-fn microseconds(due_at: Instant) -> u64 {
+fn microseconds_since(due_at: Instant) -> u64 {
     u64::try_from(due_at.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 

@@ -1,4 +1,9 @@
-"""The authorization logic that all framework adapters share."""
+"""The authorization logic that all framework adapters share.
+
+An adapter connects an agent framework to Haltgate. It uses `Authorizer` to request a verdict before
+each tool runs, and to report the outcome afterward. A session is one run of an agent. A session is
+halted when an operator engages the kill switch for it, and its running tools should then stop.
+"""
 
 from __future__ import annotations
 

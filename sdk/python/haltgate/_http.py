@@ -20,7 +20,8 @@ from haltgate._trace import traceparent
 
 StrPath = str | os.PathLike[str]
 
-# The largest legitimate response contains a successor's parameters, which are limited to 64 KiB.
+# The largest legitimate response contains the parameters of a call that an approver has edited,
+# which are limited to 64 KiB.
 _MAX_BODY_BYTES = 1 << 20
 
 
@@ -123,7 +124,7 @@ def verify_node_certificate(certificate: Any) -> None:
     """
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind == "URI" and name.startswith("spiffe://") and name.split("/")[3:4] != ["node"]:
-            raise ConnectionError(f"the server's identity {name} is not a Haltgate node")
+            raise ConnectionError(f"the server is not a Haltgate node: its identity is {name}")
 
 
 class HttpProtocol:

@@ -2,6 +2,9 @@
 
 Reporting must not delay the agent, so reports are queued in an `Outbox` and retried by worker
 threads. An optional `Journal` stores unsent reports on disk, so that they survive a crash.
+
+A report tells the cluster whether an allowed tool call succeeded and what it cost. In this module,
+the term also covers a request to end a session.
 """
 
 from __future__ import annotations

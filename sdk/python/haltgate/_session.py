@@ -5,8 +5,15 @@ stream on a background thread. `BaseCall` takes one call from authorization to i
 `Signature` maps a function's arguments to call parameters for the clients' `guard` decorators.
 
 Methods that need a response from the cluster return `Steps`, which each client executes with its
-own kind of I/O (see `haltgate._client_logic`). Yielding a number from such a method sleeps for that many
-seconds.
+own kind of I/O (see `haltgate._client_logic`). Yielding a number from such a method sleeps for that
+many seconds.
+
+A session is one run of an agent, and a verdict is the cluster's decision about one tool call:
+ALLOW, DENY or HITL (a person must approve the call). An allowed call reserves budget, called a
+hold, until its outcome is reported. A report can add labels to the session, which record, for
+example, that it has read untrusted data. A halt is an engaged kill switch. In the names of
+decorators, "guard" means to authorize a function; elsewhere, a guard is a set of rules in the
+cluster.
 """
 
 from __future__ import annotations
@@ -210,6 +217,7 @@ class BaseSession(Generic[CallType]):
         self._watcher.notify(listener)
 
     def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
+        """Queues an outcome report. One with labels is also kept for `_decide` to send."""
         request = outcome_request(session_id, call_id, outcome)
         if outcome.get("labels"):
             self._label_reports[session_id, call_id] = request

@@ -2,6 +2,10 @@
 
 Sessions depend on `Transport` and not on the public client classes. The asyncio client also uses a
 `Transport`, for the work that runs on background threads.
+
+The outbox is the queue of outcome reports that are sent in the background. `Steps` is a generator
+that describes one operation without performing I/O. It yields either an `Attempt`, which is a
+request to send, or a number of seconds to sleep.
 """
 
 from __future__ import annotations

@@ -50,6 +50,7 @@ class HaltgateMiddleware(FunctionMiddleware):
                 # An approver edited the arguments.
                 context.arguments = call.params
             context.metadata[_ALLOWED_PARAMS_KEY] = to_jsonable_python(call.params)
+            # Changing the class makes the context check the arguments again when the tool starts.
             context.__class__ = _CheckedContext
             await call_next()
             call.done(result=str(context.result))

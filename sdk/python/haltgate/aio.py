@@ -1,4 +1,9 @@
-"""The asyncio client, which mirrors the synchronous client in `haltgate.client`."""
+"""The asyncio client, which mirrors the synchronous client in `haltgate.client`.
+
+A session is one run of an agent. It requests a verdict before each tool call and reports the
+outcome afterward. A halt is an engaged kill switch. The logic that both clients share is written as
+`Steps` generators, which yield either a request to send or a number of seconds to sleep.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ class AsyncHaltgate:
         journal: StrPath | None = None,
     ) -> None:
         """Creates a client. The arguments and exceptions are those of `Haltgate`."""
+        # A synchronous client holds the settings and does the work of the background threads.
         self._transport = Haltgate(
             endpoints, api_key=api_key, cert=cert, key=key, ca=ca, timeout=timeout, journal=journal
         )

@@ -1,4 +1,13 @@
-"""The synchronous client."""
+"""The synchronous client.
+
+A `Haltgate` client opens a `Session` for each run of an agent. Before each tool call, the session
+asks the cluster for a verdict: ALLOW, DENY or HITL (a person must approve the call). After an
+allowed call, it sends a report with the outcome and the cost.
+
+A guard is a set of limits and policy rules in the cluster, whereas the decorator `Session.guard`
+only makes a function request verdicts. A halt is an engaged kill switch. A successor is the
+replacement call that an approver creates by editing a call's parameters.
+"""
 
 from __future__ import annotations
 

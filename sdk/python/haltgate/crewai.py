@@ -100,6 +100,7 @@ class _Hooks(_adapter.Authorizer):
             # An approver edited the arguments. The tool receives this dict, so update it in place.
             args.clear()
             args.update(call.params)
+        # Limit the tool to one execution, and keep later hooks from changing its arguments.
         if context.tool:
             context.tool.func = _RunOnce(context.tool.func)
         context.tool_input = _read_only(args)
@@ -119,7 +120,7 @@ class _Hooks(_adapter.Authorizer):
 
 
 def _abort(*_: Any, **__: Any) -> NoReturn:
-    raise HookAborted("A hook changed authorized arguments; register it before Haltgate's guard.")
+    raise HookAborted("A hook changed authorized arguments; register that hook before guard().")
 
 
 def _read_only_type(base: type, *mutators: str) -> Any:
@@ -161,7 +162,7 @@ class _RunOnce:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._has_run:
             raise RuntimeError(
-                "The tool failed. Retrying it requires a new call that Haltgate allows."
+                "The tool failed. To retry, call the tool again so that Haltgate checks it."
             )
         self._has_run = True
         return self._function(*args, **kwargs)

@@ -84,8 +84,8 @@ class _AgentWrapper(_adapter.Authorizer):
         if isinstance(tool, FunctionTool):
             if tool._is_agent_tool and not isinstance(tool._agent_instance, _GuardedAgent):
                 raise UserError(
-                    f"the tool {tool.name} is an unguarded agent; "
-                    "create it with guard(agent, session).as_tool(...)"
+                    f"the tool {tool.name} runs an agent that is not guarded; "
+                    "create the tool with guard(agent, session).as_tool(...)"
                 )
             guarded = copy.copy(tool)
             guarded.on_invoke_tool = _GuardedInvoker(self, tool)

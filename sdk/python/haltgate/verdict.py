@@ -1,4 +1,8 @@
-"""Verdicts, and the exceptions that are raised when a tool must not run."""
+"""Verdicts, and the exceptions that are raised when a tool must not run.
+
+A session is one run of an agent. A guard is a set of limits and policy rules that the cluster
+applies to calls, and a halt is an engaged kill switch.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class Verdict:
         return self.verdict == "ALLOW"
 
     def __bool__(self) -> NoReturn:
-        raise TypeError("a Verdict has no truth value; test verdict.allowed instead")
+        raise TypeError("a Verdict cannot be used as a boolean; test verdict.allowed instead")
 
 
 @dataclass(frozen=True, slots=True)

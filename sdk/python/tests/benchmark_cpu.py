@@ -29,6 +29,7 @@ def call(session: Session, index: int) -> None:
 
 
 def grpc_operation(node: Node, cert: Path, key: Path) -> Callable[[Session, int], None]:
+    """Returns an operation that sends the same request as `ask`, but with grpcio."""
     grpc = importlib.import_module("grpc")
     proto = Path(__file__).parents[3] / "proto"
     sys.path.append(str(proto))
@@ -77,5 +78,6 @@ with Node.dev() as node:
             ("verdict with grpcio", grpc_operation(node, cert, key)),
             ("verdict and report", call),
         ):
+            # Take the median of each of the two figures across the runs.
             cpu, p50 = map(median, zip(*(measure(client, operation) for _ in range(RUNS))))
             print(f"{name}: {cpu:.3f} ms CPU, p50 {p50:.2f} ms")

@@ -128,6 +128,7 @@ class FakeNode:
                 file = connection.makefile("rb")
                 while line := file.readline():
                     method, path, _ = line.decode().split()
+                    # Read header lines up to the first empty line.
                     lines = iter(lambda: file.readline().decode().strip(), "")
                     headers = {
                         name: text.strip()
@@ -138,6 +139,7 @@ class FakeNode:
                         ReceivedRequest(method, path, headers, json.loads(body or b"null"))
                     )
                     if response is None:
+                        # Block until the client gives up and closes the connection.
                         file.read(1)
                     if not response:
                         return
@@ -164,7 +166,7 @@ class FakeNode:
 def write_certificates(directory: Path, name: str) -> Path:
     """Writes a new CA to `ca.pem`, and returns the path of a node's certificate and key."""
     now = datetime.datetime.now(datetime.timezone.utc)
-    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
+    ca_key, node_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     ca_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test CA")])
     node_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "node")])
     names: list[x509.GeneralName] = [
@@ -172,7 +174,7 @@ def write_certificates(directory: Path, name: str) -> Path:
         x509.UniformResourceIdentifier(name),
     ]
     certificates = []
-    for key, subject, is_ca in (keys[0], ca_name, True), (keys[1], node_name, False):
+    for key, subject, is_ca in (ca_key, ca_name, True), (node_key, node_name, False):
         builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
@@ -184,9 +186,10 @@ def write_certificates(directory: Path, name: str) -> Path:
             now + datetime.timedelta(days=1)
         )
         builder = builder.add_extension(x509.BasicConstraints(is_ca, None), critical=True)
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(keys[0].public_key())
+        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
         builder = builder.add_extension(issuer, critical=False)
         if is_ca:
+            # The two enabled usages are signing certificates and signing revocation lists.
             key_usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
             builder = builder.add_extension(key_usage, critical=True)
             builder = builder.add_extension(
@@ -195,10 +198,10 @@ def write_certificates(directory: Path, name: str) -> Path:
         else:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         certificates.append(
-            builder.sign(keys[0], hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+            builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
         )
     (directory / "ca.pem").write_bytes(certificates[0])
-    private_key = keys[1].private_bytes(
+    private_key = node_key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     (directory / "node.pem").write_bytes(certificates[1] + private_key)

@@ -22,6 +22,8 @@ from haltgate._http import Request, Response
 
 
 def test_response_older_than_the_attempt_timeout_is_discarded() -> None:
+    # `send` is a generator that yields an `Attempt` to send, or a delay before a retry. Each
+    # attempt may take a quarter of the timeout, so 0.3 seconds is too late and 0.2 seconds is not.
     steps = Cluster("https://node", timeout=1).send(Request("POST", "/"), lambda body: body)
     assert isinstance(next(steps), Attempt)
     assert isinstance(steps.send(Response(200, "application/json", b"{}", elapsed=0.3)), float)

@@ -53,7 +53,7 @@ def test_snippet_runs(
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     # The default timeout of one second is too short for slow CI machines.
-    monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, 8))
+    monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, timeout=8))
     try:
         exec(compile(code, page, "exec"), {"__name__": "__main__"})  # noqa: S102
     except ModuleNotFoundError as missing:

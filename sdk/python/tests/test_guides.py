@@ -52,13 +52,16 @@ SHOWN_DIRECTORY = "/home/user"
 
 BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 # A command continues after a backslash, and a loop continues until `done`.
+# Group 1 is the command, and group 2 is its expected output.
 COMMAND = re.compile(
     r"^\$ (for (?s:.*?)done|(?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)",
     re.MULTILINE,
 )
 # The values that later commands refer to: IDs, a witness's key and URL, and API key IDs.
 ID = re.compile(r"\b(?:apr|ses)_\w+|\S+\+[0-9a-f]+\+\S+|http://127\.0\.0\.1:\d+|\b[^\W_]{22}\b")
+# Values that differ between runs: words with a digit, Base64 text, hexadecimal text and key IDs.
 VARIABLE = re.compile(r"[\w+/=-]*\d[\w+/=-]*|[\w+/=]{40,}|\b[a-f]{8,}\b|\b[^\W_]{22}\b")
+# Amounts such as 0.25, but not parts of times, addresses or durations.
 MONEY = re.compile(r"(?<![\d:.])\d+\.\d\d+(?![\d.]| ?m?s\b)")
 
 # Another node on this machine may be using the default ports.
@@ -85,7 +88,7 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
         shell.start("haltgate dev", "...\nHaltgate is running\n...\n")
         shell.run(". haltgate-dev/env; . haltgate-dev/agent-env", "")
         # The node registers its signing key in the background, which affects sequence numbers.
-        shell.run("until haltgate audit key list | grep -q '[0-9]'; do sleep 0.1; done", "")
+        shell.run("until haltgate audit key list | grep '[0-9]' >/dev/null; do sleep 0.1; done", "")
 
     def run_block(block: re.Match[str]) -> str:
         kind, body = block.groups()
@@ -121,6 +124,7 @@ class Shell:
         self.scratch = scratch
         self.directory = scratch / "home"
         self.directory.mkdir()
+        # Maps each ID on the page to the ID that this run produced.
         self.ids: dict[str, str] = {}
         self.jobs = 0
         self.job_is_starting = False
@@ -175,6 +179,7 @@ class Shell:
         return self.check("the background command", expected, output)
 
     def check(self, command: str, expected: str, output: str) -> str:
+        """Compares the output with the page, and records the real IDs for later commands."""
         for shown, real in zip(ID.findall(expected), ID.findall(output), strict=False):
             self.ids.setdefault(shown, real)
         if matches(expected, output):
@@ -183,6 +188,7 @@ class Shell:
         return output
 
     def execute(self, command: str, output_file: str) -> int:
+        """Runs a command with its output redirected to a file, and returns its exit status."""
         assert self.process.stdin and self.process.stdout
         self.process.stdin.write(
             f"{command} </dev/null >{self.scratch / output_file} 2>&1; echo $?\n"
@@ -209,6 +215,7 @@ def matches(expected: str, output: str) -> bool:
     """Compares output with the page, ignoring spacing and the values that vary between runs."""
 
     def normalize(text: str) -> str:
+        # The amounts of money end up at the odd indexes, and are kept unchanged.
         parts = re.split(f"({MONEY.pattern})", text)
         parts[::2] = [VARIABLE.sub("#", part) for part in parts[::2]]
         return " ".join("".join(parts).split())

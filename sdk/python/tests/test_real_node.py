@@ -1,4 +1,9 @@
-"""Tests the SDK against a real node."""
+"""Tests the SDK against a real node.
+
+A guard is a set of limits and policy rules. A hold is the budget that an allowed call reserves
+until its cost is reported. A label marks a session, for example because it has read untrusted data,
+and a halt is an engaged kill switch.
+"""
 
 from __future__ import annotations
 
@@ -353,6 +358,7 @@ def test_no_tool_starts_after_the_node_is_killed() -> None:
         # An ALLOW that was already in flight may still have started a tool.
         assert max(start_times) - killed < 0.25
         assert [type(error) for error in errors] == [Unavailable] * 8
+        # A node that was killed leaves its data directory behind.
         shutil.rmtree(
             Path(f"/dev/shm/haltgate-dev-{node.info['grpc'].rpartition(':')[2]}"),
             ignore_errors=True,

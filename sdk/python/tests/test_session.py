@@ -1,4 +1,11 @@
-"""Tests sessions and calls against a fake node: verdicts, approvals, halts and reports."""
+"""Tests sessions and calls against a fake node: verdicts, approvals, halts and reports.
+
+`node.handler` produces the fake node's response to each verdict request, and `node.calls` records
+those requests. `node.events` is sent on the session's event stream. HITL means that a call needs
+approval, and a halt is an engaged kill switch. A successor is the replacement call that an approver
+creates by editing the parameters. A verdict is `replayed` if the node has already returned it for
+the same call ID.
+"""
 
 from __future__ import annotations
 
@@ -276,6 +283,7 @@ def event(name: str, reason: str = "") -> bytes:
 
 
 def test_pause_event_clears_a_halt(node: FakeNode, client: Haltgate) -> None:
+    # The callback runs for the second halt only if the pause has cleared the first one.
     node.events = [event("halt", "organization"), event("pause", "session"), event("halt", "drill")]
     reasons: list[str] = []
     session = client.session("run-1")
@@ -288,6 +296,8 @@ def test_pause_event_clears_a_halt(node: FakeNode, client: Haltgate) -> None:
 def test_on_halt_callback_runs_once_per_halt(
     node: FakeNode, client: Haltgate, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # The callbacks run for the first halt and for the abort. The other two halts arrive while the
+    # session is already stopped.
     first = [
         event("ready"),
         event("halt", "session"),

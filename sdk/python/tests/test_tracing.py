@@ -148,6 +148,8 @@ def test_gen_ai_attributes_are_added_after_opting_in(
     node: FakeNode, session: Session, spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_SEMCONV_STABILITY_OPT_IN", "http,gen_ai_latest_experimental")
+    # The first response says that an approver edited the call, so the client sends a replacement
+    # with the ID `call_changed`. The span must have that ID.
     node.handler = lambda request: (
         verdict_response(request)
         if len(node.calls) == 2

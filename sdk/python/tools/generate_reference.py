@@ -100,6 +100,7 @@ def render_page() -> Iterator[str]:
 
 
 def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator[str]:
+    """Yields the blocks for a class: its description, constructor, attributes and methods."""
     yield f"### `{node.name}`"
     yield from render_docstring(node)
     members = list(node.body)
@@ -129,10 +130,12 @@ def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator
 
 
 def render_signature(name: str, function: Function) -> str:
+    """Returns a signature as a code block, with one parameter per line if it is long."""
     returns = ast.unparse(function.returns) if function.returns else "None"
     if "property" in map(ast.unparse, function.decorator_list):
         return f"```text\n{name}: {returns}\n```"
     args = function.args
+    # The defaults belong to the last parameters, so pad the list at the front.
     defaults = [None] * (len(args.args) - len(args.defaults)) + list(args.defaults)
     parameters = list(map(render_parameter, args.args, defaults))
     if args.kwonlyargs:

@@ -68,7 +68,9 @@ fn valid_utf8(bytes: &[u8]) -> String {
 /// inspector must then no longer report it as harmless.
 pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
     let (text, dialects) = (valid_utf8(bytes), &INSPECTIONS[&kind]);
+    // The length of the input selects the dialect, so the fuzzer reaches all of them.
     let inspect = &dialects[bytes.len() % dialects.len()];
+    // `PROOFS` contains the signals by which an inspector declares an argument harmless.
     let is_harmless = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
     if is_harmless(&text) {
         let with_suffix = match kind {
@@ -110,6 +112,7 @@ pub fn json(bytes: &[u8]) -> Option<()> {
         (original.digest, original.opaque),
         (reparsed.digest, reparsed.opaque)
     );
+    // The results of the next two calls are unused. The calls only must not panic.
     original.numbers();
     signals(
         INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),

@@ -2,6 +2,10 @@
 //!
 //! A target panics if it finds a bug, and returns `None` if the parser rejects the input. Results
 //! that are assigned to `_` come from calls that only must not panic.
+//!
+//! An audit log consists of hash-linked entries, and a seal is the signature over a range of them.
+//! A checkpoint is a signed Merkle tree head of that log, which an external service called a
+//! witness co-signs. A guard is a set of limits and policy rules.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -32,7 +36,7 @@ fn assert_round_trips<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug
     );
 }
 
-/// Parses a PreExec request.
+/// Parses a PreExec request, which an agent sends to ask whether a tool call may run.
 pub fn pre_exec(bytes: &[u8]) -> Option<()> {
     let message = PreExecRequest::decode(bytes).ok()?;
     assert_round_trips(
@@ -85,6 +89,7 @@ pub fn snapshot(bytes: &[u8]) -> Option<()> {
     if let Ok(info) = SnapshotInfo::decode(bytes) {
         assert_eq!(SnapshotInfo::decode(&info.encode()).unwrap(), info);
     }
+    // The snapshot has one chunk, and its overall hash is the hash of the chunk's hash.
     let sha256 = *Digest::sha256(bytes).as_bytes();
     let info = SnapshotInfo {
         cluster_id: "c".to_owned(),
@@ -159,6 +164,7 @@ pub fn spiffe(bytes: &[u8]) -> Option<()> {
 pub fn checkpoint(bytes: &[u8]) -> Option<()> {
     let text = str::from_utf8(bytes).ok()?;
     _ = text.parse::<WitnessKey>();
+    // No proof may verify for a made-up leaf. The consistency check only must not panic.
     if let Some(proof) = Inclusion::parse(text) {
         let tree = (proof.checkpoint.size, proof.checkpoint.root);
         assert!(!merkle::includes(tree, proof.index, b"made up", &proof.hashes));
@@ -189,6 +195,7 @@ pub fn signed_command(bytes: &[u8]) -> Option<()> {
     }
     let proof = Proof::parse(text)?;
     authorities.check(&proof).ok()?;
+    // `signed` lists pairs whose first element is a statement. Each must equal the fixture's.
     assert!(
         proof
             .signed

@@ -3,6 +3,11 @@
 //!
 //! It follows the tables in sections 7 and 8.3 of docs/internals/specification.md and shares no
 //! code with `decide`. The inputs of a decision are called facts.
+//!
+//! A verdict is ALLOW, DENY or HITL (a person must approve the call). A nonce is a single-use
+//! number that identifies an attempt to run a call, and a digest is the hash of the call's
+//! parameters. Parameters are opaque if they cannot be inspected. An approval is terminal once it
+//! has reached a final state.
 
 use decision::Verdict::{Allow, Deny, Hitl};
 use decision::{
@@ -78,6 +83,7 @@ fn transition(t: &Transition, f: &Facts<'_>) -> VerdictAndReason {
         (is("modify") && is_original,              Deny,  "hitl_transition:superseded_original"),
         (is("approve") && t.terminal.is_some(),    Deny,  "hitl_transition:terminal_no_effect"),
         ((nonce, digest) == (None, None),          Deny,  "hitl_transition:unbound_authorization"),
+        // A nonce or digest that the decision names must equal that of the call.
         (![None, f.nonce].contains(&nonce),        Deny,  "hitl_transition:nonce_mismatch"),
         (![None, f.digest].contains(&digest),      Deny,  "hitl_transition:digest_mismatch"),
         (is("modify"),                             Allow, "hitl_transition:modify_successor"),
@@ -90,6 +96,7 @@ fn transition(t: &Transition, f: &Facts<'_>) -> VerdictAndReason {
 struct Generator<'b>(&'b [u8]);
 
 impl Generator<'_> {
+    /// Consumes one byte of the input and uses it to select a value. Missing bytes count as 0.
     fn choose<T: Copy>(&mut self, values: &[T]) -> T {
         values[usize::from(*self.0.split_off_first().unwrap_or(&0)) % values.len()]
     }

@@ -1,5 +1,8 @@
 //! Checks that all nodes have the same audit chain and that an auditor can verify it (invariants I7
 //! and I16 in `docs/internals/specification.md`).
+//!
+//! The audit chain is the log of hash-linked entries that records every verdict. Its head is the
+//! latest entry, and a seal is the signature over a range of entries.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Checks that the kill switch blocks calls from the moment that the `Engage` request returns
 //! (invariant I5 in `docs/internals/specification.md`).
+//!
+//! `Engage` starts a halt for a scope, such as an organization, and `Release` ends it. `PreExec` is
+//! the command that requests a verdict for a tool call.
 
 use std::time::Duration;
 

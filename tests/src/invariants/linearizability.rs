@@ -29,6 +29,8 @@ pub fn history_is_linearizable(history: &History) -> SimResult<usize> {
         indexes.max().unwrap_or(0)
     };
     for (attempt, reply) in history.answered() {
+        // A replayed verdict is the stored answer to an earlier attempt, so its old index is
+        // correct.
         if let Reply::Verdict(response) = reply
             && !response.replayed
             && response.position.log_index <= highest_index_before(attempt.invoked)

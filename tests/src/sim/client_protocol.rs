@@ -68,6 +68,7 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
     };
     let stored_session = node.reader().at(|view| view.session(session));
     if let Ok(Ok(Some(session))) = stored_session {
+        // Commands contain no parameters, so store placeholder bytes.
         node.pending_params()
             .put(
                 session.organization,

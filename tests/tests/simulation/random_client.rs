@@ -1,5 +1,8 @@
 //! A client that sends random commands from all kinds of principals and occasionally repeats an
 //! earlier one. It uses the generator of the state machine's property tests.
+//!
+//! A principal is the authenticated sender of a command, such as an agent or an admin. Rows are the
+//! records of the replicated state, which the generator reads to build plausible commands.
 
 use std::time::Duration;
 
@@ -19,7 +22,9 @@ use crate::step::{Step, step};
 /// How long the client waits for the effect of a command to become visible on a node.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Sends the generator's setup commands, and then random commands until the fault phase ends.
 pub async fn random_client(mut client: Client) -> SimResult {
+    // Seed proptest from the client's generator, so that the simulation stays reproducible.
     let mut seed = [0; 32];
     client.rng.fill_bytes(&mut seed);
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed);

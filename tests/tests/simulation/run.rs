@@ -3,6 +3,9 @@
 //! It has three phases. First, clients run while faults are injected, and safety is checked after
 //! every step. Next, all faults are repaired and the cluster must recover. Finally, the history and
 //! the audit chain are checked against the invariants.
+//!
+//! The history records the clients' requests and responses. The audit chain is the hash-linked log
+//! of verdicts, and its entries are sealed once the cluster has signed them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +54,7 @@ pub struct Run {
 }
 
 impl Run {
+    /// Creates a cluster with a random size and random options, one spare node, and all clients.
     pub fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let snapshot_every = [20, 60, 500][rng.random_range(0..3)];
@@ -188,6 +192,8 @@ impl Run {
         }
     }
 
+    /// Checks the final state of the members and the complete history, and returns the event
+    /// counts.
     fn check_invariants(&mut self, members: &[Node]) -> SimResult<EventCounts> {
         let chain = &invariants::chain(members[0].reader())?;
         for node in members {
@@ -237,6 +243,7 @@ impl Run {
 
 /// Returns whether a node can commit both a normal and an urgent command, and can perform a read.
 async fn is_serving(node: &Node) -> bool {
+    // `FireTimers` only processes work that is already due, so it is a harmless probe.
     let commits = async |priority| {
         node.propose(Command::FireTimers, priority, REQUEST_TIMEOUT)
             .await

@@ -73,6 +73,7 @@ fn cited_tests_exist() {
         .iter()
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
+    // A property's row starts with its ID. The threat model's rows are added without their header.
     let mut rows = table_rows(&read(SPEC), "## 19 ");
     rows.retain(|cells| cells.first().is_some_and(|cell| is_property_id(cell)));
     let numbers: BTreeSet<_> = rows.iter().filter_map(|cells| cells.first().cloned()).collect();
@@ -123,6 +124,7 @@ fn cited_tests_exist() {
 /// configuration key.
 #[test]
 fn specified_limits_match_the_code() {
+    // Collect each crate's source text, without comments and test files.
     let mut code = BTreeMap::new();
     for name in directories(&root().join("crates")).unwrap() {
         let files = rust_files_under(&root().join("crates").join(&name).join("src")).unwrap();
@@ -152,6 +154,8 @@ fn specified_limits_match_the_code() {
             ));
         }
         for (name, value) in names.iter().zip(values) {
+            // A name with a dot is a configuration key, `section.key`, which the daemon crate
+            // defines.
             let (crate_name, name) = match (name.split_once("::"), name.split_once('.')) {
                 (Some((crate_name, name)), _) => (crate_name, name),
                 (None, Some((_, key))) => ("daemon", key),

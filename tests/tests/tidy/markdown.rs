@@ -52,6 +52,7 @@ pub(crate) fn code_spans(text: &str) -> impl Iterator<Item = String> {
         })
         .collect();
     let parts: Vec<_> = unfenced_lines.join("\n").split('`').map(str::to_owned).collect();
+    // After splitting at backticks, every second part is the content of a code span.
     parts.into_iter().skip(1).step_by(2)
 }
 
@@ -113,6 +114,8 @@ pub(crate) fn parse_amounts(text: &str) -> Vec<u64> {
 pub(crate) fn defined_values(code: &str, name: &str) -> BTreeSet<u64> {
     let mut found = BTreeSet::new();
     for line in code.lines().map(str::trim) {
+        // Try three forms: `const NAME: Type = VALUE;`, `name: VALUE,` and, for an identifier type,
+        // the macro arguments `Name, "label", VALUE,`.
         let constant = line
             .split_once("const ")
             .and_then(|(_, rest)| rest.strip_prefix(name)?.split_once(" = "));
@@ -165,7 +168,8 @@ pub(crate) fn links(document: &str) -> Vec<String> {
 }
 
 /// Finds each occurrence of `opening`, which ends with `prefix`, and returns the snake-case
-/// identifier that starts with that prefix.
+/// identifier that starts with that prefix. For example, the opening `"app_` and the prefix `app_`
+/// find `app_ready` in the text `gauge("app_ready")`.
 pub(crate) fn words_after(text: &str, opening: &str, prefix: &str) -> BTreeSet<String> {
     text.split(opening)
         .skip(1)

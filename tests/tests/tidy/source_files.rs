@@ -1,51 +1,11 @@
-//! Finds the repository's files and extracts facts from their source text.
+//! Helpers for the tidy checks. They list the repository's files, and extract dependencies, byte
+//! constants and words from source text.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The top-level directories that contain Rust code.
-pub(crate) const SOURCES: [&str; 3] = ["crates", "tests", "chaos"];
-
-#[test]
-fn dependencies_are_read_from_every_kind_of_section() {
-    let manifest = "[package]\nname = \"x\"\n[dependencies]\na.workspace = true\nb = \"1\"\n# c = \"1\"\n\
-                    [dev-dependencies]\nd-e = { version = \"1\", features = [\n  \"f\",\n] }\n\
-                    [target.'cfg(unix)'.dependencies]\ng = \"1\"\n[dependencies.h]\nversion = \"1\"\n[lints]\ni = true\n";
-    assert_eq!(dependencies(manifest), ["a", "b", "d-e", "g", "h"]);
-}
-
-#[test]
-fn key_bytes_are_read_with_their_group() {
-    let code = "const A: u8 = 0x01;\npub const B: u8 = b'_';\nconst C: usize = 7;\n// group: second\nconst D: u8 = 1;\nconst E: u8 = A;\n";
-    let read: Vec<_> = key_bytes(code)
-        .into_iter()
-        .map(|key| (key.group, key.name, key.value))
-        .collect();
-    let expected = [
-        ("", "A", Some(1)),
-        ("", "B", Some(b'_')),
-        ("second", "D", Some(1)),
-        ("second", "E", None),
-    ];
-    assert_eq!(
-        read,
-        expected.map(|(group, name, value)| (group.to_owned(), name.to_owned(), value))
-    );
-}
-
-#[test]
-fn mentions_ignores_comments_and_longer_names() {
-    assert!(mentions("use rand::Rng;", "rand::"));
-    assert!(!mentions("operand::new()", "rand::"));
-    assert!(!mentions(
-        strip_comment("let x = 1; // std::time is banned"),
-        "std::time"
-    ));
-    assert!(mentions(
-        strip_comment("let url = \"http://x\"; std::time::Instant::now()"),
-        "std::time"
-    ));
-}
+pub(crate) const RUST_DIRECTORIES: [&str; 3] = ["crates", "tests", "chaos"];
 
 /// A `u8` constant that the store uses in its database keys.
 pub(crate) struct KeyByte {
@@ -56,7 +16,8 @@ pub(crate) struct KeyByte {
 }
 
 /// Returns all `u8` constants in the code. A comment `// group: name` sets the group of the
-/// constants that follow it.
+/// constants that follow it. Values must be unique only within a group, because each group is used
+/// at a different position in a database key.
 pub(crate) fn key_bytes(code: &str) -> Vec<KeyByte> {
     let mut group = String::new();
     let mut found = Vec::new();
@@ -138,7 +99,7 @@ pub(crate) fn strip_comments(code: &str) -> String {
     code.lines().map(strip_comment).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns whether the code contains the word, other than at the end of a longer identifier.
+/// Returns whether `word` occurs in the code at the start of an identifier.
 pub(crate) fn mentions(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
         let before = code.get(..at).unwrap_or_default();
@@ -157,7 +118,7 @@ pub(crate) fn relative_path(file: &Path) -> String {
 
 pub(crate) fn rust_files() -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for directory in SOURCES {
+    for directory in RUST_DIRECTORIES {
         found.extend(rust_files_under(&root().join(directory))?);
     }
     Ok(found)
@@ -207,4 +168,45 @@ pub(crate) fn files_under(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
     found.sort();
     Ok(found)
+}
+
+#[test]
+fn dependencies_are_read_from_every_kind_of_section() {
+    let manifest = "[package]\nname = \"x\"\n[dependencies]\na.workspace = true\nb = \"1\"\n# c = \"1\"\n\
+                    [dev-dependencies]\nd-e = { version = \"1\", features = [\n  \"f\",\n] }\n\
+                    [target.'cfg(unix)'.dependencies]\ng = \"1\"\n[dependencies.h]\nversion = \"1\"\n[lints]\ni = true\n";
+    assert_eq!(dependencies(manifest), ["a", "b", "d-e", "g", "h"]);
+}
+
+#[test]
+fn key_bytes_are_read_with_their_group() {
+    let code = "const A: u8 = 0x01;\npub const B: u8 = b'_';\nconst C: usize = 7;\n// group: second\nconst D: u8 = 1;\nconst E: u8 = A;\n";
+    let read: Vec<_> = key_bytes(code)
+        .into_iter()
+        .map(|key| (key.group, key.name, key.value))
+        .collect();
+    let expected = [
+        ("", "A", Some(1)),
+        ("", "B", Some(b'_')),
+        ("second", "D", Some(1)),
+        ("second", "E", None),
+    ];
+    assert_eq!(
+        read,
+        expected.map(|(group, name, value)| (group.to_owned(), name.to_owned(), value))
+    );
+}
+
+#[test]
+fn mentions_ignores_comments_and_longer_names() {
+    assert!(mentions("use rand::Rng;", "rand::"));
+    assert!(!mentions("operand::new()", "rand::"));
+    assert!(!mentions(
+        strip_comment("let x = 1; // std::time is banned"),
+        "std::time"
+    ));
+    assert!(mentions(
+        strip_comment("let url = \"http://x\"; std::time::Instant::now()"),
+        "std::time"
+    ));
 }

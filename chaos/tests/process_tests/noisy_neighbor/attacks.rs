@@ -42,6 +42,7 @@ pub fn registration(organization: &str) -> Registration {
     }
 }
 
+/// Returns a client for the attacker's agent, which uses the certificate named `agent`.
 fn hostile_client(cluster: &Cluster, node: usize) -> ShackleDaemonClient<tonic::transport::Channel> {
     ShackleDaemonClient::new(cluster.pool_on(node, "agent").channel())
 }
@@ -150,7 +151,8 @@ pub fn client_hello_for(key_exchange: &'static dyn SupportedKxGroup) -> Vec<u8> 
     hello
 }
 
-/// Opens connections from the legitimate clients' source address, and sends `payload` on each.
+/// Opens connections to three ports of a node, sends `payload` on each, and keeps the newest ones
+/// open. They come from the loopback address, which the legitimate clients also use.
 async fn connect_and_send(cluster: &Cluster, node: usize, payload: &[u8]) {
     let addresses = [cluster.endpoint(node), cluster.peer(node), cluster.http(node)];
     let mut open: Vec<TcpStream> = Vec::new();
@@ -167,8 +169,8 @@ async fn connect_and_send(cluster: &Cluster, node: usize, payload: &[u8]) {
     }
 }
 
-/// Registers a session for an attacker. It retries, because the other attack tasks can cause
-/// rejections.
+/// Registers a session as `caller` and returns its ID. It retries, because the other attack tasks
+/// can cause rejections.
 async fn open_session(cluster: &Cluster, node: usize, caller: &str, organization: &str) -> String {
     let client = cluster.client_on(node, caller);
     loop {
@@ -211,6 +213,7 @@ pub async fn foreign_sessions(cluster: Arc<Cluster>, node: usize) {
     call_in_sessions(cluster, node, move |_| foreign.clone()).await;
 }
 
+/// Sends calls in 64 parallel loops. `session` maps a running number to the session ID to use.
 async fn call_in_sessions(cluster: Arc<Cluster>, node: usize, session: impl Fn(u64) -> String) {
     let client = hostile_client(&cluster, node);
     let callers = (0..64).map(async |first: u64| {
@@ -315,9 +318,8 @@ pub async fn large_guards(cluster: Arc<Cluster>, node: usize) {
     .await;
 }
 
-/// Engages halts and terminates sessions, with the longest allowed reason and without backoff.
-/// These commands stop agents, so the node may delay them but must never reject them permanently.
-/// They have their own rate limits.
+/// Engages halts (the kill switch) and terminates sessions, with the longest allowed reason and
+/// without backoff. These commands have their own rate limits, so they are a separate attack.
 pub async fn halt_flood(cluster: Arc<Cluster>, node: usize) {
     let session = open_session(&cluster, node, "agent", "acme").await;
     let channel = cluster.pool_on(node, "hostile").channel();
@@ -345,7 +347,7 @@ pub async fn halt_flood(cluster: Arc<Cluster>, node: usize) {
     tokio::join!(halting, ending);
 }
 
-/// Returns parameters close to the size limit. Their opaque context makes the call need approval.
+/// Returns parameters close to the size limit. `"context":"opaque"` makes the call need approval.
 fn large_params(number: u64) -> String {
     format!(
         r#"{{"context":"opaque","n":{number},"pad":"{}"}}"#,
@@ -407,8 +409,8 @@ pub async fn console_flood(cluster: Arc<Cluster>, node: usize) {
     repeat_forever(32, |_| get(&page, cookie)).await;
 }
 
-/// Creates maximum-size approval requests, each in a new session, while the notification channel is
-/// slow.
+/// Creates maximum-size approval requests, each in a new session. Each one causes a notification,
+/// and the parent module configures a notification channel that is slow.
 pub async fn notification_flood(cluster: Arc<Cluster>, node: usize) {
     let client = &cluster.client_on(node, "agent");
     let send = |number| async move {

@@ -140,10 +140,13 @@ fn assert_halts_stay_fast(name: &str, flood: Flood) {
     );
 }
 
+/// The state that the attacker's tasks share.
 struct Flooder {
     address: String,
     hello: Vec<u8>,
+    /// The files for the forged certificate chain and its key.
     forged: Credentials,
+    /// The number of handshakes that have been started.
     sent: AtomicU32,
 }
 
@@ -208,6 +211,7 @@ impl Flooder {
     }
 }
 
+/// Writes the certificate chain that `Flood::Chains` describes, and the key of its leaf.
 fn write_forged_chain(files: &Credentials, cyclic: usize, unrelated: usize) {
     let issue = |name: &str, is_ca| {
         let key = KeyPair::generate().expect("the key should be generated");

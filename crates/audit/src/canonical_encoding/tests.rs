@@ -1,4 +1,8 @@
 //! Tests that the canonical encoding of an audit entry never changes and covers every field.
+//!
+//! The canonical encoding is the input for hashes and signatures. Each field is a 1-byte tag, a
+//! 4-byte length and the value. An entry's signature covers only the tags 1–13, and its hash covers
+//! all tags.
 
 use decision::hex;
 use decision::value::money::NanoUsd;
@@ -105,6 +109,7 @@ fn fields_above_116_are_encoded_only_when_set() {
         signed_command: Some("o".into()),
         ..sample_entry()
     };
+    // The three fields add the tags 120, 121 and 122 (0x78 to 0x7a), each with its length and text.
     assert_eq!(
         hex(&canonical_bytes(&extended)),
         format!(

@@ -3,6 +3,9 @@
 //! Key registrations, rotations and retirements are audit entries. A verifier can therefore start
 //! with one trusted key and learn the others from the log. A retired key remains in the ring,
 //! because its earlier signatures must still verify.
+//!
+//! A chain is one cluster's audit log, and a sequence number is the position of an entry in it. A
+//! rotation replaces a key with a new one, and must be signed by the old key.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -71,6 +74,7 @@ impl KeyRing {
             _ => return Ok(()),
         }
         let change = KeyChange::parse(&entry.detail)?;
+        // A rotation must name the key that it replaces, and a registration must not.
         if (entry.kind == Kind::KeyRotated) != change.replaces.is_some() {
             return Err(Error::KeyChangeMalformed);
         }
@@ -134,6 +138,8 @@ impl KeyRing {
         self.keys.values()
     }
 
+    /// Adds a key, or updates a known one. Fails if the key is invalid or retired, if its ID
+    /// belongs to another key, or if the ring is full.
     fn insert(&mut self, key: PublicKey) -> Result<(), Error> {
         if let Some(known) = self.keys.get(&key.key_id) {
             if known.public != key.public {

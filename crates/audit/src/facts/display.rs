@@ -1,4 +1,7 @@
 //! Human-readable formatting of fact values. This text is not hashed.
+//!
+//! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
+//! The `describe!` table below covers each type that a fact can have.
 
 use decision::facts::{Mode, Shortfall};
 use decision::policy::Hits;
@@ -9,6 +12,7 @@ use decision::{
 
 use super::CostSource;
 
+/// Formats a fact's value for display to a user.
 pub(super) trait Describe {
     fn describe(&self) -> String;
 }
@@ -40,6 +44,7 @@ macro_rules! describe {
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
     CostSource => |value| value;
+    // The policy rules that matched, and those that could not be evaluated.
     Hits => |value| match value.unevaluable {
         0 => indexes(value.matching),
         unevaluable => format!("{} not evaluated {}", indexes(value.matching), indexes(unevaluable)),
@@ -56,6 +61,7 @@ describe! {
         Mode::Enforce => "enforce",
         Mode::Observe => "observe",
     };
+    // The condition under which a call needs a person's approval.
     HitlRule => |value| match value {
         HitlRule::Never => "never".to_owned(),
         HitlRule::OnDeny => "on deny".to_owned(),
@@ -70,6 +76,8 @@ describe! {
         Status::Terminated => "terminated",
         Status::Stale => "stale",
     };
+    // An approver's decision. The successor is the replacement call if the approver edited the
+    // arguments.
     Transition => |value| format_args!(
         "{} for nonce {}, arguments {}; successor: nonce {}, arguments {}; terminal state: {}",
         value.decision,

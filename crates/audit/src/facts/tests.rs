@@ -1,4 +1,9 @@
 //! Tests of the binary encoding of the decision inputs (facts) that audit entries record.
+//!
+//! The encoding is a version byte (`01`) followed by CBOR maps, each of which starts with `bf` and
+//! ends with `ff`. Within a map, each space-separated group in these tests is a field number
+//! followed by its value. Fields that equal their baseline, which is usually the default value, are
+//! omitted.
 
 use decision::facts::Mode;
 use decision::{
@@ -70,6 +75,8 @@ fn verdict_facts_match_golden_bytes() {
         enforced,
         observed: Some(observed),
     };
+    // The three lines are the maps for the metadata, the enforced facts, and the observed facts
+    // that differ from the enforced ones.
     let bytes = from_hex(&format!(
         "01 bf 00815820{} 01616d ff \
          bf 00821903e820 0105 098202811a3b9aca00 0a1880 0b820900 0cf5 0d8203816167 0f820182f5f4 15870107f6f6f604f4 ff \

@@ -1,4 +1,9 @@
 //! Command signatures, and the proofs that connect them to a user's certificate.
+//!
+//! A statement is the text of an admin command, together with the cluster, the user and the time. A
+//! user of the CLI signs it with the key of their certificate. A browser that shows the web console
+//! has no access to that key, so the user first signs an `OpenConsole` statement that delegates
+//! signing to a browser key.
 
 use std::fmt;
 
@@ -60,6 +65,8 @@ pub struct Proof {
 impl Proof {
     /// Parses the text that `Display` writes. Returns `None` unless it is in canonical form.
     pub fn parse(text: &str) -> Option<Self> {
+        // Lines accumulate in `statement` until a `signature` line ends it. The `certificate` lines
+        // come last.
         let (mut proof, mut statement) = (Self::default(), String::new());
         for line in text.split_inclusive('\n') {
             let bytes = |encoded: &str| Base64::decode_vec(encoded.trim_end()).ok();

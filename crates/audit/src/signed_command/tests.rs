@@ -1,4 +1,7 @@
 //! Tests of the text format and the verification of signed admin commands.
+//!
+//! A proof contains a user's signed statement of a command, and the user's certificate. The trust
+//! store lists the CAs that may issue such certificates.
 
 use decision::{Timestamp, hex};
 use proptest::prelude::proptest;
@@ -32,6 +35,8 @@ fn golden_proofs_verify_for_every_key_type() {
     assert_eq!(trust_store().to_command().to_string(), AUTHORITIES);
     for text in PROOFS {
         let proof = Proof::parse(text).unwrap();
+        // `signed` contains (statement, signature) pairs. `check` returns the identifiers by which
+        // the certificate can be revoked, starting with its serial number.
         assert_eq!(proof.signed[0].0, statement);
         assert_eq!(trust_store().check(&proof).unwrap()[0], "serial/a1b");
     }

@@ -1,4 +1,9 @@
 //! The certificate authorities (CAs) for signed commands, and the verification of proofs.
+//!
+//! A user signs a statement, which is the text of an admin command with the cluster, the user and
+//! the time. A proof consists of one or more signed statements and the user's certificate chain.
+//! The certificate's key signs the first statement. For a command from the web console, each
+//! statement except the last delegates signing to a browser key, which signs the next one.
 
 use core::time::Duration;
 
@@ -165,6 +170,8 @@ impl TrustStore {
         let (der, intermediates) = chain.split_first().ok_or(SignatureError::Unreadable)?;
         let leaf = EndEntityCert::try_from(der).map_err(|_| SignatureError::Unreadable)?;
         self.check_certificate(&leaf, intermediates, last)?;
+        // Verify the first statement with the certificate's key. The proof does not name the
+        // algorithm, so try each one.
         let text = first.to_string();
         let mut results = ALGORITHMS
             .iter()

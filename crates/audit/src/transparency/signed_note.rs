@@ -3,6 +3,10 @@
 //! The formats are defined by the [C2SP](https://c2sp.org) specifications signed-note and
 //! tlog-cosignature. The latter covers *cosignatures*, with which an external witness endorses a
 //! checkpoint.
+//!
+//! A checkpoint is a signed statement of the audit log's length and Merkle root. A signature line
+//! consists of an em dash (U+2014), the key's name, and the Base64 encoding of the key hash
+//! followed by the signature.
 
 use std::fmt;
 use std::str::FromStr;
@@ -71,6 +75,8 @@ pub(crate) fn verifier_key(name: &str, kind: u8, public: &[u8; 32]) -> String {
     format!("{name}+{}+{typed_key}", hex(&key_hash(name, kind, public)))
 }
 
+/// Parses `NAME+HASH+KEY` into the name and the public key. Formatting the result again checks the
+/// hash and the signature type.
 fn parse_verifier_key(text: &str, kind: u8) -> Option<(&str, [u8; 32])> {
     let (name, rest) = text.split_once('+')?;
     let public = *Base64::decode_vec(rest.split_once('+')?.1).ok()?.last_chunk()?;
@@ -108,6 +114,7 @@ impl WitnessKey {
         lines: &'l [NoteSignature],
     ) -> Result<(&'l NoteSignature, u64), Error> {
         let verified = |line: &'l NoteSignature| {
+            // A cosignature is an 8-byte timestamp followed by the Ed25519 signature.
             let (time, signature) = line.signature.split_first_chunk()?;
             let time = u64::from_be_bytes(*time);
             verifies(&self.public, &cosigned_message(time, body), signature).then_some((line, time))

@@ -3,6 +3,10 @@
 //! A witness runs outside the cluster and remembers the last checkpoint that it cosigned. It
 //! cosigns a new one only with a consistency proof, so it never endorses a fork or a rollback. The
 //! formats are defined by the [C2SP](https://c2sp.org) specifications tlog-witness and tlog-proof.
+//!
+//! A checkpoint is a signed statement of the audit log's length and Merkle root. A consistency
+//! proof shows that a newer tree only appends to an older one, and an inclusion proof shows that a
+//! tree contains an entry.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -119,7 +123,7 @@ pub enum WitnessError {
     #[error("malformed add-checkpoint request")]
     Malformed,
     /// The checkpoint has an unexpected origin.
-    #[error("this witness monitors a different audit log")]
+    #[error("cannot cosign the checkpoint: this witness monitors a different audit log")]
     OtherChain,
     /// The checkpoint lacks enough valid signatures by current keys of distinct nodes.
     #[error("too few nodes have signed the checkpoint with keys that this witness knows")]
@@ -129,7 +133,9 @@ pub enum WitnessError {
     #[error("{0}")]
     SizeMismatch(u64),
     /// The checkpoint does not extend the witness's latest checkpoint.
-    #[error("the consistency proof does not connect the previous checkpoint to this one")]
+    #[error(
+        "cannot cosign the checkpoint: the consistency proof does not show that the new checkpoint extends the last one that this witness signed"
+    )]
     Inconsistent,
 }
 
@@ -164,6 +170,8 @@ impl Witness {
         if old_size > checkpoint.size {
             return Err(WitnessError::Malformed);
         }
+        // A tree is a (size, root) pair. Before its first checkpoint, the witness knows the empty
+        // tree.
         let latest_tree = latest.map_or((0, Frontier::default().root()), Checkpoint::tree);
         if old_size != latest_tree.0 {
             return Err(WitnessError::SizeMismatch(latest_tree.0));

@@ -1,4 +1,7 @@
 //! Arguments of `api-key`, `identity`, `pki`, `command-signing` and `console`.
+//!
+//! An identity is the authenticated name of an agent, a user, a node or a sidecar. A sidecar is a
+//! proxy that may act as several agents of one organization.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! Arguments of `audit`, `witness` and `explain`.
+//!
+//! The audit log is a chain of entries that are linked by hashes and signed by the nodes. Its chain
+//! ID identifies it. A checkpoint is a signed statement of the log's size and Merkle root. A
+//! witness is an external service that co-signs a checkpoint only if it extends the previous one.
+//! C2SP is the project that specifies the proof and witness formats.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -259,6 +264,7 @@ pub struct Explain {
     pub remote: Option<RemoteArgs>,
 }
 
+/// Makes the certificate options unnecessary with `--file`, which needs no connection.
 fn make_credentials_optional_with_file(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "ca" | "cert" | "key" => arg.required(false).required_unless_present("file"),

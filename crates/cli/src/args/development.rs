@@ -1,4 +1,8 @@
 //! Arguments of `dev`, `local-cluster`, `bench` and `conformance`.
+//!
+//! In the benchmark, a preset is a predefined set of policy rules, and a label is a mark on a
+//! session that records what kind of data it has read. `PreExecStream` is the streaming RPC with
+//! which an agent requests decisions about its calls.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,10 @@
 //! Arguments of `guard`, `policy`, `check` and `breakers`.
+//!
+//! A guard is a set of limits and policy rules, and its scope names what it applies to. The
+//! `default` guard is the fallback, and the `ceiling` applies to every session and cannot be
+//! loosened by tenants. A guard's tool catalog describes the tools and assigns inspectors to their
+//! parameters. An inspector analyzes one kind of parameter, such as a shell command. A circuit
+//! breaker stops a session that is stuck in a loop.
 
 use std::path::PathBuf;
 

@@ -70,6 +70,7 @@ pub fn command() -> clap::Command {
     let literal = command.get_styles().get_literal();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
+        // `{header}` turns a terminal style on, and `{header:#}` turns it off again.
         template += &format!("\n{header}{heading}:{header:#}\n");
         for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let (name, summary) = (subcommand.get_name(), subcommand.get_about().unwrap_or_default());
@@ -176,10 +177,13 @@ pub(super) mod tests {
                     format!("{example} ").starts_with(&format!("{path} ")),
                     "{path}: {example}"
                 );
+                // Split the example as a shell would, and remove any output redirection.
                 let words = shlex::split(&example.replace("WITNESS_KEY", &witness_key))
                     .unwrap()
                     .into_iter();
                 let mut words: Vec<String> = words.take_while(|word| !word.starts_with('>')).collect();
+                // Find the subcommand, and pass the credentials that normally come from the
+                // environment.
                 let leaf = words.iter().fold(&root, |parent, word| {
                     parent.find_subcommand(word).unwrap_or(parent)
                 });

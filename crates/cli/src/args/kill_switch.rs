@@ -1,4 +1,7 @@
 //! Arguments of `kill` and `emergency-stop`.
+//!
+//! Engaging the kill switch creates a halt, which stops the agents in a scope on all nodes. An
+//! emergency stop affects only one node, and works even if the cluster has no leader.
 
 use std::path::PathBuf;
 use std::time::Duration;

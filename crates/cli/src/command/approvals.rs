@@ -1,4 +1,7 @@
 //! `haltgate approvals`: lists, shows and decides approval requests.
+//!
+//! An approval request asks a person to decide one tool call. If the approver edits the call's
+//! parameters, the edited call is called the successor, and it runs instead of the original.
 
 use client::request_id;
 use decision::{hex, unhex};
@@ -58,6 +61,7 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
     Ok(())
 }
 
+/// Fetches an approval request. Fails if the request is open and does not match its digest.
 async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
     let response = remote.call(admin::ApprovalsGetRequest { approval_id }).await?;
     let Some(approval) = response.approval else {
@@ -72,7 +76,7 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
         let digest = wire::admin::approval::info_digest(&approval).map_err(CliError::failure)?;
         if digest.as_bytes() != approval.info_digest.as_slice() {
             let error = CliError::failure(
-                "the approval request that the node returned does not match its hash (info_digest)",
+                "the approval request that the node returned does not match its hash (info_digest), so its contents cannot be trusted",
             );
             let hint = "do not approve this request, because the node may be faulty or compromised";
             return Err(error.with_hint(hint));
@@ -124,6 +128,8 @@ async fn submit_decision(
     Ok(())
 }
 
+/// Prints the open requests, and then each change. An event without a request marks the end of the
+/// initial list.
 async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
     let mut stream = remote.subscribe(admin::ApprovalsWatchRequest {}).await?;
     while let Some(event) = stream.message().await? {
@@ -162,6 +168,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "params": String::from_utf8_lossy(&approval.params_json),
         "params_hash": hex(&approval.params_hash),
         "nonce": approval.nonce,
+        // The nonce is repeated as a string, because many JSON parsers round 64-bit integers.
         "nonce_text": approval.nonce.to_string(),
         "estimate_usd": decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,

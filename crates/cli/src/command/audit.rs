@@ -1,5 +1,9 @@
 //! `haltgate audit`: reads, exports and verifies the audit log. This file implements `tail` and
 //! `export`.
+//!
+//! Audit entries have consecutive sequence numbers that start at 1. The leader signs them shortly
+//! after they are written, and the signatures of a range of entries are called a seal. A checkpoint
+//! is a signed statement of the log's size. This file uses it only to learn that size.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -51,7 +55,8 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
 
 /// Returns whether an entry concerns `scope` or a scope below it.
 fn is_about(entry: &Entry, scope: &Scope) -> bool {
-    // The detail of an admin command starts with the scope that it targets.
+    // The detail of an admin command starts with the scope that it targets, such as `org/acme`. A
+    // `/` after a scope introduces a nested scope, and a `#` introduces one of its usage limits.
     let target = entry.detail.split(' ').next().unwrap_or_default();
     let suffix = target.strip_prefix(&scope.to_string());
     if suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['/', '#'])) {
@@ -68,6 +73,7 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
     }
 }
 
+/// Prints recent entries, and then follows new ones unless `--no-follow` is given.
 async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
     let TailAudit {
         remote,
@@ -82,12 +88,14 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
     let (remote, follow) = (remote.connect()?, !no_follow);
     let filter = scope.map(|scope| scope.parse::<Scope>());
     let filter = filter.transpose().map_err(CliError::usage)?;
+    // A requested size of 0 selects the latest checkpoint.
     let log_size = async || Ok::<_, CliError>(checkpoint::fetch(&remote, 0).await?.size);
     let from_sequence = match (from, &filter) {
         (Some(from), _) => from.max(1),
         (None, Some(_)) => log_size().await?.saturating_sub(TAIL_SEARCH_ENTRIES) + 1,
         (None, None) => log_size().await?.saturating_sub(TAIL_ENTRIES) + 1,
     };
+    // A `to_sequence` of 0 means that the stream has no upper bound.
     let to_sequence = if follow { 0 } else { log_size().await? };
     if !follow && from_sequence > to_sequence {
         return Ok(());
@@ -213,6 +221,7 @@ impl<'p> Export<'p> {
         })
     }
 
+    /// Buffers an entry, or writes a seal after the buffered entries that it covers.
     fn push(&mut self, item: proto::AuditStreamResponse) -> Result<(), CliError> {
         match item.item {
             Some(Item::Entry(message)) => {
@@ -254,6 +263,7 @@ async fn unsigned_size(remote: &Remote) -> Option<u64> {
     Some(head.sequence)
 }
 
+/// Returns the error for `entries` unsigned entries. `written` describes what the export wrote.
 fn not_sealed(entries: u64, written: &str) -> CliError {
     let message = format!("no node has signed the last {entries} entries; {written}");
     CliError::unavailable(message).with_hint("check the signing keys with `haltgate audit key list`")

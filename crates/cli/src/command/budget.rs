@@ -1,4 +1,10 @@
 //! `haltgate budget`: manages budget accounts, meters and allocations.
+//!
+//! - An account is the budget of an organization, an agent, a guard (a set of limits for a group of
+//!   sessions) or a session. Its scope is its name, such as `org/acme`.
+//! - A meter is a limit on an account's cost, tokens or calls per calendar period.
+//! - An allocation is a part of an account's budget that is reserved for one guard.
+//! - The held amount is reserved for allocations and for calls whose cost is not reported yet.
 
 use client::request_id;
 use decision::NanoUsd;
@@ -18,6 +24,7 @@ const COLUMNS: &str = "scope limit spent held available overdraft estimated allo
 const METER_COLUMNS: &str =
     "scope meter amount unit period spent held available period_end tools models alerts";
 
+/// Runs a subcommand, and prints the account that it showed or changed.
 pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
     let updated = match command {
         Budget::Set { account, limit } => {
@@ -29,6 +36,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
                 justification: account.justification,
             };
             let remote = account.remote.connect()?;
+            // Setting a limit creates a missing account, so look it up first to warn about a typo.
             let before = admin::BudgetsGetRequest { scope: scope.clone() };
             let before = remote.pool.call(&before, remote.timeout).await;
             let updated = remote.call(request).await?.account;

@@ -1,4 +1,9 @@
 //! `haltgate call`: sends one PreExec request and reports the verdict as the exit status.
+//!
+//! PreExec is the RPC that an agent sends before it calls a tool. The verdict is ALLOW, DENY or
+//! HITL (human in the loop), which means that the call needs approval. The request ID is an
+//! idempotency key for retries, and the nonce is a number that prevents an allowed call from being
+//! replayed.
 
 use std::time::Duration;
 
@@ -111,6 +116,7 @@ async fn submit(
                 "waiting for a decision on approval request {announced_id}"
             ));
         }
+        // If the wait times out or fails, report the HITL verdict.
         let waiting = client.wait_approval(&response.session_id, &response.approval_id, remaining);
         let Ok(decision) = waiting.await else {
             return Ok((request, response));
@@ -128,6 +134,7 @@ async fn submit(
 /// Turns the request into its successor, the replacement call that an approver creates by editing
 /// the parameters.
 fn apply_successor(request: &mut sp::PreExecRequest, successor: sp::Successor) {
+    // A call number of 0 means that the cluster did not suggest one.
     request.call_number = match successor.call_number {
         0 => request.call_number.saturating_add(1),
         number => number,

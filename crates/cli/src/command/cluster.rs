@@ -43,6 +43,7 @@ pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::Cluste
     let remote = Remote::new(&[config.member().client], &credentials, timeout)?;
     let request = admin::ClusterInitRequest {
         request_id: request_id(),
+        // An empty list selects the members in the node's configuration.
         members: Vec::new(),
     };
     remote.call(request).await
@@ -51,6 +52,7 @@ pub async fn bootstrap(config: &Path, timeout: Duration) -> Result<admin::Cluste
 pub async fn transfer_leader(args: TransferLeader, output: Output) -> Result<(), CliError> {
     let request = admin::ClusterTransferLeaderRequest {
         request_id: request_id(),
+        // A Raft ID of 0 lets the leader choose the voter.
         to_raft_id: args.to.unwrap_or(0),
     };
     let response = args.remote.connect()?.call(request).await?;

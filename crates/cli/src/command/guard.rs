@@ -1,5 +1,10 @@
 //! `haltgate guard`: reads and writes guards, in the TOML format that `show` prints and `put`
 //! accepts.
+//!
+//! A guard is a set of limits and policy rules, and its scope names what it applies to, such as
+//! `org/acme`. A scope without its own guard inherits a more general one. A guard can also name a
+//! parent guard, whose rules apply as well unless the parent is in observe mode, in which it only
+//! records the calls that it would have stopped.
 
 mod bundle;
 pub mod files;
@@ -49,6 +54,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Replaces the guard of a scope, and warns about each restriction that the new guard removes.
 async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
     let PutGuard {
         remote,
@@ -112,6 +118,7 @@ async fn replaced_guard(remote: &Remote, scope: &str) -> Result<Option<GuardConf
     for effective in [false, true] {
         match fetch(remote, scope, effective).await {
             Ok(guard) => return Ok(guard.config),
+            // The scope has no such guard, or the user may not read it.
             Err(error) if error.status() == ExitStatus::Failure => {}
             Err(error) => return Err(error),
         }

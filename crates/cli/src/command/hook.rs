@@ -40,7 +40,7 @@ enum HookError {
     MissingUrl,
     #[error("invalid node URL {0:?}; set HALTGATE_URL to https://HOST:PORT or unix:///PATH")]
     InvalidUrl(String),
-    #[error("no CA is configured; set HALTGATE_CA to the nodes' CA certificate")]
+    #[error("no CA is configured; set HALTGATE_CA to the path of the cluster's CA certificate")]
     MissingCa,
     #[error("the request to {0} timed out")]
     Timeout(String),
@@ -53,6 +53,8 @@ enum HookError {
 /// A [`HookError`], or an I/O, TLS, HTTP or JSON error. All of them block the tool.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Checks the event on standard input. Returns only if the tool may run. On a denial, an error or a
+/// panic, this exits the process with the blocking status.
 pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
     std::panic::set_hook(Box::new(|panic| {
         block(&format!("the Haltgate hook failed: {panic}"))
@@ -85,10 +87,12 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
     let event = event.await??;
     let parsed: Value = serde_json::from_slice(&event)?;
     let name = parsed.get("hook_event_name").and_then(Value::as_str);
+    // Other events only report on a tool, so any successful response to them is enough.
     let needs_decision = name.ok_or(HookError::MissingEventName)? == "PreToolUse";
     let event = Bytes::from(event);
     let mut last_error = HookError::MissingUrl.into();
-    // Divide the deadline, so that a node that hangs leaves time to try the others.
+    // Each node gets the time to wait for an approval, plus a share of the rest of the deadline, so
+    // that a node that hangs leaves time to try the others.
     let nodes = u32::try_from(args.url.len()).unwrap_or(u32::MAX);
     let node_timeout = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
     for url in &args.url {
@@ -108,6 +112,7 @@ fn denial_reason(response: &Value) -> Result<Option<String>, BoxError> {
     let field = |name| output.and_then(|output| output.get(name)).and_then(Value::as_str);
     let reason = field("permissionDecisionReason").unwrap_or("denied");
     match (field("hookEventName"), field("permissionDecision")) {
+        // Without a decision, Haltgate has no objection, and Claude Code's own permissions apply.
         (Some("PreToolUse"), None | Some("allow")) => Ok(None),
         (Some("PreToolUse"), Some(_)) => Ok(Some(reason.to_owned())),
         _ => Err(HookError::MissingDecision.into()),
@@ -130,6 +135,7 @@ async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value,
     exchange(args, address, connector.connect(name, tcp).await?, event).await
 }
 
+/// Sends the event as an HTTP request over an open connection, and returns the JSON response.
 async fn exchange(
     args: &ClaudeCode,
     host: &str,

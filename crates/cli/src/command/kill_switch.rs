@@ -1,7 +1,11 @@
 //! `haltgate kill`: engages, releases, lists and tests the kill switch.
 //!
-//! Each change increments the halt epoch. A node has confirmed a change when it reports that it has
-//! applied that epoch, and the output claims success on every node only if all have confirmed.
+//! Engaging the kill switch creates a halt, which stops the agents in a scope such as `org/acme`. A
+//! drill is a self-test that halts only a test session and sends a probe call through each node.
+//!
+//! The halt epoch is a counter that each change increments. A node has confirmed a change when it
+//! reports that it has applied that epoch, and the output claims success on every node only if all
+//! have confirmed.
 
 use std::time::Duration;
 
@@ -59,6 +63,8 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     };
     let response = remote.pool.call(&request, remote.timeout).await;
     let response = response.map_err(engage_error)?;
+    // The active mode can be stricter than the requested one if a halt already existed. An
+    // `until_ns` of 0 means that the halt does not expire.
     let (active_mode, until_ns) = match &response.halt {
         Some(halt) => (halt.mode(), halt.until_ns),
         None => (requested, 0),
@@ -204,6 +210,7 @@ fn drill_summary(response: &admin::HaltsDrillResponse) -> (bool, String) {
     // `wider` is the first node that denied the call because of a halt other than the drill's.
     let (mut wider, mut unreachable, mut failed) = (None, Vec::new(), Vec::new());
     for node in &response.nodes {
+        // `denied_after_us` is 0 if the node did not deny the probe.
         if node.denied_after_us > 0 && !node.answer.ends_with(&probe_reason) {
             wider.get_or_insert(node);
         }

@@ -1,5 +1,13 @@
 //! Commands that evaluate policies without recording anything. This file implements `policy check`,
 //! which reports the verdict as the exit status.
+//!
+//! A verdict is ALLOW, DENY or HITL (human in the loop), which means that approval is required. The
+//! report also shows how the verdict arose:
+//! - `guards` are the sets of limits and policy rules that apply, and `effective` is their
+//!   combination.
+//! - `signals` are the risks found in the parameters, and `labels` are the marks on the session.
+//! - `points` and `level` are the call's risk score and risk level.
+//! - `hold` is the budget that the call would reserve.
 
 pub mod check_text;
 mod run_test_file;

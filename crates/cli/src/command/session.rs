@@ -1,4 +1,11 @@
 //! `haltgate session`: lists, inspects and controls agent sessions.
+//!
+//! A session is one run of an agent. Its guards are the sets of limits and policy rules that apply
+//! to it, and its labels record what kinds of data it has read. It is charged to several budget
+//! accounts, which can have meters (limits per calendar period).
+//!
+//! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
+//! guard, which blocks other sessions until an operator resets it.
 
 use client::{Registration, request_id};
 use decision::NanoUsd;
@@ -83,6 +90,7 @@ async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::Session
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
+    // Of the guards, only the named ones (`org/ORG/guard/GUARD`) have their own accounts.
     let guards = session.guard_path.iter().rev();
     scopes.extend(guards.filter(|scope| scope.contains("/guard/")).cloned());
     scopes.extend([format!("{organization}/agent/{}", session.agent_id), organization]);
@@ -153,6 +161,7 @@ fn warn_latched(scope: &str) {
 /// Returns the agents and guards that are still blocked by a circuit breaker that an earlier
 /// session tripped.
 pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
+    // The first page of the session list contains these scopes, so request the smallest page.
     let request = admin::SessionsListRequest {
         page_size: 1,
         ..admin::SessionsListRequest::default()
@@ -205,6 +214,8 @@ async fn latched_scopes_of_session(remote: &Remote, session_id: &str) -> Option<
     {
         scopes.push(agent);
     }
+    // A latched guard causes the reason `parent_guard_denied:GUARD`. The same prefix followed by a
+    // scope, which contains `/`, refers to an exhausted account instead.
     let dry_run = remote.call(check(Subject::SessionId(state.session_id))).await;
     let reasons = dry_run.ok()?.all_reasons;
     let guards = reasons

@@ -51,12 +51,14 @@ impl WriteClass {
 pub enum DiskSpaceError {
     /// This node's disk is too full.
     #[error(
-        "disk space is low: {} MiB free of {} MiB, but agent calls require {} MiB; free up space",
+        "disk space is low: {} MiB free of {} MiB, but the node needs at least {} MiB free to accept agent calls; free up space",
         .0.free_bytes >> 20, .0.total_bytes >> 20, .0.min_free_bytes >> 20
     )]
     Local(DiskSpace),
     /// No majority of the voters has enough space.
-    #[error("disk space is low on too many nodes to form a quorum; free up space on them")]
+    #[error(
+        "disk space is low on so many nodes that the others cannot form a quorum; free up space on the affected nodes"
+    )]
     Quorum,
 }
 

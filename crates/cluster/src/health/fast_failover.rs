@@ -88,6 +88,7 @@ impl FastFailover {
             if stream_broke && self.has_exited(leader).await {
                 self.take_over(&status, *raft_id, vote).await;
             }
+            // Pause before watching again, unless the leader changes first.
             let replaced = updates.wait_for(is_replaced);
             let _replaced = tokio::time::timeout(WATCH_RETRY_INTERVAL, replaced).await.is_ok();
         }

@@ -29,7 +29,8 @@ pub(crate) struct LeaderTransfer {
 }
 
 impl LeaderTransfer {
-    /// Implements [`Node::transfer_leader`](crate::Node::transfer_leader).
+    /// Transfers leadership to the voter with the Raft ID `to`, or to the best voter if `to` is
+    /// `None`. Waits up to `timeout` for the election, and returns the new leader's Raft ID.
     pub async fn transfer(&self, to: Option<u64>, timeout: Duration) -> Result<u64, MemberError> {
         let status = self.replica.status();
         if !status.is_leader() {
@@ -86,6 +87,7 @@ impl LeaderTransfer {
     /// pressure than this node. Candidates are ranked by disk pressure, then by whether they have a
     /// key for signing the audit log, and then by log position.
     pub fn successor(&self) -> Option<u64> {
+        // A clock is accurate if it is close to the median of the voters' clocks.
         let median = self.clock.median(self.clock.clocks.local())?;
         let status = self.replica.status();
         let has_accurate_clock = |voter: &MemberStatus| {

@@ -115,7 +115,8 @@ impl Monitor {
         }
     }
 
-    /// Polls all members and all configured nodes.
+    /// Polls all members and all configured nodes with the `Hello` status RPC. It also records the
+    /// clock and the disk pressure that each member reports.
     ///
     /// Learners are included so that their clocks are known when they are promoted. Configured
     /// nodes are included because a node that was given another cluster's data has no other way to
@@ -174,8 +175,9 @@ impl Monitor {
         round
     }
 
-    /// Adds one peer's response to the results. The response is ignored unless both nodes belong to
-    /// a cluster.
+    /// Adds one peer's response to the results. If the peer is the leader, this also records how
+    /// long its commits have been stalled. The response is ignored unless both nodes belong to a
+    /// cluster.
     fn add_response(&self, round: &mut PollResults, other: &MemberStatus, hello: &peer::HelloResponse) {
         let cluster_id = self.replica.identity.cluster_id();
         if hello.cluster_id.is_empty() || cluster_id.is_empty() {
@@ -299,6 +301,7 @@ impl Monitor {
                 Leader::Remote(..) | Leader::Unknown => LeaderState::Inactive,
             };
             leadership.publish(leader_state);
+            // Track the start of an isolation, and transfer leadership when a long one has ended.
             isolated_since = match leader_state {
                 LeaderState::Isolated => isolated_since.or(Some(now)),
                 LeaderState::Active if isolated_since.is_some_and(|since| now - since > MAX_ISOLATION) => {

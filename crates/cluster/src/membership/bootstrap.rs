@@ -1,5 +1,8 @@
 //! Brings this node into a cluster, either by creating a new cluster or by rejoining an existing
 //! one after its data directory was wiped.
+//!
+//! A node's Raft ID belongs to its data directory, so a wiped node returns with the same name and a
+//! new Raft ID. Nodes learn each other's IDs and versions through the `Hello` status RPC.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +33,7 @@ pub struct BootstrapConfig {
     pub by: Principal,
     /// All initial members, including this node.
     pub members: Vec<Member>,
-    /// The cluster's initial default guard.
+    /// The initial default guard, which contains the limits and rules that apply by default.
     pub default_guard: Guard,
     /// Whether organizations that have no budget may make calls.
     pub allow_unbudgeted_organizations: bool,
@@ -56,7 +59,8 @@ pub(crate) struct Bootstrapper {
 }
 
 impl Bootstrapper {
-    /// Implements [`Node::bootstrap`](crate::Node::bootstrap).
+    /// Creates a cluster from the members in `config`. This initializes Raft, and then commits the
+    /// `Init` command, which starts the audit log.
     ///
     /// The members are contacted twice: first to check that all of them are reachable and belong to
     /// no other cluster, and then to give them the cluster ID.
@@ -79,6 +83,7 @@ impl Bootstrapper {
         let mut nodes = BTreeMap::from([(self.replica.raft_id(), local.clone())]);
         let mut version = self.replica.options.machine_version;
         for member in others() {
+            // `false` only queries the member. In the second round, `true` makes it adopt the ID.
             let hello = self.replica.peers.hello_until(member, false, deadline).await?;
             if !hello.cluster_id.is_empty() && hello.cluster_id != cluster_id {
                 return Err(MemberError::AlreadyInCluster {
@@ -174,6 +179,7 @@ impl Bootstrapper {
     async fn request_join(&self, member: &Member) -> Result<peer::JoinResponse, tonic::Status> {
         let local = self.replica.member();
         let request = peer::JoinRequest {
+            // The Raft ID of the recipient is unknown, which is written as 0.
             sender: self.replica.peers.sender(0),
             grpc_addr: local.client.clone(),
             peer_addr: local.peer.clone(),

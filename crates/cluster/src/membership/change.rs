@@ -7,6 +7,10 @@
 //! Raft changes the voters in two steps. In between, the cluster is in joint consensus, in which a
 //! commit needs a majority of both the old and the new voters. If the leader fails in that state,
 //! the next leader completes the change.
+//!
+//! A member's Raft ID belongs to its data directory, so a wiped node returns with a new one. The
+//! leader queries other nodes with the `Hello` status RPC. `injected_bug!` is always false in
+//! production. Tests use it to turn on a deliberate bug.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +90,7 @@ impl Membership {
         raft_id: u64,
         member: Member,
     ) -> Result<(), MemberError> {
-        // The node must adopt the cluster ID before it accepts log entries.
+        // The node must adopt the cluster ID before it accepts log entries, and `true` asks it to.
         let deadline = Instant::now() + STEP_TIMEOUT;
         let hello = self.replica.peers.hello_until(&member, true, deadline).await?;
         if hello.raft_id != raft_id {
@@ -99,6 +103,7 @@ impl Membership {
         self.check_can_join(raft_id, &member, hello.applied_index, hello.machine_version)?;
         self.record(by, RecordMembership::adding(member.name.clone(), raft_id))
             .await?;
+        // `false` tells openraft not to wait for the learner, because the next line does that.
         retry_while_in_progress(|| self.replica.raft.add_learner(raft_id, member.clone(), false)).await?;
         self.wait_until_caught_up(raft_id).await
     }
@@ -235,7 +240,7 @@ impl Membership {
     async fn check_audit_log_survives(&self, voters: &BTreeSet<u64>, leaving: u64) -> Result<(), Rejection> {
         let reports = self.poll(HELLO_TIMEOUT).await;
         let is_complete = |raft_id: &u64| {
-            // A member that did not respond has no halt epoch in its report.
+            // `halt_epoch` (a counter of kill switch changes) is set only if the member responded.
             let mut responders = reports.iter().filter(|report| report.halt_epoch.is_some());
             responders.any(|report| report.raft_id == *raft_id && report.missing_entries == 0)
         };
@@ -468,6 +473,7 @@ impl Membership {
         description: String,
     ) -> Result<(), MemberError> {
         self.record(by, description).await?;
+        // `false` removes a former voter completely instead of keeping it as a learner.
         retry_while_in_progress(|| self.replica.raft.change_membership(change.clone(), false)).await
     }
 

@@ -6,6 +6,9 @@
 //!
 //! Queues and entries are bounded in bytes as well as in number of commands, because an entry that
 //! is too large for a peer message would stop replication.
+//!
+//! Each entry also carries log time, which is the cluster's monotonic clock, and a random seed, so
+//! that every node applies the commands with the same inputs.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -130,6 +133,7 @@ impl Batcher {
         entropy: &Arc<dyn Entropy>,
     ) -> (Queues, Self) {
         let options = &replica.options;
+        // `injected_bug!` is false except in tests that deliberately remove the size limit.
         let max_entry_bytes = match injected_bug!(BatchBoundOff) {
             true => usize::MAX >> 16,
             false => options.entry_bytes,
@@ -249,6 +253,8 @@ impl Batcher {
     fn build_batch(&self, commands: Vec<Command>, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
         let progress = self.replica.progress();
         let voters = Voters::current(&self.replica.raft);
+        // `proposed` is the log time for this entry, and `clock_time` is the time on the voters'
+        // clocks.
         let (proposed, clock_time) = self.clock.clocks.log_time(&voters, progress.log_time)?;
         let mut seed = [0; 16];
         self.entropy.fill(&mut seed);

@@ -21,7 +21,7 @@ pub(crate) type Responder = oneshot::Sender<Result<Reply, Unavailable>>;
 /// A command that is waiting for a log entry.
 pub(crate) struct QueuedCommand {
     pub command: Command,
-    /// The node that authenticated the command's principal.
+    /// The node that authenticated the command's principal, which is the identity that sent it.
     pub authenticated_by: String,
     pub responder: Responder,
     /// The tracing context, if the command is traced.
@@ -146,6 +146,7 @@ impl BatchBuilder {
     /// accepted, even if it exceeds the size limit.
     pub fn fill(&mut self, queue: &mut QueueReceiver, per_organization: usize) {
         queue.receive_available();
+        // Advance the queue's logical clock, which it uses to forget idle organizations.
         queue.ready.tick();
         // Each round takes one command from every organization that has one waiting.
         for _round in 0..per_organization {

@@ -4,6 +4,9 @@
 //! together with the principal that the follower has authenticated and the time that remains until
 //! the caller's deadline. A command is forwarded at most once per attempt: a node that receives a
 //! forwarded command and is not the leader rejects it.
+//!
+//! The principal is the identity that issued the command. A call is an agent's request to run a
+//! tool (`Command::PreExec`). A leader is isolated if it cannot reach a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +53,8 @@ impl Submitter {
         })
     }
 
-    /// Implements [`Node::propose`](crate::Node::propose).
+    /// Has the leader commit and apply a command, and returns the reply. After a transient failure,
+    /// this retries until `timeout` if it is safe to send the command again.
     pub async fn propose(
         &self,
         command: Command,
@@ -192,6 +196,8 @@ impl Submitter {
         }
     }
 
+    /// Rejects a command if there is too little disk space for its class. Background work, such as
+    /// signing the audit log (`Seal`), can be rejected even if it is urgent.
     fn check_disk_space(&self, command: &Command, priority: Priority) -> Result<(), Unavailable> {
         let class = match command {
             Command::FireTimers | Command::Seal(_) | Command::RecordHeartbeats(_) => WriteClass::Maintenance,
@@ -301,6 +307,7 @@ impl Submitter {
 ///   leave the first one orphaned.
 fn is_idempotent(command: &Command) -> bool {
     match command {
+        // `injected_bug!` is false except in tests that deliberately allow an unsafe retry.
         Command::PreExec(call) => call.request.is_some() || injected_bug!(DecidedTwice),
         Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
         _ => true,

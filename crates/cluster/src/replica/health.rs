@@ -1,4 +1,8 @@
 //! The results of the health checks, which the monitor writes and request handlers read.
+//!
+//! Nodes that have applied the same log entries must have the same state, so they compare digests
+//! (hashes) of it. A node whose state differs from the majority's has diverged and must not serve
+//! requests.
 
 use std::time::Duration;
 

@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A message is full once its entries have this many bytes, so it can exceed this by one entry.
 const MESSAGE_BYTES: usize = 512 << 10;
-/// The size limit of a sealed range. It is enough for 4,096 entries that each contain a guard of
-/// the maximum size.
+/// The size limit of a sealed range. The largest entries are those that contain a guard (a policy
+/// document), and this allows for 4,096 of them at twice the maximum size of a guard.
 const MAX_RANGE_BYTES: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
 
 /// Archives and backfills entries until the node stops. A repeated error is logged only once.
@@ -38,7 +38,8 @@ pub(crate) async fn run(replica: Arc<Replica>, archive: Archive) {
     let mut last_error = String::new();
     while replica.is_running() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        // There is no audit log until the cluster has been initialized.
+        // The state machine version is 0, and there is no audit log, until the cluster is
+        // initialized.
         if replica.progress().version == 0 {
             continue;
         }

@@ -126,6 +126,7 @@ async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submit
 /// unregistered or retired, or if reading or signing fails.
 fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
     let chain = reader.chain().ok()??;
+    // `sealed_to` is the last signed entry, and `head` is the last entry of the audit log.
     if chain.sealed_to >= chain.head.sequence {
         return None;
     }
@@ -159,6 +160,7 @@ pub(crate) async fn run_key_loop(submitter: Arc<Submitter>, key: Arc<SigningKey>
 /// and `false` if the caller should retry.
 async fn register_key(replica: &Replica, submitter: &Submitter, signer: &Signer) -> bool {
     let keys = replica.reader.keys();
+    // The key is registered and not retired if it may sign any future sequence number.
     if keys.is_ok_and(|keys| keys.signing(signer.key_id(), u64::MAX).is_ok()) {
         return true;
     }

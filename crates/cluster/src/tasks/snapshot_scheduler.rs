@@ -134,6 +134,9 @@ impl SnapshotScheduler {
         }
     }
 
+    /// Returns whether enough entries have accumulated since the last snapshot, the log is too
+    /// large or too old, or the current snapshot is missing or corrupt although entries have been
+    /// purged.
     fn is_due(&self) -> bool {
         let status = self.replica.status();
         let usable = self.store.current().filter(|current| !current.is_corrupt());

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use decision::{DurationNs, Timestamp};
 use parking_lot::Mutex;
 
-/// A node's wall clock. The leader derives log time from it, within the bounds that the other
-/// voters' clocks set.
+/// A node's wall clock. The leader derives log time, the timestamp of each log entry, from this
+/// clock, within the bounds that the other voters' clocks set.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the current time.
     fn now(&self) -> Timestamp;

@@ -1,4 +1,8 @@
 //! Stores the latest clock sample from each peer and estimates the peers' current clocks from them.
+//!
+//! The leader needs these estimates to compute log time, the timestamp that it writes into each log
+//! entry. It keeps log time close to the median of the voters' clocks, so that one faulty clock
+//! cannot distort it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +28,7 @@ pub(crate) struct Clocks {
     local: Arc<dyn Clock>,
     /// The latest sample from each peer, by Raft ID.
     samples: Mutex<BTreeMap<u64, ClockSample>>,
+    /// The state that slows log time down while it is ahead of the voters' clocks.
     slew: Mutex<Slew>,
 }
 

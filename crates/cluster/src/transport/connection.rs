@@ -161,6 +161,8 @@ impl ConnectionPool {
         }
     }
 
+    /// Returns the connection to `peer` for this class of traffic, and creates it if necessary. If
+    /// the connector's generation has changed, this first discards all pooled connections.
     pub fn connection(&self, peer: &Member, class: TrafficClass) -> PeerConnection {
         let key = (peer.name.clone(), peer.peer.clone(), class);
         let generation = self.connector.generation();

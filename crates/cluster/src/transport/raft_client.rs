@@ -194,6 +194,8 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         self.request_vote(rpc, PreVote::Yes, option).await
     }
 
+    /// Streams a snapshot to the peer as a header followed by chunks, and waits until the peer has
+    /// installed it. An interrupted transfer resumes at the first chunk that the peer lacks.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -300,7 +302,9 @@ async fn send_chunks(
 enum SendError {
     #[error(transparent)]
     Unreadable(#[from] store::StoreError),
-    #[error("the snapshot is corrupt; this node must build a new one first")]
+    #[error(
+        "cannot send the snapshot to the peer: the snapshot is corrupt, and this node must build a new one first"
+    )]
     Corrupt,
     #[error("the peer stopped accepting snapshot chunks")]
     Stalled(#[from] SendTimeoutError<peer::InstallSnapshotRequest>),

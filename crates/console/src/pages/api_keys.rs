@@ -20,6 +20,7 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     page(&ctx, query_param(&query, "after"), None).await
 }
 
+/// Handles both the issue form and the revoke forms. Only a revoke form has a `key` field.
 pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     let notice = match fields.has("key") {
         true => Notice::for_change(revoke(&ctx, &fields).await, "Could not revoke the key."),

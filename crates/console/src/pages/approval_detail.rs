@@ -1,4 +1,8 @@
 //! Shows one approval request with its arguments, and submits the approver's decision.
+//!
+//! An approval request belongs to a tool call that is waiting for a human decision. The approver
+//! can approve the call, reject it, or edit its arguments and approve the edited call (the
+//! successor). Deferring or escalating a request leaves it open.
 
 use axum::extract::Path;
 use axum::response::Response;
@@ -113,6 +117,8 @@ async fn body(ctx: &PageContext, id: &str, edited_params: &str) -> Result<Html, 
     let announcement = format!("{}: {}", approval.tool_name, status(approval));
     let session_url = url("/console/sessions").segment(&approval.session_id);
     let tokens = (approval.estimated_tokens > 0).then_some(approval.estimated_tokens);
+    // Signals are risks that were found in the call's arguments. Labels record what kind of data
+    // the session has read, such as untrusted or private data.
     let findings = describe_findings(&approval.signals, &approval.labels);
     let properties = property_list()
         .row("Estimated cost", dollars(approval.estimate_nanos))

@@ -1,4 +1,7 @@
 //! Browses the audit log and verifies its most recent entries.
+//!
+//! The log is a hash chain whose entries are numbered from 1. A seal contains the signatures of a
+//! range of entries, so the newest entries are unsigned until their seal is written.
 
 use std::collections::VecDeque;
 
@@ -122,7 +125,8 @@ async fn session_entries(ctx: &PageContext, session: &str) -> Result<Html, RpcEr
     ])
 }
 
-/// Renders the most recent entries in an inclusive range that pass `filter`, newest first.
+/// Renders the entries in an inclusive range that pass `filter`, newest first. Only the newest
+/// `SESSION_ENTRIES_MAX` of them are kept.
 async fn entry_rows(
     ctx: &PageContext,
     from: u64,

@@ -1,4 +1,8 @@
 //! Lists budget accounts, and lets operators change their limits and adjust their spending.
+//!
+//! An account is the budget of one scope, such as the organization `org/acme`. Money is on hold
+//! while it is reserved for an allowed call whose actual cost has not been reported. An allocation
+//! is a part of an account's budget that is set aside for one group of agents.
 
 use axum::response::Response;
 use wire::proto::haltgate::admin::v1 as admin;
@@ -31,6 +35,8 @@ pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
     page(&ctx, &scope, String::new(), Some(notice)).await
 }
 
+/// Performs the change that the pressed button selects through the `act` field. Returns the text
+/// for the success notice.
 async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
     let (request_id, scope) = (fields.request_id(), fields.text("scope"));
     let justification = fields.text("justification");

@@ -9,6 +9,7 @@ use crate::html::{Html, html, tag};
 use crate::layout::Refresh;
 use crate::widgets::{list_items, live_summary, property_list, rows};
 
+/// Renders the page, which refreshes itself every five seconds and has no notice banner.
 pub async fn show(ctx: PageContext) -> Response {
     let body = body(&ctx).await;
     ctx.page("Cluster", Refresh::Every(5), None, body)
@@ -18,6 +19,7 @@ async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
     let status = ctx.call(admin::ClusterStatusRequest::default()).await?;
     let members = ctx.call(admin::ClusterMembersRequest {}).await?;
     let reachable = members.members.iter().filter(|node| node.reachable).count();
+    // A leader ID of 0 means that there is no leader.
     let leader_warning = match members.leader_id {
         0 => "There is no leader, so calls cannot be decided.",
         _ => "",
@@ -26,7 +28,10 @@ async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
         "{reachable} of {} nodes are reachable. {leader_warning}",
         members.members.len()
     );
-    let nodes = members.members.iter().map(|node| row(node, members.leader_id));
+    let nodes = members
+        .members
+        .iter()
+        .map(|node| member_row(node, members.leader_id));
     let failures = list_items(&status.not_ready);
     let warnings = list_items(&status.warnings);
     let is_ready = failures.is_empty();
@@ -34,6 +39,8 @@ async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
         "{} (newest supported: {})",
         status.active_version, status.newest_version
     );
+    // In the properties below, the halt epoch is the counter of kill switch changes, and
+    // `sealed_to` is the sequence number of the last audit entry that has been signed.
     let problem_list = || tag("ul").class("notice bad");
     Ok(html![
         tag("h1").children("Cluster"),
@@ -52,7 +59,7 @@ async fn body(ctx: &PageContext) -> Result<Html, RpcError> {
     ])
 }
 
-fn row(node: &admin::Member, leader_id: u64) -> Html {
+fn member_row(node: &admin::Member, leader_id: u64) -> Html {
     let role = match (node.raft_id == leader_id, node.voter) {
         (true, _) => "leader",
         (false, true) => "voter",

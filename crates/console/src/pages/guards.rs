@@ -1,5 +1,8 @@
 //! Lists and edits guards in the TOML format of `haltgate guard put`, previews changes, and tests
 //! calls with a dry run.
+//!
+//! A guard is a set of limits and policy rules. Its scope names the agents to which it applies,
+//! such as `org/acme` for a whole organization.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +32,8 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     page(&ctx, after, None, Html::default()).await
 }
 
+/// Handles all forms on the page. The `act` field identifies the pressed button: `check` runs a dry
+/// run, `compare` previews the changes, and any other value saves the guard.
 pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     // After an error or a preview, show the form again with the submitted text.
     let draft_form = || {
@@ -87,6 +92,8 @@ fn parse_config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
 /// setting reverts to its default, so it can also be a change.
 async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let scope = fields.text("scope");
+    // Convert the submitted configuration to a validated guard, and later back again. The round
+    // trip fills in the defaults, so that it can be compared with the current configuration.
     let submitted = wire::guard_config::guard(&parse_config(fields)?)?;
     let request = admin::GuardsGetRequest {
         scope: scope.clone(),
@@ -122,6 +129,7 @@ async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, R
 /// Renders the verdict and the effective limits for a hypothetical call. The dry run changes no
 /// state.
 async fn dry_run(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
+    // The `whose` field contains either an agent, such as `org/acme/agent/bot-1`, or a session ID.
     let (subject_id, cost) = (fields.text("whose"), fields.text("cost"));
     let subject = match subject_id.starts_with("org/") {
         true => Subject::Agent(subject_id),

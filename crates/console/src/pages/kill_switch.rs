@@ -1,4 +1,8 @@
 //! Engages and releases the kill switch, and shows which nodes have confirmed each active halt.
+//!
+//! A halt is an engaged kill switch. Its scope names the agents that it stops, such as `org/acme`
+//! or `global`. Every change increments a counter, the halt epoch, and a node has confirmed a
+//! change once it has applied that epoch.
 
 use axum::response::Response;
 use wire::admin::halt_text::{
@@ -92,6 +96,8 @@ fn check_confirmation(fields: &CsrfForm, scope: &str) -> Result<(), RpcError> {
     Ok(())
 }
 
+/// Engages a halt. The notice is a warning if the scope matches nothing or if some nodes have not
+/// confirmed the halt.
 async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<Notice, RpcError> {
     check_confirmation(fields, &draft.scope)?;
     let mode = match draft.mode.as_str() {
@@ -109,6 +115,8 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
         two_person: draft.two_person,
     };
     let response = ctx.call(request).await?;
+    // An existing halt may have a stronger mode than the requested one. Of the two messages, the
+    // first is for a halt that all nodes have confirmed. The empty argument is the expiry time.
     let effective_mode = response.halt.as_ref().map_or(mode, admin::Halt::mode);
     let [result_text, _] = engaged_messages(effective_mode, mode, "");
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
@@ -126,6 +134,8 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
     })
 }
 
+/// Releases a halt. Under the two-person rule, it stays engaged until a second admin also releases
+/// it.
 async fn release(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcError> {
     ctx.require_recent_login()?;
     let scope = fields.text("scope");
@@ -136,6 +146,7 @@ async fn release(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcErro
         incident_id: String::new(),
     };
     let response = ctx.call(request).await?;
+    // The first of the two messages is for a release that all nodes have confirmed.
     let [result_text, _] = released_messages(response.needs_second_approver);
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
     Ok(match (response.needs_second_approver, missing.is_empty()) {
@@ -271,6 +282,7 @@ async fn describe_impact(ctx: &PageContext, scope: &str) -> Option<String> {
 /// Renders an active halt with each node's confirmation. The scope is described as stopped only if
 /// all nodes have confirmed.
 fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+    // `state` is the word for a scope in this mode: "stopped", "paused" or "drained".
     let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
     let message = match missing.is_empty() && !nodes.is_empty() {

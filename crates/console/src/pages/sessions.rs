@@ -1,4 +1,8 @@
 //! Lists sessions, shows one session, and lets operators pause, resume, reset or terminate it.
+//!
+//! A session is one run of an agent. Its circuit breaker trips on problems such as loops, and its
+//! calls are then denied until an operator resets it. Its labels record what kind of data it has
+//! read, such as untrusted or private data.
 
 use axum::extract::Path;
 use axum::response::Response;
@@ -32,6 +36,7 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
+        // The filters "" and "tripped" are not session statuses, so they leave this list empty.
         statuses: Vec::from_iter(SessionStatus::from_str_name(&status.to_uppercase()).map(i32::from)),
         tripped: status == "tripped",
         page_size: PAGE_SIZE,
@@ -100,6 +105,8 @@ pub async fn submit(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) 
     page(&ctx, &id, Some(notice)).await
 }
 
+/// Performs the action that the pressed button selects through the `act` field. Returns the text
+/// for the success notice.
 async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
     let (request_id, justification) = (fields.request_id(), fields.text("justification"));
     let session_id = id.to_owned();

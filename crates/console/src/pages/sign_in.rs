@@ -51,6 +51,8 @@ pub async fn open_link(
     // A link that is opened from another application, such as a chat, must not silently replace an
     // existing session.
     let replaces_session = header_is("sec-fetch-site", "none") && session_cookie(&headers).is_some();
+    // Browsers send `Sec-Purpose` with a prefetch, and `Sec-Fetch-Site: none` with a navigation
+    // that did not start on a web page.
     if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
         let content = html![
             tag("h1").children("Open the console?"),

@@ -28,8 +28,9 @@ pub fn initial(config: &Config) -> Result<TrustStore, ConfigError> {
 
 /// Returns whether `tls.ca` and the replicated trust store contain different CAs.
 ///
-/// If a CA is only in `tls.ca`, its users can connect and stop agents, but their signatures are
-/// rejected. If a CA is only in the trust store, signatures of its users are still accepted.
+/// If a CA is only in `tls.ca`, its users can connect and stop agents, which needs no signature,
+/// but their signed commands are rejected. If a CA is only in the trust store, signatures of its
+/// users are still accepted.
 pub fn differs_from(config: &Config, replicated: &TrustStore) -> bool {
     read_certificates(&config.tls.ca).is_ok_and(|certificates| {
         BTreeSet::from_iter(certificates.iter().map(|der| &der[..]))

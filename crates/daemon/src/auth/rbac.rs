@@ -123,6 +123,9 @@ const CLUSTER_INIT: AllowedRoles = AllowedRoles {
     ..cluster_users(&[Admin])
 };
 
+/// Generates `allowed_roles` and `priority` from the RPC table, which `wire::rpcs!` passes to this
+/// macro. In each row, `$roles` names one of the constants above. Most other columns are unused
+/// here.
 macro_rules! role_table {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*
@@ -264,6 +267,8 @@ mod tests {
                     Identity::from_uris("haltgate", [&*format!("spiffe://haltgate/{caller}")].into_iter());
                 let (prefix, role) = caller.split_once('/').unwrap();
                 let role = role.split('/').nth_back(1).unwrap_or("node");
+                // The two elements say whether the caller may access its own organization, and
+                // whether it may access other organizations and the whole cluster.
                 let expected = match prefix {
                     "org" => [names_role(organization_roles, role), false],
                     "cluster" => [names_role(cluster_roles, role); 2],

@@ -41,7 +41,9 @@ struct Revoked {
 pub enum CredentialError {
     #[error("the client certificate of this connection has expired; reconnect with a new one")]
     CertificateExpired,
-    #[error("the client certificate is no longer trusted: its CA was removed or has revoked it")]
+    #[error(
+        "the client certificate is no longer trusted: the CA that issued the certificate was removed, or has revoked the certificate"
+    )]
     CertificateUntrusted,
     #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
     ApiKeyEnded,
@@ -49,7 +51,7 @@ pub enum CredentialError {
     ConsoleSessionEnded,
     #[error("the certificate that opened this console session was revoked")]
     ConsoleCertificateRevoked,
-    #[error("this identity was revoked (the revocation matches {0})")]
+    #[error("this identity was revoked (the revocation list contains {0})")]
     Revoked(String),
     #[error(transparent)]
     Store(#[from] store::StoreError),

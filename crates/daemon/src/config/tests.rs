@@ -1,3 +1,5 @@
+//! Tests of parsing and validating the configuration file and its environment overrides.
+
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -45,6 +47,7 @@ fn minimal_file_uses_defaults() {
 #[test]
 fn errors_name_the_invalid_key() {
     let members = "\n[cluster]\nmembers = [{ id = 1, peer = \"a:1\", grpc = \"a:2\" }, { id = 2, peer = \"b:1\", grpc = \"b:2\" }]";
+    // Each row has an invalid file and a text that its error message must contain.
     let rows = [
         (String::new(), "node"),
         (MINIMAL.replace("id = 1", ""), "id"),
@@ -217,6 +220,7 @@ claims = { organization = "org", role = "role", name = "login" }
     assert_eq!(oidc.claims.name, "login");
     assert!(config.console.enabled);
     assert!(read(MINIMAL, &[]).unwrap().console.oidc.is_none());
+    // Each row has a text in `OIDC`, its replacement, and a text that the error must contain.
     let rows = [
         ("issuer = \"https://id.example\"", "", "issuer"),
         ("client_id = \"haltgate\"", "", "client_id"),

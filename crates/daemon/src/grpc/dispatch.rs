@@ -48,6 +48,8 @@ impl GrpcService {
     }
 }
 
+/// Generates the trait implementation of each service, and `add_all`, from the RPC table that
+/// `wire::rpcs!` passes to this macro. The handler of an RPC is `service::$file::$function`.
 macro_rules! services {
     ($($path:literal = $package:ident::$module:ident::{$service:ident, $server:ident}, $file:ident, $priority:ident {
         $($rpc:ident $name:ident $function:ident($request:ident) $reply:ident $roles:ident $kind:ident $(($stream:ident))?)*

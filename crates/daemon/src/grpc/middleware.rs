@@ -71,6 +71,9 @@ struct Middleware {
 }
 
 impl Middleware {
+    /// Serves one request. This limits its body, calls the service with a timeout, records the
+    /// metrics and the trace, delays the response to a client error if necessary, and limits the
+    /// response body.
     async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         let rpc = Rpc::from_route(request.uri().path());
         let label = rpc_label(request.uri().path());

@@ -64,6 +64,9 @@ async fn authenticate_user(State(http): State<Arc<HttpState>>, request: Request,
 }
 
 impl HttpState {
+    /// Authenticates a request with its login link, its session cookie or, failing those, its
+    /// client certificate. Returns the caller for RPCs and the description of the user for the
+    /// pages. An interactive request also extends the idle timeout of its console session.
     async fn user(&self, request: &Parts) -> Result<(Arc<Caller>, AuthenticatedUser), RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>().cloned();
         let connection = connection.ok_or_else(|| self.unauthenticated(NO_CALLER))?;
@@ -115,6 +118,7 @@ impl HttpState {
         let Some((holder, console)) = found.and_then(|found| Some((found.holder, found.console?))) else {
             return Ok(None);
         };
+        // A link's secret is not valid as a cookie, and a cookie's secret is not valid as a link.
         if console.is_link != is_link {
             return Ok(None);
         }
@@ -158,6 +162,8 @@ impl HttpState {
         // only to decide whether an extension is due.
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = Timestamp::from_nanos(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
+        // Skip the extension if the session has reached its maximum lifetime (`until`), or if it
+        // would move the expiry time by less than `CONSOLE_TOUCH_INTERVAL`.
         if expires_at >= console.until
             || now.plus(CONSOLE_IDLE_TIMEOUT).since(expires_at) < CONSOLE_TOUCH_INTERVAL
         {

@@ -68,7 +68,7 @@ enum LoginError {
     StateMismatch,
     #[error("the login response does not come from the configured identity provider, {0}")]
     IssuerMismatch(String),
-    #[error("{host} returned no authorization code: {error}")]
+    #[error("the identity provider {host} returned no authorization code: {error}")]
     NoCode { host: String, error: String },
     #[error("this node cannot read its OIDC client secret; see the server log")]
     ClientSecret,
@@ -76,13 +76,13 @@ enum LoginError {
     Discovery { configured: String, reported: String },
     #[error("cannot reach {0}: {1}")]
     Request(String, Box<dyn std::error::Error + Send + Sync>),
-    #[error("{host} rejected the request: {status} {error}")]
+    #[error("the identity provider {host} rejected a login request: HTTP {status} {error}")]
     Rejected {
         host: String,
         status: u16,
         error: String,
     },
-    #[error("{0} sent a malformed response")]
+    #[error("the identity provider {0} sent a malformed response")]
     MalformedResponse(String),
     #[error("invalid ID token: {0}")]
     IdToken(#[from] IdTokenError),
@@ -91,7 +91,7 @@ enum LoginError {
          `console.oidc.role_mappings`"
     )]
     Unmapped,
-    #[error("your claims map to \"{0}\", which is not a valid user: {1}")]
+    #[error("the claims in your ID token map to \"{0}\", which is not a valid user: {1}")]
     InvalidUser(String, IdentityError),
 }
 

@@ -95,6 +95,8 @@ async fn handle_click(State((http, rpc_client)): State<SlackState>, request: Req
     StatusCode::OK.into_response()
 }
 
+/// Submits the decision as the Haltgate user to whom the Slack user is mapped. Returns the message
+/// to display in Slack.
 async fn decide(
     rpc_client: &RpcClient,
     connection: &Caller,
@@ -110,6 +112,7 @@ async fn decide(
     })?;
     let identity = Identity::parse_user(user);
     let identity = identity.map_err(|reason| RpcError::new(Code::Unauthenticated, reason.to_string()))?;
+    // Slack's signature has authenticated the request, so the user presents no credential.
     let caller = Caller::new(identity, connection.address, PresentedCredential::Absent);
     parts.extensions.insert(Arc::new(caller));
     let Ok(client) = CallerClient::from_request_parts(&mut parts, rpc_client).await;

@@ -26,10 +26,12 @@ pub struct Caller {
 /// The credential that establishes a caller's identity.
 #[derive(Debug)]
 pub enum PresentedCredential {
+    /// The client presented no credential of its own.
     Absent,
     /// The OIDC identity provider has just authenticated the user. This is used only to create a
     /// console login link.
     Oidc,
+    /// A TLS client certificate.
     Certificate {
         /// The expiry time in Unix seconds. Open connections are rejected after it.
         not_after: i64,

@@ -12,6 +12,8 @@
 //!
 //! The leader serves organizations round-robin, so each organization has its own queue and is shed
 //! independently.
+//!
+//! PreExec is the RPC with which an agent asks whether it may call a tool.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -190,7 +192,9 @@ mod tests {
         window: u64,
         identities: u64,
         timeout: u64,
+        /// The number of calls that arrive in a given millisecond.
         arrivals: fn(u64) -> usize,
+        /// The number of calls that the cluster can decide in a given millisecond.
         decided: fn(u64) -> usize,
     }
 

@@ -12,7 +12,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// processes a halt gets about three times the share of an agent thread.
 const NICE_INCREMENT: i32 = 5;
 
-/// The runtime for agent traffic. Dropping it stops the threads.
+/// The runtime for agent traffic and its handle. Dropping it stops the threads. The first field
+/// becomes `None` when the runtime is shut down.
 #[derive(Debug)]
 pub struct AgentRuntime(Option<Runtime>, Handle);
 

@@ -150,6 +150,8 @@ impl EmergencyStop {
         }
     }
 
+    /// Reads one command line of at most 64 bytes, executes it, and replies with `stopped`,
+    /// `running` or `error MESSAGE`.
     async fn handle_connection(&self, stream: UnixStream) -> io::Result<()> {
         let (reader, mut writer) = stream.into_split();
         let mut line = String::new();

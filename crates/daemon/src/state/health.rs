@@ -11,7 +11,7 @@ pub struct Health {
     pub draining: watch::Receiver<bool>,
     /// The reasons why the node is not ready, as updated by the readiness task. Empty if it is ready.
     pub readiness_failures: Mutex<Vec<String>>,
-    /// The time of the last successful drill that this node ran.
+    /// The time of the last successful drill (a test of the kill switch) that this node ran.
     pub last_drill: Mutex<Option<Instant>>,
     /// The start time of the last backup that this node sent completely.
     pub last_backup: Mutex<Option<Instant>>,

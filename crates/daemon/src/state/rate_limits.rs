@@ -1,4 +1,8 @@
 //! Applies the configured rate limits to admitted requests.
+//!
+//! Agents open a session with Register and send a PreExec request before each tool call. A tenant
+//! user is a user who belongs to an organization. A stop command is an admin command that only
+//! stops something, such as engaging the kill switch.
 
 use std::hash::Hash;
 use std::net::IpAddr;

@@ -74,6 +74,10 @@ macro_rules! proposals {
 
 // If a command names only a session or an approval, the state machine checks its organization
 // (`Target::CheckedLater`).
+// In the reply patterns, `at` is the position at which the command was committed. The output of
+// `PutBundle` contains the new version of each guard, and that of `SetRevocation` says whether a
+// second approver is needed. `AllocateBudget` returns the account from which the money came,
+// followed by the account that received it.
 proposals! {
     Register    => Register    { Reply::Registered(value) => *value } -> Registered, target |_| Target::CheckedLater;
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome,

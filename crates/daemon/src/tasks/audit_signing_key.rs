@@ -1,4 +1,7 @@
 //! Loads, creates and renews the secret key with which this node signs the audit log.
+//!
+//! An admin can retire a key, after which the cluster accepts no new signatures from it. The node
+//! then generates a replacement.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -55,6 +58,7 @@ pub fn load_or_create(path: &Path) -> Result<[u8; 32], KeyError> {
 /// Fails in the same cases as [`load_or_create`].
 pub fn load_or_renew(path: &Path, key_ring: &KeyRing) -> Result<Signer, KeyError> {
     let signer = Signer::from_seed(&load_or_create(path)?);
+    // Ask whether the key may sign entries at any future position of the audit log.
     let usable = key_ring.signing(signer.key_id(), u64::MAX);
     if !matches!(usable, Err(audit::Error::RetiredKey { .. })) {
         return Ok(signer);

@@ -3,6 +3,10 @@
 //! [`drill`] tests the whole cluster at an operator's request: it halts a probe session and
 //! measures how long each node takes to deny a call. [`self_test`] runs the same steps on a
 //! discarded copy of the local state, and a node is not ready unless it passes.
+//!
+//! A halt is an engaged kill switch. The probe session belongs to a reserved organization, so the
+//! halt stops no real agent. The halt epoch counts kill switch changes, and shows whether a node
+//! has applied the halt.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The reason why the local self-test did not pass.
 #[derive(Debug, thiserror::Error)]
 pub enum SelfTestError {
-    #[error("the cluster is still bootstrapping")]
+    #[error("cannot run the kill switch self-test: the cluster is still bootstrapping")]
     NoCluster,
     #[error("the kill switch self-test failed on this node: {0}")]
     Failed(#[from] RpcError),
@@ -179,7 +183,7 @@ pub fn self_test<R: Rows>(rows: &R) -> Result<(), SelfTestError> {
         return Ok(());
     }
     let (verdict, reason) = (reply.verdict, reply.reason);
-    Err(RpcError::internal(format!("a halted session got the verdict {verdict} {reason}")).into())
+    Err(RpcError::internal(format!("a call in a halted test session should have been denied by the kill switch, but got the verdict {verdict} with the reason {reason}")).into())
 }
 
 /// Returns whether a call was denied because of a halt. Any halt counts, because an existing wider

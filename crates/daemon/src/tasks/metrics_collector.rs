@@ -98,6 +98,8 @@ fn collect_process(metrics: &Metrics) {
     let kib: u64 = fields.nth(1).and_then(|field| field.parse().ok()).unwrap_or(0);
     metrics.resident_memory_bytes.set(gauge(kib.saturating_mul(1024)));
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The second field is the process name in parentheses, which may contain spaces. `utime` and
+    // `stime` are the 12th and 13th fields after it.
     let (_, after_name) = stat.rsplit_once(')').unwrap_or_default();
     // User and system time, in hundredths of a second.
     let times = after_name.split_whitespace().skip(11).take(2);
@@ -122,6 +124,7 @@ fn collect_storage(node: &Node, metrics: &Metrics) {
 
 /// Counts console sessions, excluding unused login links.
 fn collect_console(view: &StateView<'_>, metrics: &Metrics) -> Result<(), Fault> {
+    // These two keys enclose the index entries of all users.
     let [first, last] =
         [String::new(), char::MAX.to_string()].map(|user| Key::ConsoleIndex(user, CredentialId::below_all()));
     let mut found = Vec::new();
@@ -220,16 +223,18 @@ pub async fn run(state: &ServerState) {
                 if status.is_err() {
                     return;
                 }
-                let now = changed.borrow_and_update().leader.as_ref().map(|(raft_id, _)| *raft_id);
-                if now.is_some() && now != leader {
+                let current_leader = changed.borrow_and_update().leader.as_ref().map(|(raft_id, _)| *raft_id);
+                if current_leader.is_some() && current_leader != leader {
                     metrics.raft_leader_changes_total.inc();
-                    leader = now;
+                    leader = current_leader;
                 }
             }
         }
     }
 }
 
+/// Increments the counters for one event of the state machine. A hold is budget that is reserved
+/// for an allowed call, and it is settled when the agent reports the actual cost.
 fn count(metrics: &Metrics, event: &Event) {
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::ApplicableHaltsChanged => {}

@@ -58,6 +58,8 @@ async fn publish(state: &ServerState, health: &HealthReporter, ready: bool) {
     } else {
         ServingStatus::NotServing
     };
+    // In the gRPC health protocol, the empty name stands for the whole server. The other name is
+    // the service that agents call.
     for service in ["", "shackle.v1.ShackleDaemon"] {
         health.set_service_status(service, serving).await;
     }
@@ -94,6 +96,7 @@ pub fn warnings(state: &ServerState) -> Vec<String> {
         found.push(warning.to_owned());
     }
     let disk = state.node.disk_space();
+    // Warn when the free space is less than 1.5 times the minimum.
     if disk.free_bytes < disk.min_free_bytes.saturating_add(disk.min_free_bytes / 2) {
         found.push(format!(
             "its disk has {} MiB free, and agent calls are rejected below {} MiB; free some disk space",

@@ -1,4 +1,7 @@
 //! Evaluates a guard without a cluster, by running the real state machine on rows in memory.
+//!
+//! A guard is a set of limits and policy rules for an agent's tool calls. An overlay keeps changes
+//! in memory on top of a base state, which is empty here.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,7 @@ pub struct OfflineSession {
     rows: Overlay<'static, BTreeMap<Key, Row>>,
     by: Principal,
     session: SessionId,
+    /// The number of calls so far. It also serves as the call number, nonce and log index.
     calls: u64,
 }
 
@@ -33,6 +37,8 @@ impl OfflineSession {
             &OrganizationId::parse(organization).map_err(invalid)?,
             &AgentId::parse(agent).map_err(invalid)?,
         );
+        // Initialize a cluster whose default guard is the guard under test, and then open a
+        // session.
         let init = Init {
             chain_id: "offline".to_owned(),
             by: by.clone(),

@@ -4,6 +4,10 @@
 //! applies the rate limits, evaluates the policy rules and commits the call through Raft. A halt
 //! can be engaged between the commit and the response, which is a time-of-check to time-of-use
 //! (TOCTOU) race, so the kill switch is checked again immediately before an ALLOW is sent.
+//!
+//! An agent sends a PreExec request to ask whether it may call a tool. The verdict is ALLOW, DENY
+//! or HITL (human approval is required). A halt is an engaged kill switch, and the emergency stop
+//! is a separate kill switch for this node alone.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -175,7 +179,7 @@ pub async fn revalidate(
     state.emergency.check()?;
     state.admission.authenticate(&ctx.caller)?;
     let session = SessionId::parse(&response.session_id)
-        .map_err(|_| RpcError::internal("the response has an invalid session ID"))?;
+        .map_err(|_| RpcError::internal("internal error: the verdict has an invalid session ID"))?;
     if halted_since(state, ctx, &session, response.halt_epoch).await? {
         state.metrics.withheld_allows_total.inc();
         return Err(halted_in_flight());
@@ -219,7 +223,9 @@ pub async fn halted_since(
 
 /// Returns the error that replaces a withheld ALLOW.
 pub fn halted_in_flight() -> RpcError {
-    RpcError::unavailable("a halt was engaged while the response was in flight; the call must not run")
+    RpcError::unavailable(
+        "the kill switch was engaged after the call was allowed but before the response was sent; the call must not run",
+    )
 }
 
 /// Stores the parameters of a call that is waiting for approval outside the Raft log, so that

@@ -66,6 +66,7 @@ pub async fn request(node: &TestNode, browser: Browser<'_>, line: &str, headers:
         .unwrap();
     let (head, text) = response.split_once("\r\n\r\n").unwrap();
     Page {
+        // The response starts with `HTTP/1.1 200`, so bytes 9 to 11 are the status code.
         status: head[9..12].parse().unwrap(),
         head: head.to_owned(),
         text: text.to_owned(),
@@ -207,6 +208,8 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
         request(&node, browser, "GET /v1/sessions/x", "", "").await.status,
         401
     );
+    // An API key has the form `hg_ID_SECRET`. The ID of a console token is the first 32 hexadecimal
+    // digits of its digest.
     let as_key = format!(
         "Authorization: Bearer hg_{}_{secret}\r\n",
         &decision::Digest::sha256(secret.as_bytes()).to_string()[..32]
@@ -286,6 +289,7 @@ async fn forms_reject_csrf_and_stale_approvals() {
     let approval = create_pending_call(&node, &root, &key.key, "call-1", r#"{"amount":1}"#).await;
     let path = format!("{APPROVALS}/{approval}");
     let ada = node.authority.issue("org/acme/approver/ada").unwrap();
+    // The first response sets the cookie from which the CSRF token is derived.
     let first = get(
         &node,
         Browser {
@@ -312,6 +316,7 @@ async fn forms_reject_csrf_and_stale_approvals() {
             ("decision", "approve"),
         ]
     };
+    // Each forgery has a CSRF token and additional request headers.
     let forgeries = [
         ("", ""),
         ("another", ""),
@@ -334,6 +339,7 @@ async fn forms_reject_csrf_and_stale_approvals() {
             .status,
         403
     );
+    // A decision is rejected if its digest is not that of the current approval request.
     let other = "00".repeat(32);
     let stale = post(&node, browser, &path, "", &approve(token, &other)).await;
     assert!(

@@ -31,6 +31,7 @@ async fn every_error_has_details_including_transport_errors() {
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
 
+    // The first request exceeds the size limit of PreExec, and the second that of any message.
     let large = shackle::PreExecRequest {
         params_json: vec![b'x'; 70_000],
         ..call(&session, 1)
@@ -51,6 +52,7 @@ async fn every_error_has_details_including_transport_errors() {
         (GrpcCode::ResourceExhausted, Code::MessageTooLarge)
     );
 
+    // Invalid UTF-8 fails in tonic's decoder, both in a unary call and in a stream.
     let channel = node.connect("org/acme/agent/bot-1").await.unwrap();
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
@@ -85,6 +87,7 @@ async fn every_error_has_details_including_transport_errors() {
         (GrpcCode::InvalidArgument, Code::InvalidRequest)
     );
 
+    // The service has no method with this name.
     let raw: ProstCodec<RawMessage, shackle::PreExecResponse> = ProstCodec::default();
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/shackle.v1.ShackleDaemon/Approve");
@@ -321,6 +324,8 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let channel = node.connect("org/globex/agent/bot-1").await.unwrap();
     let mut other_tenant = shackle::shackle_daemon_client::ShackleDaemonClient::new(channel.clone());
     let mut halts = HaltsClient::new(channel);
+    // Each of the 50 rounds causes three authorization failures. The registration is a fourth,
+    // unless the rate limit rejects it first.
     let mut failures = 150;
     for number in 0..50 {
         // Another organization's session is indistinguishable from a nonexistent one.
@@ -360,6 +365,7 @@ async fn authorization_failures_are_aggregated_in_the_audit_log() {
     let start = Instant::now();
     loop {
         let details = access_denied_details(&node).await.unwrap();
+        // An entry that ends with "(and N more like this)" stands for N additional failures.
         let aggregated = |detail: &String| {
             let total = detail
                 .split_once("(and ")

@@ -47,6 +47,7 @@ impl Fixture {
         }
     }
 
+    /// Stores a guard and returns its new version.
     async fn put(&mut self, scope: &str, config: shackle::GuardConfig) -> Result<u64, tonic::Status> {
         self.requests += 1;
         let put = admin::GuardsPutRequest {
@@ -435,6 +436,7 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         estimated_cost_nanos: Some(250_000_000),
         ..Default::default()
     };
+    // The shared budget of 0.75 USD covers three calls of 0.25 USD, whichever agent makes them.
     let rows = [
         (true, 1, "within_thresholds"),
         (false, 1, "within_thresholds"),
@@ -476,6 +478,8 @@ async fn budget_adjustment_is_idempotent_and_restricted_to_operators() {
         justification: "invoice 7".to_owned(),
     };
     let mut budgets = BudgetsClient::new(fixture.root.clone());
+    // Each row has a request ID, an adjustment and the resulting spent amount, in billionths of a
+    // dollar. The second row is a retry of the first.
     let rows = [
         ("a", 2_000_000_000, 2_000_000_000),
         ("a", 2_000_000_000, 2_000_000_000),
@@ -551,6 +555,7 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         ..Default::default()
     };
     let checked = fixture.check(by_agent.clone()).await;
+    // Without an estimate, the call reserves the default cost of 0.01 USD.
     assert_eq!(
         (checked.reason.as_str(), checked.hold_nanos),
         ("within_thresholds", 10_000_000)

@@ -1,5 +1,9 @@
 //! Tests of the HTTP API for agents (docs/reference/http.md), with API keys and client
 //! certificates.
+//!
+//! An agent asks for a verdict before each tool call: ALLOW, DENY or HITL (a human must approve the
+//! call). Calls with the same `session_key` belong to the same session. An allowed call reserves
+//! its estimated cost from the budget until the agent reports the actual cost.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -47,6 +51,7 @@ pub async fn send_json(
         .send_https(caller.certificate, request.as_bytes())
         .await
         .unwrap();
+    // The response starts with a status line such as `HTTP/1.1 200 OK`.
     let status = response.get(9..12).unwrap_or_default().parse().unwrap_or(0);
     let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (status, serde_json::from_str(body).unwrap_or_default())
@@ -123,6 +128,7 @@ async fn agent_completes_a_session_with_an_api_key() {
         (&first["request_id"], &first["call"]),
         (&json!("call-1"), &json!("1"))
     );
+    // A retry returns the stored verdict. The idempotency key may be quoted or unquoted.
     let (_, retry) = send_json(&node, caller("\"call-1\""), "POST", CALLS, &pay(1)).await;
     assert_eq!(
         (&retry["verdict"], &retry["replayed"]),
@@ -146,6 +152,7 @@ async fn agent_completes_a_session_with_an_api_key() {
         (400, &json!("Idempotency-Key"))
     );
 
+    // Two calls reserve 4 USD of the 5 USD budget, so the third call is denied.
     let (_, second) = send_json(&node, caller("call-2"), "POST", CALLS, &pay(2)).await;
     assert_eq!(
         (&second["verdict"], &second["call"]),
@@ -154,6 +161,7 @@ async fn agent_completes_a_session_with_an_api_key() {
     let (status, third) = send_json(&node, caller("call-3"), "POST", CALLS, &pay(3)).await;
     assert_eq!((status, &third["verdict"]), (200, &json!("DENY")), "{third}");
 
+    // Reporting lower actual costs frees enough of the budget for another call.
     let session = first["session"].as_str().unwrap();
     let outcome = json!({ "ok": true, "cost": "0.50" }).to_string();
     let path = format!("/v1/sessions/{session}/calls/call-1/outcome");
@@ -273,6 +281,7 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
         node.authority.issue("org/acme/agent/bot-1").unwrap(),
         node.authority.issue("org/acme/agent/bot-2").unwrap(),
     );
+    // Change the last character of the valid key.
     let changed = match key.key.strip_suffix('a') {
         Some(start) => format!("{start}b"),
         None => format!("{}a", &key.key[..key.key.len() - 1]),
@@ -280,6 +289,7 @@ async fn api_key_authenticates_only_its_agent_until_revoked() {
     let before = node.last_log_index().await.unwrap();
     let for_bot_1 =
         json!({ "agent": "bot-1", "session_key": "theirs", "tool": "pay", "params": {} }).to_string();
+    // Columns: description, API key, client certificate, expected status.
     let rows: [(&str, &str, Option<&CertifiedKey>, u16); 6] = [
         ("no credentials", "", None, 401),
         ("a key with one character changed", &changed, None, 401),
@@ -383,6 +393,7 @@ async fn malformed_requests_do_not_change_state() {
         "POST {CALLS} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {}\r\n",
         key.key
     );
+    // These requests are invalid or too large at the HTTP level.
     let raw = [
         format!("{head}Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"),
         format!("{head}Content-Length: x\r\n\r\n"),

@@ -1,5 +1,8 @@
 //! Tests of notification channels (docs/how-to/send-notifications.md): webhook delivery, retries
 //! and Slack buttons.
+//!
+//! A channel is a destination, such as a webhook or a Slack channel, that the node notifies when a
+//! tool call needs approval and when an approver decides.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -24,6 +27,7 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n
 /// The time to wait for a delivery. It is longer than two retry delays.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An HTTP request that the node sent to a mock server. `head` has the request line and headers.
 struct Delivery {
     head: String,
     body: Value,
@@ -99,6 +103,7 @@ async fn webhook_is_retried_until_it_succeeds() {
     for retry in [&second, &third] {
         assert_eq!(retry.header("webhook-id"), first.header("webhook-id"));
     }
+    // The channel has two secrets, and each of them produces a signature.
     assert_eq!(third.header("webhook-signature").split(' ').count(), 2);
     assert_eq!(third.body["type"], "approval.requested");
     let data = &third.body["data"];
@@ -171,7 +176,9 @@ async fn slack_button_decides_as_the_mapped_user() {
     let value = buttons["elements"][0]["value"].as_str().unwrap();
     assert!(value.starts_with(&format!("approve {approval} ")), "{value}");
 
+    // A button's value has the form `<action> <approval ID> <digest>`. This one has a wrong digest.
     let stale = format!("approve {approval} 0101");
+    // Columns: Slack user, button value, expected error (empty if the press succeeds).
     for (user, value, error) in [
         ("U9", value, "is not mapped to a Haltgate user"),
         ("U2", value, &format!("approval {approval} not found")),
@@ -201,6 +208,8 @@ async fn slack_button_decides_as_the_mapped_user() {
             reply["response_type"] == "ephemeral",
         );
         assert!(text.contains(error), "{error}: {text}");
+        // An error is ephemeral, which means that only the user sees it. A success instead appends
+        // the decision to the original message.
         assert_eq!(
             (
                 is_ephemeral,
@@ -239,5 +248,6 @@ async fn press(node: &TestNode, slack: &str, user: &str, value: &str, secret: &s
         body.len()
     );
     let response = node.send_https(None, request.as_bytes()).await.unwrap();
+    // The response starts with a status line such as `HTTP/1.1 200 OK`.
     response[9..12].parse().unwrap()
 }

@@ -1,4 +1,7 @@
 //! Tests of console login with OpenID Connect, against a mock identity provider.
+//!
+//! The console is the node's web interface. The node maps the claims of an ID token to an identity
+//! of the form `org/<organization>/<role>/<name>`.
 
 #![expect(
     clippy::unwrap_used,
@@ -151,6 +154,7 @@ async fn discovery(State(provider): State<Arc<Provider>>) -> Response {
 }
 
 async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
+    // The public key is a one-byte format tag, followed by two coordinates of 32 bytes each.
     let (x, y) = provider.key.public_key().as_ref()[1..].split_at(32);
     let [x, y] = [x, y].map(Base64UrlUnpadded::encode_string);
     // A key of an unsupported type must not prevent the node from using the other keys.
@@ -160,12 +164,14 @@ async fn keys(State(provider): State<Arc<Provider>>) -> Json<Value> {
     )
 }
 
+/// The token endpoint. It checks the PKCE verifier, the client credentials and the redirect URI.
 async fn token(
     State(provider): State<Arc<Provider>>,
     headers: HeaderMap,
     form: String,
 ) -> (StatusCode, Json<Value>) {
     let form: HashMap<_, _> = form_urlencoded::parse(form.as_bytes()).into_owned().collect();
+    // This is the client ID, followed by the URL-encoded `SECRET`.
     let credentials = Base64::encode_string(b"haltgate:it+is%2Bknown%3Ato+two");
     let grant = provider.tokens.lock().unwrap().remove(&form["code"]);
     let verifier = Digest::sha256(form["code_verifier"].as_bytes());
@@ -230,6 +236,8 @@ impl Login {
             .header("set-cookie")
             .starts_with("__Host-haltgate-signin=; ");
         assert!(clears_cookie, "{}", response.head);
+        // The callback redirects to a link on the console's own origin, which sets the session
+        // cookie.
         let link = response.header("refresh").strip_prefix("0; url=").unwrap();
         let same_origin = "Sec-Fetch-Site: same-origin\r\n";
         let opened = request(node, Browser::default(), &format!("GET {link}"), same_origin, "").await;
@@ -259,6 +267,7 @@ fn auth_failures(node: &TestNode) -> u32 {
 }
 
 /// Asserts that the login failed with `reason`, created no session and was counted in the metrics.
+/// `before` is the value of `auth_failures` before the attempt.
 fn assert_login_failed(node: &TestNode, before: u32, page: &Page, reason: &str) {
     assert_eq!(page.status, 401, "{reason}: {}", page.text);
     assert!(page.text.contains(reason), "{reason}: {}", page.text);
@@ -281,6 +290,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         login_page.text
     );
 
+    // A valid login succeeds, but its authorization code cannot be used again.
     let login = start_login(&node).await;
     let cookie = login.complete(&node, &provider, &login.claims(&provider)).await;
     let browser = Browser {
@@ -299,7 +309,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         &node,
         before,
         &reused_code,
-        "rejected the request: 400 invalid_grant",
+        "rejected a login request: HTTP 400 invalid_grant",
     );
 
     // Each case has a claim to replace, its new value, the signing key and the expected error.
@@ -315,13 +325,13 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
             "aud",
             json!(["haltgate", "another"]),
             Signer::ProviderKey,
-            "authorized party (azp)",
+            "its azp claim does not match",
         ),
         (
             "azp",
             json!("another"),
             Signer::ProviderKey,
-            "authorized party (azp)",
+            "its azp claim does not match",
         ),
         (
             "nonce",
@@ -378,6 +388,8 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         assert!(!page.text.contains(&code), "{}", page.text);
     }
 
+    // A callback is rejected if its state or issuer is wrong, or if the code or the cookie is
+    // missing.
     let mut login = start_login(&node).await;
     login.register_code(
         &provider,
@@ -427,6 +439,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     let log = details.join("\n");
+    // Columns: text, whether the audit log must contain it.
     for (text, expected) in [
         ("another issuer", true),
         ("org/acme/agent/ada", true),
@@ -438,6 +451,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     }
     assert_eq!(log.matches("not started in this browser").count(), 1, "{log}");
 
+    // A revoked user cannot log in, even with a valid token.
     let revoke = admin::IdentitiesRevokeRequest {
         request_id: "revoke".to_owned(),
         identity: "org/acme/approver/ada".to_owned(),
@@ -459,6 +473,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         "was revoked",
     );
 
+    // The login fails if the provider stops before the code is exchanged.
     let (login, before) = (start_login(&node).await, auth_failures(&node));
     serving.abort();
     let _aborted = serving.await;
@@ -510,6 +525,8 @@ async fn access_denied_details(node: &TestNode, actor: &str) -> Vec<String> {
     details
 }
 
+/// Releasing a two-person halt (an engaged kill switch) requires two different users. A user must
+/// not be able to act as both by logging in with two methods.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oidc_and_certificate_logins_count_as_one_person() {
     let (provider, _serving) = Provider::start().await;
@@ -525,6 +542,7 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
         ..Default::default()
     };
     halts("org/acme/admin/eve").await.engage(engage).await.unwrap();
+    // Requests the release, and returns whether a second user must still confirm it.
     let release = async |identity: &str| {
         let release = admin::HaltsReleaseRequest {
             request_id: "go-on".to_owned(),
@@ -554,6 +572,7 @@ async fn oidc_and_certificate_logins_count_as_one_person() {
         ("justification", "fixed"),
     ];
     let response = post(&node, browser, "/console/stop", "", &fields).await;
+    // The page still offers the release, so the halt remains engaged.
     assert!(response.text.contains("Release org/acme"), "{}", response.text);
 
     assert!(
@@ -571,7 +590,7 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     std::fs::create_dir_all(&dir).unwrap();
     let node = TestNode::start(&provider.settings(&dir)).await.unwrap();
     for (behavior, reason) in [
-        (Behavior::Redirects, "rejected the request: 303"),
+        (Behavior::Redirects, "rejected a login request: HTTP 303"),
         (Behavior::EndlessBody, "larger than"),
         (Behavior::WrongIssuer, "reports the issuer https://id.example"),
     ] {
@@ -588,7 +607,8 @@ async fn oidc_provider_faults_do_not_affect_other_users() {
     provider.behavior.send_replace(Behavior::Hangs);
     let pending = (0..48).map(|_| get(&node, Browser::default(), LOGIN_PATH));
     let mut pending: FuturesUnordered<_> = pending.collect();
-    // One address may use at most half of the pool, which leaves capacity for other addresses.
+    // The node limits concurrent requests to the provider. One client address may use at most half
+    // of that capacity, so some of these logins are rejected immediately.
     let mut rejected = 0;
     while let Ok(Some(page)) = tokio::time::timeout(Duration::from_secs(4), pending.next()).await {
         assert_eq!(page.status, 503, "{}", page.text);

@@ -1,5 +1,8 @@
 //! Tests of the HTTP endpoints that translate third-party protocols into Haltgate calls: Claude
 //! Code hooks, LiteLLM guardrails and AuthZEN. See `docs/integrations`.
+//!
+//! Each adapter asks Haltgate whether a tool call is allowed, is denied or requires approval by a
+//! human, and converts that verdict into the third party's response format.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -60,6 +63,8 @@ async fn claude_code_hook_fails_closed() {
     let decision = |response: &Value| response["hookSpecificOutput"]["permissionDecision"].clone();
     let valid_event = event("PreToolUse", "Bash", "toolu_1");
     let oversized_body = "x".repeat(3 << 20);
+    // Columns: description, API key, query string, body, expected decision. Null means that the
+    // hook returns no decision, which is how it allows a call by default.
     let rows: [(&str, &str, &str, &str, Value); 12] = [
         ("allowed", &key.key, "", &valid_event, Value::Null),
         ("retried", &key.key, "", &valid_event, Value::Null),
@@ -130,6 +135,7 @@ async fn claude_code_hook_fails_closed() {
         key: &key.key,
         ..Caller::default()
     };
+    // Other events receive an empty response, even for an unknown call (`before`).
     for (name, id) in [
         ("PostToolUse", "toolu_1"),
         ("PostToolUseFailure", "toolu_2"),
@@ -196,6 +202,7 @@ async fn claude_code_receives_the_approvers_note_and_edits() {
         ("toolu_1", admin::ApprovalDecision::Modify, br#"{"n":7}"#.to_vec()),
         ("toolu_2", admin::ApprovalDecision::Reject, Vec::new()),
     ] {
+        // Give each call different arguments, so that each needs its own approval.
         let mail =
             event("PreToolUse", "mail", call).replace("\"n\":1", &format!("\"n\":{}", reasons.len() + 1));
         send_json(&node, caller, "POST", HOOK, &mail).await;
@@ -356,6 +363,7 @@ async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
     let (node, root, _) = start_with_api_key().await;
+    // A sidecar is a proxy whose API key may act as several agents.
     let issue = admin::CredentialsIssueRequest {
         request_id: "sidecar".to_owned(),
         identity: "org/acme/sidecar/edge".to_owned(),
@@ -369,6 +377,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         ..Caller::default()
     };
     let subject = |id: &str| json!({ "subject": { "type": "agent", "id": id } });
+    // The batch has one call by `bot-7`, followed by 99 calls by `bot-8` that keep it running.
     let mut item = vec![subject("bot-7")];
     item.resize(100, subject("bot-8"));
     let list = json!({ "action": { "name": "use" }, "resource": { "type": "tool", "id": "read" }, "evaluations": item });
@@ -383,6 +392,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
             ..Default::default()
         };
         let mut client = SessionsClient::new(root.clone());
+        // Wait until the call by `bot-7` has been allowed.
         loop {
             let listed = client.list(sessions.clone()).await.unwrap().into_inner().sessions;
             if listed.iter().any(|session| session.total_calls == 1) {

@@ -1,5 +1,10 @@
 //! Tests of denial-of-service protection. A client that floods the node, stays idle or sends
 //! incomplete requests must neither starve other clients nor fill the log.
+//!
+//! An agent calls the PreExec RPC to get a verdict before a tool call, and PostExec to report the
+//! outcome. A halt is an engaged kill switch, which operators must be able to engage under any
+//! load. Identities that start with `org/` belong to a tenant, and those that start with `cluster/`
+//! belong to the operators of the cluster.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
@@ -120,6 +125,7 @@ async fn client_that_mostly_causes_errors_is_throttled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_admin_commands_are_rate_limited() {
     let node = TestNode::start("").await.unwrap();
+    // Sends 300 budget commands at once, and returns how many of them were rate limited.
     let fund = async |identity: &str| {
         let channel = node.connect(identity).await.unwrap();
         let calls = (0..300).map(async |number| {
@@ -170,6 +176,7 @@ async fn tenant_halt_commands_are_paced() {
     });
     let responses = futures::future::join_all(calls).await;
     let (accepted, rejected): (Vec<_>, Vec<_>) = responses.into_iter().partition(Result::is_ok);
+    // Allow the burst of 100, one more for every 10 ms, and a margin of two.
     let max = 102 + usize::try_from(start.elapsed().as_millis() / 10).unwrap();
     assert!(
         (100..=max).contains(&accepted.len()),
@@ -190,6 +197,7 @@ async fn writes_of_one_identity_share_a_rate_limit() {
     let limits = "[limits]\ncalls_per_second_per_identity = 4\nregisters_per_second_per_address = 0\n";
     let node = TestNode::start(limits).await.unwrap();
     let mut agent = node.agent().await.unwrap();
+    // Enable tickets (signed authorizations for one call), so that Redeem has a ticket to use.
     let tickets = shackle::GuardConfig {
         ticket_ttl_seconds: 60,
         ..Default::default()
@@ -309,6 +317,7 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
     };
     let requests = tokio_stream::iter((1..=REQUESTS).map(request));
     let mut responses = agent.pre_exec_stream(requests).await.unwrap().into_inner();
+    // Wait until the state stops changing, which means that the response buffers are full.
     node.state_hash().await.unwrap();
     let mut halts = HaltsClient::new(node.connect("org/acme/admin/ann").await.unwrap());
     let engage = admin::HaltsEngageRequest {
@@ -318,6 +327,7 @@ async fn buffered_allow_is_not_sent_after_a_halt() {
         ..Default::default()
     };
     halts.engage(engage).await.unwrap();
+    // The verdicts that were already sent arrive, and then the stream fails.
     let rejected = loop {
         match responses.message().await {
             Ok(response) => {
@@ -441,6 +451,7 @@ async fn duplicate_session_ids_are_watched_once() {
         ..Default::default()
     };
     halts.release(release).await.unwrap();
+    // If the session were watched more than once, this event would be another `Halt`.
     assert_eq!(next().await, shackle::ControlKind::Resume);
     node.stop().await;
 }

@@ -1,5 +1,9 @@
 //! Checks that open connections and streams end when their certificate expires, is revoked or is no
 //! longer trusted.
+//!
+//! A certificate names an identity, such as `org/acme/agent/bot-1`. An admin can revoke either an
+//! identity, which rejects all of its certificates, or a single certificate. The tests use the
+//! PreExec RPC, which requests a verdict for a tool call, to check whether an agent is accepted.
 
 #![expect(
     clippy::unwrap_used,
@@ -56,6 +60,7 @@ async fn create_pending_call(node: &TestNode, session: &str) -> Result<String, B
         .await?;
     let pay = shackle::PreExecRequest {
         tool_name: "pay".to_owned(),
+        // The high call number does not collide with the numbers that the tests use.
         ..call(session, 900)
     };
     Ok(node.agent().await?.pre_exec(pay).await?.into_inner().approval_id)
@@ -269,6 +274,8 @@ async fn revoking_a_certificate_leaves_its_identity_valid() {
     let mut root = IdentitiesClient::new(node.connect("cluster/admin/root").await.unwrap());
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
+    // Revoke one certificate by its serial number (index 0) and another by its public key (index
+    // 1). `numbers` are the call numbers to use before and after the revocation.
     for (index, numbers) in [(0, [1, 2]), (1, [3, 4])] {
         let stolen = node.authority.issue(AGENT).unwrap();
         let mut attacker = ShackleDaemonClient::new(node.connect_with(Some(&stolen)).await.unwrap());

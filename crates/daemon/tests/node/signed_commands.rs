@@ -24,6 +24,9 @@ const ROOT: &str = "cluster/admin/root";
 const KILL_SWITCH_PAGE: &str = "/console/stop";
 
 /// Signs `command` as the root admin and attaches the signature to the request.
+///
+/// `command` is the text form of `message`, with one `name value` line for each field. The header
+/// contains the signing time as eight big-endian bytes, followed by the signature.
 fn signed<M>(message: M, root: &CertifiedKey, cluster: &str, command: &str) -> Request<M> {
     let at = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos()).unwrap();
     let text = format!("haltgate command v1\ncluster {cluster}\nby {ROOT}\nat {at}\n{command}");
@@ -72,6 +75,7 @@ async fn start_with_signing_required() -> (TestNode, CertifiedKey, String) {
     (node, root, current.cluster_id)
 }
 
+/// Engages the kill switch for the organization `acme` with an unsigned request.
 async fn engage(node: &TestNode) {
     let engage = admin::HaltsEngageRequest {
         request_id: "e".to_owned(),
@@ -101,6 +105,7 @@ async fn engaging_needs_no_signature_but_releasing_does() {
         rejected.code() == Code::PermissionDenied && rejected.message().contains("require_signed_commands"),
         "{rejected}"
     );
+    // In the signed text, `%` is escaped as `%25`.
     let command = "command release\nrequest r\nreason 100%25 over\nscope org/acme\n";
     halts
         .release(signed(release, &root, &cluster, command))
@@ -120,10 +125,13 @@ async fn engaging_needs_no_signature_but_releasing_does() {
     node.stop().await;
 }
 
+/// A browser cannot sign with the key of a certificate. Instead, the user signs the request for a
+/// login link, which authorizes a separate key to sign the commands of that console session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn console_release_requires_a_signed_login_link() {
     let (node, root, cluster) = start_with_signing_required().await;
     engage(&node).await;
+    // Submits the console's form for releasing the kill switch, and returns the resulting page.
     let release = async |browser: Browser<'_>| {
         let page = get(&node, browser, KILL_SWITCH_PAGE).await;
         let cookie = if browser.cookie.is_empty() {

@@ -1,5 +1,8 @@
 //! Tests of tenant isolation. A request for another organization's resource gets the same response
 //! as a request for a nonexistent one, so a tenant cannot enumerate the IDs and names of others.
+//!
+//! The test creates resources in the organization `acme`. A member of the organization `globex`
+//! then sends each request twice, with existing and with unused IDs, and the errors must be equal.
 
 #![expect(
     clippy::unwrap_used,
@@ -32,8 +35,12 @@ use crate::fixture::{BoxError, TestNode, call};
 struct Ids {
     session: String,
     approval: String,
+    /// The name of a guard (a set of limits and rules), in the form `org/acme/guard/<id>`. Requests
+    /// that need a user's identity replace `/guard/` with `/operator/`.
     scope: &'static str,
+    /// The ID of an API key.
     key: String,
+    /// The sequence number of an audit entry.
     entry: u64,
 }
 
@@ -165,6 +172,8 @@ const EXEMPT: [&str; 29] = [
 
 #[test]
 fn every_rpc_is_classified_for_tenant_isolation() {
+    // Converts a route such as `/haltgate.admin.v1.Halts/Engage` to `Halts.Engage`. The RPCs of the
+    // agent service, `ShackleDaemon`, are named without their service.
     let rpc_name = |rpc: &Rpc| {
         let (service, method) = rpc.route().rsplit_once('/').unwrap();
         match service.rsplit('.').next().unwrap() {
@@ -276,6 +285,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             sessions.pause(pause).await.map(drop)
         }
         "Sessions.List" => {
+            // This RPC takes an organization, so use `org/acme` or the nonexistent `org/none`.
             let organization = match scope.split_once("/guard/") {
                 Some((_, "none")) => "org/none",
                 Some((organization, _)) => organization,
@@ -502,6 +512,7 @@ async fn other_tenants_resources_appear_not_to_exist() {
     // Reversing an ID gives an unused one with the same length and characters.
     let reversed = |id: &str| id.chars().rev().collect::<String>();
     let missing = Ids {
+        // The slices skip the four-character prefixes `ses_` and `apr_`.
         session: format!("ses_{}", reversed(&existing.session[4..])),
         approval: format!("apr_{}", reversed(&existing.approval[4..])),
         scope: "org/acme/guard/none",
@@ -520,6 +531,7 @@ async fn other_tenants_resources_appear_not_to_exist() {
             // sequence number.
             let failure = RpcError::from_status(&status).with_leader(None);
             let mut text = format!("{:?} {failure:?}", status.code());
+            // An error may repeat the IDs from the request, so mask them before comparing.
             for id in [
                 &ids.session,
                 &ids.approval,

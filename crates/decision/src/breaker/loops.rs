@@ -1,10 +1,13 @@
 //! Detects agents that are stuck in a loop, using their tool calls and the results of those calls.
 //!
 //! A call *was made before* if a call in the session's history has the same tool and arguments. It
-//! *repeats* that call if, in addition, their results are not known to differ. A call with new
-//! arguments is never treated as a loop. Two further detectors ignore the arguments: one counts
-//! failures, and the other counts calls whose outcome was not reported. If a detector matches, the
-//! built-in rule Q6 denies the call.
+//! is a *strict repeat* if, in addition, their results are not known to differ. A call with new
+//! arguments is never treated as a loop.
+//!
+//! There are five detectors. Two count strict repeats, and one counts calls that were made before.
+//! The other two ignore the arguments: one counts failures, and the other counts calls whose
+//! outcome was not reported. If a detector matches, the built-in rule Q6 denies the call. The
+//! thresholds come from the session's guard, which is its set of limits and policy rules.
 //!
 //! Agents report their own results, so they could report false ones to avoid detection. An agent
 //! that invents a different result each time is still stopped by `max_repeats_any_result`.
@@ -31,10 +34,10 @@ crate::stored! {
         /// The number of denials by loop detectors that are only warnings. The next one trips the
         /// circuit breaker.
         0 warnings_before_trip: u32,
-        /// Denies a call that was made before if at least N of the last 8 calls are repeats of
-        /// another call among those 8.
+        /// Denies a call that was made before if at least N of the last 8 calls are strict repeats
+        /// of another call among those 8. Its configuration key is `loop_repeats`.
         1 repeats: Option<u32>,
-        /// Denies the Nth consecutive call that repeats an earlier call with the same result.
+        /// Denies the Nth consecutive strict repeat, so at most N - 1 are allowed.
         2 max_repeats_same_result: Option<u32>,
         /// Denies the Nth consecutive call that was made before, regardless of the results.
         3 max_repeats_any_result: Option<u32>,
@@ -47,7 +50,8 @@ crate::stored! {
     }
 }
 
-/// The guard file key, minimum and maximum of each threshold, in the order of `Loops::thresholds`.
+/// The configuration key, minimum and maximum of each threshold, in the order of
+/// `Loops::thresholds`.
 const RANGES: [(&str, u32, u32); 6] = [
     ("loop_repeats", 3, 7),
     ("max_repeats_same_result", 3, 32),
@@ -86,7 +90,7 @@ impl Loops {
         self.thresholds().iter().any(Option::is_some)
     }
 
-    /// Returns the guard key of the first threshold that is out of range.
+    /// Returns the configuration key of the first threshold that is out of range.
     pub fn out_of_range(&self) -> Option<&'static str> {
         let is_invalid = |(_, min, max), value: Option<u32>| value.is_some_and(|n| n < min || n > max);
         let mut rows = RANGES.into_iter().zip(self.thresholds());
@@ -136,7 +140,7 @@ pub struct LoopState {
     /// run. A denial clears the history, so without this list the agent could resume the same loop
     /// at once.
     #[n(5)]
-    blocked: Vec<u64>,
+    blocked_fingerprints: Vec<u64>,
 }
 
 /// An allowed call in the history.
@@ -188,29 +192,31 @@ pub(super) fn fingerprint(digest: &Digest) -> u64 {
 }
 
 impl LoopState {
-    /// Returns whether too many consecutive calls to this tool have no reported outcome
-    /// (`name_repeat_exceeded`).
+    /// Returns whether too many consecutive calls to this tool have no reported outcome. Such a
+    /// call is denied with the reason code `name_repeat_exceeded`.
     pub fn has_unreported_streak(&self, loops: &Loops, current: CurrentCall) -> bool {
         let streak = self.unreported.saturating_add(1);
         !current.polling && current.same_tool && reaches(streak, loops.unreported_streak_threshold)
     }
 
-    /// Returns whether failures outnumber successes by at least the threshold (`retry_storm`).
+    /// Returns whether failures outnumber successes by at least the threshold. The call is then
+    /// denied with the reason code `retry_storm`.
     pub fn has_excess_failures(&self, loops: &Loops, current: CurrentCall) -> bool {
         !current.polling && reaches(self.failures, loops.failure_excess_threshold)
     }
 
-    /// Returns whether the recent calls only repeat earlier ones (`loop_detected`). If
-    /// `result_aware` is false, results are ignored, so every call that was made before is a
-    /// repeat.
+    /// Returns whether the recent calls only repeat earlier ones. The call is then denied with the
+    /// reason code `loop_detected`. If `result_aware` is false, results are ignored, so every call
+    /// that was made before is a strict repeat.
     pub fn is_looping(&self, loops: &Loops, result_aware: bool, current: CurrentCall) -> bool {
-        if !current.polling && self.blocked.contains(&current.call) {
+        if !current.polling && self.blocked_fingerprints.contains(&current.call) {
             return true;
         }
         if !self.has_seen(current.call) {
             return false;
         }
-        // First detector: too many consecutive calls were made before, whatever their results.
+        // Check `max_repeats_any_result` or `max_polling_repeats`: too many consecutive calls were
+        // made before, whatever their results.
         let consecutive_repeats = self.consecutive_repeats.saturating_add(1);
         let is_polling = current.polling || self.history.last().is_some_and(|last| last.polling);
         let consecutive_limit = if is_polling {
@@ -237,15 +243,16 @@ impl LoopState {
             rest.first()
                 .is_some_and(|call| earlier.iter().any(|old| is_repeated(old, call, result_aware)))
         };
-        // Second detector: too many of the last `LOOP_WINDOW` calls repeat a call in that window.
+        // Check `loops.repeats`: too many of the last `LOOP_WINDOW` calls are strict repeats of a
+        // call in that window.
         let window = last_n(&history, LOOP_WINDOW);
         let repeats = (0..window.len()).filter(|index| repeats_earlier_call(window, *index));
         if reaches(u32::try_from(repeats.count()).unwrap_or(u32::MAX), loops.repeats) {
             return true;
         }
-        // Third detector: each of the last `max_repeats_same_result` calls repeats a call anywhere
-        // in the history. The scan is quadratic, so it runs only if enough consecutive calls were
-        // made before.
+        // Check `max_repeats_same_result`: that many of the latest calls are all strict repeats of
+        // a call anywhere in the history. The scan is quadratic, so it runs only if enough
+        // consecutive calls were made before.
         if !reaches(consecutive_repeats, loops.max_repeats_same_result) {
             return false;
         }
@@ -279,24 +286,26 @@ impl LoopState {
             result: None,
             polling: current.polling,
         });
-        self.blocked.clear();
+        self.blocked_fingerprints.clear();
     }
 
     /// Records a denial by a loop detector, and resets the history and the counters.
     ///
-    /// The denied call remains blocked until a different call has run. If `is_loop` is true, so do
-    /// the calls that preceded it.
+    /// The denied call remains blocked until a different call has run. `is_loop` is true if the
+    /// denial was for repetition, and false if it was for failures or unreported outcomes. If it is
+    /// true, the preceding calls are blocked too.
     pub fn record_denial(&mut self, current: CurrentCall, is_loop: bool) {
         self.denials = self.denials.saturating_add(1);
         if is_loop {
             let preceding = last_n(&self.history, LOOP_WINDOW - 1);
-            self.blocked.extend(preceding.iter().map(|past| past.call));
+            self.blocked_fingerprints
+                .extend(preceding.iter().map(|past| past.call));
         }
-        if !self.blocked.contains(&current.call) {
-            self.blocked.push(current.call);
+        if !self.blocked_fingerprints.contains(&current.call) {
+            self.blocked_fingerprints.push(current.call);
         }
-        let excess = self.blocked.len().saturating_sub(LOOP_WINDOW);
-        self.blocked.drain(..excess);
+        let excess = self.blocked_fingerprints.len().saturating_sub(LOOP_WINDOW);
+        self.blocked_fingerprints.drain(..excess);
         self.history.clear();
         (self.consecutive_repeats, self.unreported, self.failures) = (0, 0, 0);
     }
@@ -318,7 +327,8 @@ impl LoopState {
     }
 }
 
-/// Returns whether `later` repeats `earlier`. Calls to polling tools never count as repeats.
+/// Returns whether `later` is a strict repeat of `earlier`. A call to a polling tool never is,
+/// because `max_polling_repeats` limits those calls separately.
 fn is_repeated(earlier: &PastCall, later: &PastCall, result_aware: bool) -> bool {
     let changed = matches!((earlier.result, later.result), (Some(left), Some(right)) if left != right);
     earlier.call == later.call && !later.polling && !(result_aware && changed)

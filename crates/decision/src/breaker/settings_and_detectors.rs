@@ -1,5 +1,11 @@
 //! Circuit breaker settings, and the detectors for streaks, retry storms, cycles and error rates.
 //!
+//! A guard is a set of limits and policy rules for a session. When the session's circuit breaker
+//! *trips*, all of its calls are denied until an operator resets it. A *streak* is a run of
+//! consecutive calls to one tool, a *retry storm* is many calls to one tool without progress, and a
+//! *cycle* is a sequence of calls that repeats. A *result-aware* detector does not count a call as
+//! a repeat if its result has changed.
+//!
 //! These detectors are disabled in the default guard, which uses only the result-aware detectors in
 //! [`loops`](super::loops). Each detector examines the current call and the session's recent
 //! allowed calls, oldest first. No detector needs more than [`RECENT_MAX`] calls, which bounds the
@@ -548,6 +554,7 @@ impl Outcomes {
         }
         let mask = u64::MAX >> u64::BITS.saturating_sub(rate.outcomes);
         let failed = u64::from((self.failed & mask).count_ones());
+        // Compare `failed / outcomes` with the ratio by cross-multiplying, to avoid division.
         let parts = |count: u64, ratio: PerBillion| count.saturating_mul(u64::from(ratio.parts()));
         parts(failed, PerBillion::ONE) >= parts(u64::from(rate.outcomes), rate.ratio)
     }

@@ -4,6 +4,9 @@
 //! character, or by replacing a Latin letter with a Cyrillic homoglyph. This module maps such words
 //! back to ASCII, using NFKC normalization and the confusable skeletons of Unicode Technical
 //! Standard #39. The inspectors then analyze both the original and the folded text.
+//!
+//! The work is limited by *fuel*, a step counter from which each operation takes its estimated
+//! cost.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +46,7 @@ impl Folder {
             let start = folded.len();
             if !self.fold_word(word, &mut folded, fuel)? {
                 folded.truncate(start);
-                folded.extend(word.chars().filter(|c| !is_always_suspicious(*c)));
+                folded.extend(word.chars().filter(|c| !is_always_removed(*c)));
             }
         }
         Some((folded != text).then_some(folded))
@@ -73,6 +76,8 @@ impl Folder {
                         }
                         Confusable::Letter(letter) => {
                             folded.push(*letter);
+                            // A look-alike letter counts only in a word that also has ASCII letters
+                            // or digits.
                             has_ascii
                         }
                         Confusable::None => false,
@@ -91,7 +96,7 @@ impl Folder {
 
 /// Returns whether `c` is removed from every word. These are the bidirectional overrides and the
 /// tag characters, which are invisible copies of ASCII that models can read.
-fn is_always_suspicious(c: char) -> bool {
+fn is_always_removed(c: char) -> bool {
     matches!(c, '\u{202d}' | '\u{202e}' | '\u{e0000}'..='\u{e007f}')
 }
 
@@ -114,6 +119,7 @@ fn classify(c: char) -> Confusable {
     let letter = |c: char| shape(c).parse::<char>().ok().filter(char::is_ascii_alphabetic);
     // Many lowercase Cyrillic letters look like small versions of their capitals.
     let capital = c.to_uppercase().next().filter(|_| ('а'..='я').contains(&c));
+    // Use the character's own ASCII look-alike, or else that of its capital in lowercase.
     match letter(c).or_else(|| Some(letter(capital?)?.to_ascii_lowercase())) {
         // `I` and `l` share the skeleton `l`, so the case of the character decides between them.
         Some('l') if c.is_uppercase() => Confusable::Letter('I'),

@@ -1,5 +1,5 @@
-//! Lookups that the inspectors share: in built-in word lists, in sets of permitted characters, and
-//! in a guard's allowlists.
+//! Lookups that the argument inspectors share: in built-in word lists, in sets of permitted
+//! characters, and in the allowlists that users configure.
 
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
@@ -17,7 +17,8 @@ pub(super) fn is_alphanumeric_or(text: &str, punctuation: &[u8]) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
 }
 
-/// Returns whether `text` matches one of the patterns, or `None` if the fuel runs out.
+/// Returns whether `text` matches one of the patterns according to the function `matches`. Each
+/// comparison consumes `fuel`, which limits the work for one call. Returns `None` if it runs out.
 pub(super) fn is_allowlisted(
     allowlist: &[Pattern],
     text: &str,

@@ -8,6 +8,9 @@
 //! two other ways to leak data. One is a recipient in an argument that the catalog does not
 //! declare, such as `bcc`. The other is markup, such as an image, that makes the mail client
 //! request a URL.
+//!
+//! Findings are added to `found` as *signals*, on which policy rules can act. The work is limited
+//! by *fuel*, a step counter. The amounts passed to `fuel.take` are rough estimates of the cost.
 
 use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
 use crate::inspector_signal::{Signal, Signals};
@@ -50,6 +53,7 @@ pub(super) fn search<'v>(
         // A number could be the ID of a contact, whose address is unknown.
         Value::Number(_) => found.insert_if(Signal::MailUnresolved, is_recipient),
         Value::String(text) => {
+            // Markup that loads a resource is reported as a URL outside the allowlist.
             fuel.take(text.len())?;
             found.insert_if(Signal::UrlOutside, may_load_resource(text));
             if is_recipient && !text.is_empty() || text.contains('@') {
@@ -103,6 +107,7 @@ fn is_inert_tag(tag: &str) -> bool {
         return true;
     }
     let mut rest = tag;
+    // Check each `name="value"` attribute in turn.
     while let Some((before, after)) = rest.split_once('=') {
         let Some((value, after)) = after.strip_prefix('"').and_then(|after| after.split_once('"')) else {
             return false;
@@ -131,6 +136,7 @@ fn parse_address(mailbox: &str) -> Option<&str> {
     (is_name && is_address(address)).then_some(address)
 }
 
+/// Returns whether `text` is a plain `local@domain` address within the SMTP limit of 254 bytes.
 fn is_address(text: &str) -> bool {
     let is_valid_part = |part: &str, punctuation: &[u8]| {
         is_alphanumeric_or(part, punctuation) && !part.is_empty() && !part.starts_with('-')
@@ -147,6 +153,7 @@ fn is_recipient_key(key: &str) -> bool {
     let is_camel_case_key = matches!(first_camel_case_word, Some("to" | "cc")) || key.contains("Cc");
     let key = key.to_ascii_lowercase();
     let mut words = key.split(['_', '-']);
+    // The word `to` in `in_reply_to` does not indicate a recipient.
     let is_in_reply_to = key.starts_with("in");
     is_camel_case_key
         || words.any(|word| word == "cc" || word == "to" && !is_in_reply_to)

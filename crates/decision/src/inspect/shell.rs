@@ -4,6 +4,9 @@
 //! as `rm`. It then checks each simple command against the allowlist and against known dangerous
 //! programs, and follows wrappers such as `sudo` and `sh -c` to the commands that they run.
 //!
+//! Findings are reported as *signals*, on which policy rules can act. For example, `ShellEgress`
+//! means that the script accesses the network, and `ShellListed` that a command is allowlisted.
+//!
 //! The analysis has four recursive levels:
 //!
 //! 1. `analyze_script` splits a script into simple commands and tracks pipes and subshells.
@@ -166,12 +169,14 @@ impl Shell<'_> {
     ) -> Option<Stream> {
         self.command_count += usize::from(!words.is_empty());
         (self.command_count <= SHELL_COMMANDS_MAX).then_some(())?;
+        // Analyze the scripts inside command substitutions, such as `$(…)`.
         let redirect_targets = command.redirects.iter().map(|(_, word)| word);
         for part in words.iter().chain(redirect_targets).flatten() {
             if let Part::Substitution(script) = part {
                 self.analyze_script(script, depth + 1)?;
             }
         }
+        // Separate the leading assignments, as in `A=1 make`, from the program and its arguments.
         let (assignments, words) =
             words.split_at_checked(words.iter().take_while(|word| is_assignment(word)).count())?;
         let fields = self.expand_words(words, scope)?;
@@ -345,6 +350,8 @@ impl Shell<'_> {
         // piped into a shell, as in `echo … | base64 -d | sh`. The output of all other programs is
         // unknown.
         match (name, rest) {
+            // The output of `echo` is known if it has no option other than `-n`, and no escape
+            // sequence or `$?`.
             ("echo", ["-n", words @ ..] | words)
                 if Arguments(words).operands().next() == words.first().copied() =>
             {
@@ -412,6 +419,7 @@ impl Shell<'_> {
                 let is_option = |word: &&str| word.starts_with(['-', '+']) || *word == "pipefail";
                 let count = args.iter().take_while(is_option).count();
                 let (options, operands) = args.0.split_at_checked(count)?;
+                // These options, such as `-c` and `-e`, do not change how the script is parsed.
                 let is_harmless = |option: &&str| {
                     option.starts_with('-') && option.chars().skip(1).all(|c| "celsuvx".contains(c))
                 };

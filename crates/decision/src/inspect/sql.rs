@@ -5,6 +5,9 @@
 //! parse differently could hide a second statement. They are reported as `sql.unresolved`, which
 //! means that the analysis was inconclusive.
 //!
+//! Findings are added to `found` as *signals*, on which policy rules can act. The work is limited
+//! by *fuel*, a step counter. The amounts passed to `fuel.take` are rough estimates of the cost.
+//!
 //! This module adds `sql.read_only` for every statement that starts like a query. The parent module
 //! removes that signal if `sql.write` or `sql.unresolved` is also present.
 
@@ -260,6 +263,9 @@ fn inspect_statement(
 
 /// Returns whether DELETE, UPDATE or TRUNCATE is part of a privilege, foreign key, lock or upsert
 /// clause, and so does not start a statement.
+///
+/// Examples are `ON DELETE CASCADE`, `FOR UPDATE`, `GRANT DELETE` and
+/// `ON DUPLICATE KEY UPDATE a = 1`. `before` and `after` are the tokens around the keyword.
 fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
     match (before, after) {
         ("ON", [action, ..]) => in_word_list(action, "CASCADE RESTRICT SET NO CURRENT_TIMESTAMP NOW TO"),
@@ -358,12 +364,14 @@ fn split<'s, 't>(
 /// `all` if there is no WHERE clause, and `tautology` if the clause matches every row. Returns
 /// `None` if a limit stops the analysis.
 fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut Fuel) -> Option<Signals> {
+    // Take the tokens up to the next clause or statement that cannot be part of the condition.
     let ends = |token: &str| in_word_list(token, "RETURNING ORDER LIMIT SELECT DELETE UPDATE INSERT");
     let clauses = split(tokens, ends).next()?;
     fuel.take(clauses.len() * 2)?;
     let mut found = Signals::from(Signal::SqlWrite);
     match split(clauses, |token| token == "WHERE").nth(1) {
         None => found |= all,
+        // The condition may have up to 16 levels of parentheses.
         Some(condition) => found.insert_if(tautology, is_tautology(condition, 16, fuel)?),
     }
     Some(found)
@@ -376,13 +384,14 @@ fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut
 /// deep.
 fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<bool> {
     fuel.take(condition.len() * 4)?;
+    // The condition is always true if, in one of its OR alternatives, every AND term is.
     for alternative in split(condition, |token| token == "OR") {
         let mut is_always_true = true;
         for term in split(alternative, |token| token == "AND") {
             let is_keyword = |token: &str| in_word_list(token, CONDITION_KEYWORDS);
             let mut sides = term.split(|token| *token == "=");
             is_always_true &= match term {
-                // The guard excludes `(a) = (b)`, in which the outer parentheses are not a pair.
+                // The `if` excludes `(a) = (b)`, in which the outer parentheses are not a pair.
                 ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {
                     is_tautology(inner, depth_left.checked_sub(1)?, fuel)?
                 }

@@ -4,6 +4,10 @@
 //! Host names are not resolved. If different parsers would interpret a URL differently, the tool
 //! might contact another host than the one that was checked. Such a URL is reported as
 //! `url.unresolved`, which means that the analysis was inconclusive.
+//!
+//! Findings are reported as *signals*, on which policy rules can act. `UrlInside` and `UrlOutside`
+//! say whether the host is on the allowlist. The work is limited by *fuel*, a step counter. The
+//! amounts passed to `fuel.take` are rough estimates of the cost.
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 

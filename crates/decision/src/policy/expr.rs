@@ -1,8 +1,8 @@
 //! Policy expressions, which use a subset of the Common Expression Language (CEL).
 //!
-//! An expression is parsed and type-checked once, when its guard is stored. The cluster replicates
-//! and evaluates the syntax tree, not the text. `docs/reference/expressions.md` describes the
-//! language.
+//! An expression is a condition of a policy rule, such as `args.amount > 100`. It is parsed and
+//! type-checked once, when the rule is stored. The cluster replicates and evaluates the syntax
+//! tree, not the text. `docs/reference/expressions.md` describes the language.
 
 mod eval;
 mod parse;
@@ -39,7 +39,7 @@ impl Expr {
     }
 
     /// Evaluates the expression for a call. Returns `None` if it cannot be evaluated, for example
-    /// because a field is missing or the fuel runs out.
+    /// because a field is missing or the work limit (`fuel`) is exhausted.
     pub fn evaluate(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
         eval::evaluate(&self.nodes, Some((call, context)), fuel)
     }
@@ -47,6 +47,8 @@ impl Expr {
     /// Returns `false` if the expression can be shown never to be true, without evaluating it for a
     /// specific call.
     pub fn can_be_true(&self) -> bool {
+        // Without a call, reading a variable is an error. An expression that fails here might
+        // therefore succeed for a real call, unless it has no variables and so always fails.
         let has_variables = || self.nodes.iter().any(|node| matches!(node, Node::Variable(_)));
         eval::evaluate(&self.nodes, None, &mut Fuel::default()).unwrap_or_else(has_variables)
     }

@@ -1,4 +1,5 @@
-//! The inputs for evaluating the call conditions of policy rules.
+//! The inputs for evaluating the call conditions of policy rules. These are the conditions that
+//! depend only on the tool call itself, and not on the state of its session.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ pub struct CallInput<'a> {
 /// Additional information about a call. A string is empty if its value is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CallContext<'a> {
-    /// The signals that inspectors found.
+    /// The findings of the argument inspectors, such as `sql.drop_table`.
     pub signals: Signals,
     /// Whether the scan of the arguments was incomplete, so that signals may have been missed.
     pub is_partial: bool,
@@ -35,6 +36,6 @@ pub struct CallContext<'a> {
     pub agent: &'a str,
     /// The ID of the agent's organization.
     pub organization: &'a str,
-    /// The ID of the named guard under which the session registered.
+    /// The ID of the guard (a set of limits and rules) under which the session registered.
     pub guard: &'a str,
 }

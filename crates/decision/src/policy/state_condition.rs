@@ -1,5 +1,8 @@
 //! The `given` conditions of a policy rule, which test session labels and tool metadata.
 //!
+//! A label is a counted mark that earlier calls left on a session, such as `untrusted`. The tool
+//! metadata comes from the tool catalog, in which operators describe each tool.
+//!
 //! The state machine evaluates them at the call's position in the Raft log, so they see the labels
 //! from all earlier calls.
 
@@ -17,7 +20,8 @@ crate::stored! {
         1 sinks: Vec<Sink>,
         /// If not empty, the tool must have one of these types.
         2 types: Vec<Keyword>,
-        /// The minimum blast radius of the tool.
+        /// The minimum blast radius of the tool, which rates how much damage a wrong call can
+        /// cause.
         3 blast_radius_at_least: Option<BlastRadius>,
         /// If true, the tool must be irreversible.
         4 irreversible: bool,

@@ -103,7 +103,7 @@ id!(
     AgentId, "agent_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
-    /// Identifies a guard within its organization.
+    /// Identifies a guard (a set of limits and policy rules) within its organization.
     GuardId, "guard_id", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 id!(
@@ -138,7 +138,7 @@ id!(
     }
 );
 id!(
-    /// Identifies a meter within its account.
+    /// Identifies a meter (a usage limit per calendar period) within its budget account.
     MeterName, "meter", 64, "1 to 64 characters from [A-Za-z0-9._-], not starting with a dot, and not `total`", |text| {
         is_name(text) && text != "total"
     }

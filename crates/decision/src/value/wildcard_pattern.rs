@@ -68,8 +68,9 @@ impl Pattern {
             && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
     }
 
-    /// Returns the fuel needed to match `text`. Only segments between two wildcards require a
-    /// search.
+    /// Estimates the number of steps needed to match `text`, which the caller charges to the work
+    /// limit (fuel) of the call. Only segments between two wildcards require a search, so a pattern
+    /// with fewer wildcards is much cheaper.
     pub(crate) fn fuel_cost(&self, text: &str) -> usize {
         match self.0.bytes().filter(|byte| *byte == b'*').count() {
             0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
@@ -139,7 +140,7 @@ fn without_control_characters(text: &str) -> Result<Pattern, PatternError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     /// The pattern is empty or too long.
-    #[error("a pattern must be 1 to 256 bytes long, and a tool pattern 1 to 128 characters")]
+    #[error("a pattern must be 1 to 256 bytes long (1 to 128 characters if the pattern is for tool names)")]
     Length,
     /// The pattern contains a control character.
     #[error("a pattern must not contain control characters")]

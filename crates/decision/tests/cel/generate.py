@@ -1,5 +1,9 @@
 """Generates expected_results.txt.gz, which has 2,000 random expressions and their results in CEL.
 
+CEL is the Common Expression Language. policy_expressions.rs checks that Haltgate computes the same
+results. The first line of the file has the arguments as JSON, and each further line has a result
+followed by its expression.
+
 Usage: pip install common-expression-language && python generate.py
 """
 
@@ -15,6 +19,7 @@ ARGS = {"n": 3, "m": -2, "s": "abc", "t": "", "ns": [1, 2, 3], "ss": ["a", "bc"]
 # The grammar, as (leaves, productions) for each type. B is a Boolean, N is a number, S is a string,
 # and L is a list of numbers. X and Y are conditions on the loop variable x, for numbers and for
 # strings respectively.
+# Leaves are separated by "|" and productions by ";".
 FORMS = {
     "B": ("true|false|has(args.n)|has(args.o.no)|(args.no > 1)|('n' in args.o)",
           "B && B;B || B;(B || B);!(B);N < N;N <= N;N > N;N >= N;N == N;N != N;S == S;S < S;N in L;S in args.ss;L == L;"
@@ -28,9 +33,11 @@ FORMS = {
 
 
 def generate(kind, depth):
+    """Returns a random expression of the type `kind`, with at most `depth` levels of productions."""
     leaves, forms = FORMS[kind]
     if depth == 0 or depth < 3 and random.random() < 0.3:
         return random.choice(leaves.split("|"))
+    # Choose a production, and replace each type letter in it with an expression of that type.
     return re.sub(r"\b[BNSLXY]\b", lambda hole: generate(hole[0], depth - 1), random.choice(forms.split(";")))
 
 

@@ -23,6 +23,10 @@ struct Case {
 }
 
 /// Parses `cases.txt`, whose first lines describe its format.
+///
+/// A line such as `[shell generic] ls, git *` selects the inspector, the dialect and the allowlist.
+/// A line that starts with `=` lists the expected signals. Both apply to the following lines, each
+/// of which is one input.
 fn cases() -> Vec<Case> {
     let (mut cases, mut kind, mut inspect, mut expected) = (Vec::new(), "", None, Signals::NONE);
     for line in include_str!("cases.txt")
@@ -92,11 +96,13 @@ fn input_over_a_limit_is_unresolved() {
     const FOUND: &str = "shell.delete_recursive shell.delete_root";
     let shell = run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["*"]);
     let signal_names = |text: String| detect(Some(&shell), &text).to_string();
+    // A script may have 256 commands, nested four levels deep.
     let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
     assert_eq!([51, 256, 257].map(chain), [FOUND, FOUND, "shell.unresolved"]);
     let nested =
         |depth| signal_names((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
     assert_eq!([4, 5].map(nested), [FOUND, "shell.unresolved"]);
+    // Exponential expansions exhaust the work limit, but a long here-document does not.
     assert_eq!(
         signal_names(format!("ls {}", "{a,b}".repeat(60))),
         "shell.unresolved"
@@ -110,12 +116,14 @@ fn input_over_a_limit_is_unresolved() {
         "shell.listed"
     );
 
+    // Padding in another argument must not hide a dangerous command in the inspected one, `it`.
     let padded = signal_names(format!(
         r#"json {{"a": "{}", "it": "rm -rf /"}}"#,
         "://".repeat(20_000)
     ));
     assert_eq!(padded, format!("{FOUND} url.unresolved"));
 
+    // At most 256 values are inspected in one call.
     let mail = run_inspectors::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let signals_for_recipients =
         |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
@@ -170,6 +178,7 @@ fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
 /// the control script `bad` must be the only report.
 #[test]
 fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
+    // Scripts are random sequences of these comma-separated fragments of shell syntax.
     const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut rng) = (
@@ -193,6 +202,8 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
         .take(2_000)
         .collect();
     assert_eq!(proven.len(), 2_000);
+    // The harness runs each of its arguments as a script, and prints those that run an unknown
+    // command.
     let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; bare() { [ $# = 0 ] || bad; };
         command_not_found_handle() { printf '%q\n' "$text" >&9; }
         for text; do (eval "$text"; wait) >/dev/null; done"#;
@@ -221,7 +232,8 @@ fn benchmark_worst_case_64_kib_inputs() {
     ];
     for kind in Kind::ALL {
         let inspect = run_inspectors::inspect(*kind, Dialect::Generic, ["a*"]);
-        // Simulate the longest guard path, in which every guard inspects this argument.
+        // Simulate the worst case, in which 34 guards (sets of limits and rules) apply to the call
+        // and all of them inspect this argument.
         let time = |value: Value<'_>, name: String| {
             let params = run_inspectors::params(value);
             let once = |_| {
@@ -241,6 +253,8 @@ fn benchmark_worst_case_64_kib_inputs() {
             .map(|case| format!("{}\n", case.text))
             .chain(small.map(String::from))
         {
+            // Repeat the piece to fill 64 KiB as a string, as a list and as object keys. `overhead`
+            // is the size of the JSON syntax around each copy.
             let (count, item) = (
                 |overhead| (64 << 10) / (piece.len() + overhead),
                 Value::String(piece.as_str().into()),

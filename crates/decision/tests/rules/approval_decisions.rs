@@ -3,6 +3,10 @@
 //!
 //! A `Transition` describes the decision and is bound to a call by the call's nonce and digest. If
 //! the approver modified the call, the replacement call is the successor.
+//!
+//! An approval is *open* until it reaches a terminal (final) state, such as consumed or expired. A
+//! call *resumes* if the agent retries it with the approval. `Hitl` means that the call must keep
+//! waiting for an approver.
 
 use decision::facts::{Facts, HumanDecision, Status, Terminal, Transition};
 use decision::value::digest::Digest;
@@ -35,6 +39,8 @@ fn approval_checks_run_in_the_specified_order() {
         decision,
         ..finished(Terminal::Consumed)
     };
+    // Columns: description, nonce of the call, decision, expected verdict, expected reason. The
+    // original call has the nonce 1, and its successor has the nonce 2.
     let rows = [
         (
             "unknown decision is checked first",
@@ -239,6 +245,7 @@ fn approval_checks_run_in_the_specified_order() {
             assert_eq!(decision.approved, verdict == Allow, "{name}");
         }
     }
+    // While the session's status is undecided, the transition is ignored.
     let undecided = Status::Paused {
         is_pending_call: true,
         decided: false,
@@ -249,6 +256,7 @@ fn approval_checks_run_in_the_specified_order() {
         ..identified_call()
     };
     assert_eq!(decide(&facts).reason.code(), "hitl_pending");
+    // A call without a nonce and a digest cannot use a bound approval.
     let unidentified = Facts {
         nonce: None,
         digest: None,
@@ -259,6 +267,7 @@ fn approval_checks_run_in_the_specified_order() {
         decide(&unidentified).reason.code(),
         "hitl_transition:nonce_mismatch"
     );
+    // A reused nonce counts as a duplicate resume if the approval has reached a terminal state.
     let seen = Facts {
         nonce_seen: true,
         transition: Some(successor),
@@ -268,6 +277,7 @@ fn approval_checks_run_in_the_specified_order() {
         decide(&seen).reason.code(),
         "policy_violation:duplicate_resume_no_effect"
     );
+    // If the approval is still open, a reused nonce is an ordinary replay.
     let seen_open = Facts {
         nonce_seen: true,
         transition: Some(bound),

@@ -1,8 +1,10 @@
-//! Tests each built-in rule in isolation, with one table row per boundary case.
+//! Tests each built-in rule in isolation, with one table row per boundary case. A second test
+//! checks which rules trip the session's circuit breaker when they deny a call.
 //!
 //! The rule IDs are grouped by letter: K is the kill switch and session status, R the core rules of
 //! the SP/1.0 protocol, P permissions and policy, Q quotas, and X random denial. The variants of
-//! `decision::Rule` describe each rule.
+//! `decision::Rule` describe each rule. `Hitl` (human in the loop) means that a call needs
+//! approval.
 
 use decision::facts::{Facts, HitlRule, Status};
 use decision::value::money::{NanoUsd, PerBillion};
@@ -16,7 +18,9 @@ use crate::sample_facts::{Row, amplified, budget, paused, repeated, with_random_
 fn each_rule_matches_at_its_boundary() {
     let defaults = Facts::default;
     let half = PerBillion::from_percent(50).unwrap();
+    // Columns: description, facts, and the expected verdict, reason code and rule.
     let rows: Vec<Row<'_>> = vec![
+        // R10 allows a call that no other rule matches.
         (
             "R10 nothing set",
             defaults(),
@@ -96,7 +100,9 @@ fn each_rule_matches_at_its_boundary() {
             "policy_violation:duplicate_nonce",
             Rule::R3,
         ),
-        // A session that is paused for an approval (R4).
+        // A session that is paused for an approval (R4). The arguments are
+        // `paused(is_pending_call, decided)`. None of these rows includes the approver's decision
+        // itself (the transition).
         (
             "R4 pending call",
             paused(true, false),
@@ -176,7 +182,8 @@ fn each_rule_matches_at_its_boundary() {
             "policy:p2",
             Rule::P3,
         ),
-        // An exhausted budget (R5) and an estimate above the remaining budget (R5b).
+        // An exhausted budget (R5) and an estimate above the remaining budget (R5b). The arguments
+        // are `budget(limit, available, estimate)`.
         ("R5 at 0", budget(100, 0, 0), Deny, "budget_exhausted", Rule::R5),
         (
             "R5 below 0",
@@ -333,7 +340,9 @@ fn each_rule_matches_at_its_boundary() {
             "global_limit",
             Rule::Q5,
         ),
-        // The limit on identical calls (R6).
+        // The limit on identical calls (R6). The arguments of `repeated` and `amplified` are the
+        // limit and the number of earlier identical calls. `amplified` means that the previous call
+        // failed, which lowers the limit by one.
         (
             "R6 third call with limit 3",
             repeated(3, 2),
@@ -495,7 +504,8 @@ fn each_rule_matches_at_its_boundary() {
             "fail_closed:opaque_context",
             Rule::R9,
         ),
-        // Random denial (X).
+        // Random denial (X), which starts when less than 20% of the budget remains. The arguments
+        // are `with_random_draw(limit, available, random_number)`.
         (
             "X lowest draw",
             with_random_draw(100, 19, 0),

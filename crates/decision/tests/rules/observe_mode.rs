@@ -18,12 +18,16 @@ fn on_deny_requires_approval_only_if_no_other_rule_denies() {
         hitl: HitlRule::OnDeny,
         ..facts
     };
+    // Budget overrun (R5b) always becomes an approval request (`Hitl`). Other rules do only if they
+    // are listed, and of the rules in this list, only Q5 is eligible.
     let listed = RuleSet::EMPTY
         .with(Rule::Q5)
         .with(Rule::K1)
         .with(Rule::R2)
         .with(Rule::P1)
         .with(Rule::Q2);
+    // Columns: description, facts, and the expected verdict, reason code and rule. The arguments of
+    // `budget` are the limit, the available amount and the estimated cost.
     let rows: Vec<Row<'_>> = vec![
         (
             "budget overrun (R5b)",
@@ -148,6 +152,7 @@ fn observe_mode_allows_and_records_observable_rules() {
         (Allow, "observe:budget_exhausted")
     );
     assert_eq!(decision.rule, Rule::R5);
+    // `also` contains the reasons of the other rules that matched.
     assert!(
         decision
             .also
@@ -155,6 +160,7 @@ fn observe_mode_allows_and_records_observable_rules() {
             .all(|reason| reason.code().starts_with("observe:"))
     );
     assert_eq!(decision.also.len(), 10);
+    // Observe mode softens the first four rules. It has no effect on the others.
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
         (
             "tool not allowed (P2)",

@@ -14,6 +14,8 @@ use crate::sample_facts::{approval, approved_call, with_limits_exceeded};
 #[test]
 fn approval_overrides_only_session_limits() {
     let approval = approval();
+    // Each row adds a condition to a call that an approver has approved. Columns: description,
+    // facts, expected verdict and reason code. `Hitl` means that the call still needs approval.
     let rows: Vec<(&str, Facts<'_>, Verdict, &str)> = vec![
         (
             "session limits",
@@ -164,6 +166,7 @@ fn first_match_wins_and_later_matches_are_listed_in_order() {
         ..Facts::default()
     });
     let decision = decide(&everything);
+    // `also` contains the reasons of the rules that matched after the first one.
     let codes: Vec<_> = std::iter::once(&decision.reason)
         .chain(&decision.also)
         .map(|reason| reason.code().into_owned())

@@ -42,8 +42,8 @@ pub fn amplified(max: u32, repeats: u32) -> Facts<'static> {
     }
 }
 
-/// Returns the facts of a call that is subject to random denial, with the maximum jitter. A lower
-/// `random_number` makes a denial more likely.
+/// Returns the facts of a call that is subject to random denial. The jitter scales the probability
+/// of a denial, and is set to its maximum. A lower `random_number` makes a denial more likely.
 pub fn with_random_draw(initial: i64, available: i64, random_number: u32) -> Facts<'static> {
     Facts {
         draw: Some(ProbabilisticDraw {
@@ -66,7 +66,8 @@ pub fn paused(is_pending_call: bool, decided: bool) -> Facts<'static> {
     }
 }
 
-/// Returns `facts` with every session-level limit exceeded.
+/// Returns `facts` with every session-level limit exceeded. It also enables two rules that require
+/// approval: for every call (`hitl`), and for arguments that cannot be inspected (`opaque`).
 pub fn with_limits_exceeded(facts: Facts<'_>) -> Facts<'_> {
     Facts {
         budget: Some(BudgetFacts {
@@ -101,7 +102,7 @@ pub fn identified_call() -> Facts<'static> {
     }
 }
 
-/// Returns an approver's decision that is not bound to any call.
+/// Returns a `Transition`, which records an approver's decision, that is not bound to any call.
 pub fn transition(decision: HumanDecision) -> Transition {
     Transition {
         decision,
@@ -123,7 +124,7 @@ pub fn approval() -> Transition {
     }
 }
 
-/// Returns the facts of `identified_call` when it is retried after an approver's decision.
+/// Returns the facts of `identified_call` when it is retried after it has received `approval`.
 pub fn approved_call(approval: &Transition) -> Facts<'_> {
     Facts {
         status: Status::Paused {

@@ -124,6 +124,7 @@ pub async fn evaluations(
     // Once the cluster is unavailable, the remaining evaluations fail without waiting for their own
     // timeouts.
     let mut unavailable = None;
+    // The indexes of the allowed evaluations, by session ID.
     let mut permitted: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, item) in list.evaluations.into_iter().enumerate() {
         let result = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
@@ -145,7 +146,9 @@ pub async fn evaluations(
             break;
         }
     }
-    // A halt may have been engaged while the batch was running, so check each session again.
+    // The kill switch may have been engaged while the batch was running, so check each session
+    // again. If it is halted or the check fails, its allowed evaluations become denials. As above,
+    // the first outage also fails the remaining checks.
     let mut outage = None;
     for (session, indexes) in permitted {
         let halt = match &outage {
@@ -253,8 +256,11 @@ fn invalid_body(error: serde_json::Error) -> ValidationError {
     ValidationError::new("body", error.to_string())
 }
 
-/// Decides one evaluation. AuthZEN has no way to report an outcome, so an allowed call is charged
-/// when its hold expires. Until then, a retry of the request receives the same decision.
+/// Decides one evaluation.
+///
+/// An allowed call reserves part of the budget. AuthZEN has no way to report an outcome, so the
+/// call is charged when that reservation expires. Until then, a retry of the request receives the
+/// same decision.
 async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
     let response = match decide_and_count(client, Duration::ZERO, tool_call).await {
         Ok(response) => response,
@@ -286,6 +292,7 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
     })
 }
 
+/// Builds a denial. `approval` is the ID of the approval request, if the call is waiting for one.
 fn denied(reason: &str, message: &str, approval: Option<&str>) -> Value {
     json!({ "decision": false, "context": {
         "reason": reason, "reason_user": { "403": message }, "approval": approval,

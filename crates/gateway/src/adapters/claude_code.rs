@@ -4,6 +4,8 @@
 //! or returns no decision. Every denial and error is therefore sent as status 200 with the decision
 //! `deny`. The adapter never returns `ask`, because that would let the local user decide instead of
 //! an approver.
+//!
+//! Haltgate's verdict is ALLOW, DENY or HITL, which means that an approver must decide.
 
 use axum::Json;
 use axum::body::to_bytes;
@@ -117,6 +119,7 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
     })
 }
 
+/// Converts a verdict into the hook's response. `denial_message` is `None` for an allowed call.
 fn hook_response(options: &HookOptions, response: &Decision) -> Value {
     match (denial_message(response), options.allow, options.hitl) {
         (None, Allow::Pass, _) => json!({ "hookSpecificOutput": { "hookEventName": "PreToolUse" } }),

@@ -54,6 +54,8 @@ pub async fn guardrail(
 ) -> Result<Json<Value>, Problem> {
     let wait = wait.duration()?;
     let mut allowed = Vec::new();
+    // `Ok(None)` means that all calls so far are allowed. `Ok(Some(message))` is a denial, and
+    // `Err` is an error that prevented a verdict.
     let mut denial = Ok(None);
     for tool_call in tool_calls(request) {
         denial = decide_and_count(&client, wait, tool_call).await.map(|response| {
@@ -67,9 +69,9 @@ pub async fn guardrail(
             break;
         }
     }
-    // LiteLLM never reports an outcome, so the allowed calls are settled now. If the response is
-    // forwarded, each is charged the amount that it reserved. Otherwise none runs, and they are
-    // free.
+    // Each allowed call has reserved part of the budget. LiteLLM never reports an outcome, so
+    // report it here. If the response is forwarded, each call is charged the amount that it
+    // reserved. Otherwise, none of them runs and they cost nothing.
     let will_run = matches!(denial, Ok(None));
     for call in &allowed {
         let report = proto::PostExecNotification {
@@ -81,6 +83,7 @@ pub async fn guardrail(
         };
         client.call(report).await?;
     }
+    // The kill switch may have been engaged after the first call was allowed, so check again.
     if let (Ok(None), Some(call)) = (&denial, allowed.first()) {
         denial = halt_message(&client, &call.session).await;
     }

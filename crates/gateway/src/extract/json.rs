@@ -1,4 +1,4 @@
-//! Strict parsing of JSON request bodies.
+//! Strict parsing of JSON request bodies, and middleware that rejects encoded bodies.
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
@@ -44,9 +44,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 pub async fn check_encoding(request: Request, next: Next) -> Response {
     let headers = request.headers();
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
-    let is_encoded = has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
+    let has_unsupported_encoding = has_other_value(headers, &header::TRANSFER_ENCODING, "chunked")
         || has_other_value(headers, &header::CONTENT_ENCODING, "identity");
-    let mut response = match is_encoded {
+    let mut response = match has_unsupported_encoding {
         true => {
             Problem::from(ValidationError::new("body", "must not be compressed or encoded")).into_response()
         }
@@ -59,6 +59,7 @@ pub async fn check_encoding(request: Request, next: Next) -> Response {
     response
 }
 
+/// Returns whether the header `name` has any value other than `expected`, ignoring case.
 fn has_other_value(headers: &HeaderMap, name: &HeaderName, expected: &str) -> bool {
     let mut values = headers.get_all(name).iter();
     !values.all(|value| value.as_bytes().eq_ignore_ascii_case(expected.as_bytes()))

@@ -1,4 +1,7 @@
 //! Reads the state of an approval request, optionally waiting for a decision.
+//!
+//! An approval request asks a human to decide whether one tool call may run. If the approver edits
+//! the call's arguments, the edited call is the *successor*.
 
 use axum::Json;
 use axum::extract::Path;
@@ -85,7 +88,8 @@ pub async fn get_approval(
     }))
 }
 
-/// Waits until the approval request is decided or closed. The caller must apply a timeout.
+/// Waits until the approval request is decided or closed, and returns its last state. The caller
+/// must apply a timeout. `session` is the ID of the request's session, or empty if it is not known.
 pub async fn wait_for_decision(
     client: &CallerClient,
     session: &str,

@@ -1,4 +1,12 @@
-//! Decides tool calls (PreExec) and records their outcomes (PostExec).
+//! Decides tool calls and records their outcomes, by forwarding to the PreExec and PostExec RPCs.
+//!
+//! The verdict for a call is ALLOW, DENY or HITL, which means that an approver must decide. If the
+//! approver edits the arguments, the edited call is the *successor*. An ALLOW reserves part of the
+//! budget as a *hold*, and reporting the outcome *settles* it by charging the actual cost.
+//!
+//! A *guard* is a set of limits and policy rules, a *meter* is a usage limit per calendar period,
+//! and a *halt* is an engaged kill switch. Each operation has two routes: one finds the session by
+//! the `session_key` in the body, and the other takes the session ID from the path.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -442,6 +450,7 @@ pub async fn report_session_outcome(
     Body(mut outcome): Body<Outcome>,
 ) -> Result<Json<OutcomeResponse>, Problem> {
     reject_session_fields(&outcome.take_session_fields())?;
+    // Store the call's ID from the path in the outcome. The body must not have had one.
     if !std::mem::replace(&mut outcome.call, call).is_empty() {
         let reason = "must be omitted because the path identifies the call";
         return Err(ValidationError::new("call", reason).into());
@@ -449,6 +458,7 @@ pub async fn report_session_outcome(
     settle(&client, session, outcome).await
 }
 
+/// Reports the outcome with the PostExec RPC, which settles the call's cost.
 async fn settle(
     client: &CallerClient,
     session: String,

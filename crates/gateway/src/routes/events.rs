@@ -1,4 +1,6 @@
-//! Streams a session's control events, such as halts and approvals, as server-sent events.
+//! Streams a session's control events as server-sent events. These events tell an agent that it
+//! must stop or may continue, for example because the kill switch was engaged (`halt`) or an
+//! approver decided about one of its calls (`approval`).
 
 use std::convert::Infallible;
 use std::time::Duration;

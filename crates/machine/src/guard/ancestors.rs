@@ -1,4 +1,11 @@
 //! Finds the ancestors of a guard that is being written, and checks the guard against them.
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name, and it can have a parent. The ceiling is the cluster operator's guard, which applies to
+//! every session. A policy key is a public key that a guard lists in order to require signatures on
+//! changes. A label is a mark on a session that policy rules can test, for example that it has read
+//! untrusted data. A signal is a finding from inspecting a call's parameters, such as
+//! `sql.drop_table`.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +40,8 @@ pub(crate) fn on_path(
 }
 
 /// Returns the guards whose policy keys must sign a change to this guard. These are its ancestors,
-/// the guards that it replaces or overrides, and their ancestors.
+/// the guards that it replaces or overrides, and their ancestors. The result can contain
+/// duplicates.
 pub(crate) fn guards_that_must_sign(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
@@ -73,6 +81,7 @@ pub fn lint_warnings(
     guard: &Guard,
 ) -> Result<Vec<String>, Fault> {
     let ancestors = on_path(rows, scope, guard)?;
+    // Collect the labels and tool types that the guard and its ancestors can produce.
     let all = || ancestors.iter().map(|(_, ancestor)| &**ancestor).chain([guard]);
     let added_labels: BTreeSet<&Keyword> = all().flat_map(Guard::added_labels).collect();
     let tools = || all().flat_map(Guard::catalog);
@@ -95,6 +104,8 @@ pub fn lint_warnings(
             }
         }
     }
+    // A signal's name starts with the kind of parameter that produces it. Warn if the rules test
+    // signals of a kind for which no tool has a parameter.
     let all_signals: Signals = Signal::ALL.iter().copied().collect();
     let tested_signals: Signals = guard
         .rules

@@ -34,6 +34,8 @@ impl GuardPath {
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
         let named = session.guard.as_ref();
         let path = Self::for_agent(rows, &session.organization, &session.agent, named)?;
+        // If many runs of the agent share the session, switch off the limits that assume a single
+        // run, unless a guard forbids sharing.
         if !session.shared_session || path.effective.shared_session == Some(false) {
             return Ok(path);
         }
@@ -66,6 +68,7 @@ impl GuardPath {
         // Combines all guards or, if `enforcing` is set, only those that are not in observe mode. A
         // guard in observe mode only records what it would deny.
         let merged = |enforcing: bool| {
+            // A single guard needs no merging, so reuse it instead of copying it.
             if let ([(_, only)], None, false) = (guards.as_slice(), &ceiling, enforcing) {
                 return only.clone();
             }

@@ -14,6 +14,11 @@
 //! prevent that, a guard's rules are first evaluated with only its own catalog and those of its
 //! ancestors. They are evaluated again as each descendant's catalog is added. A rule applies if it
 //! matches in any of these evaluations.
+//!
+//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
+//! that apply to it. The ceiling is the cluster operator's guard, which applies to every session. A
+//! guard in observe mode only records what it would deny. A label is a mark on a session that
+//! policy rules can test, for example that it has read untrusted data.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,14 @@
 //! Invariants of guard trees, the account paths of holds, session counts, labels, halts and timers.
+//!
+//! A guard is a set of limits and policy rules. Guards form trees through their parents. A hold is
+//! the budget that is reserved for an allowed call until its actual cost is reported. A halt is an
+//! engaged kill switch. A drain is a halt that only refuses new sessions. The halt epoch is a
+//! cluster-wide counter that increases with every change to a halt or a revocation. A label is a
+//! mark on a session that policy rules can test, for example that it has read untrusted data.
+//!
+//! A scope state counts the open and the tripped sessions of an organization, agent or named guard.
+//! For an agent, it also has a membership for each guard, which counts the agent's sessions under
+//! that guard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +54,7 @@ impl Check<'_> {
             return self.require(false, || format!("hold {id}/{number} has no session"));
         };
         let (organization, agent) = (session.organization.clone(), session.agent.clone());
+        // Number the kinds of account from the innermost (0) to the outermost (3).
         let mut levels = Vec::new();
         for account in &hold.accounts {
             let level = match account {
@@ -80,6 +91,7 @@ impl Check<'_> {
                 state.tripped = state.tripped.saturating_add(1);
             }
         }
+        // The session counts toward its agent's membership in its guard and in every ancestor.
         let ancestors =
             ancestry(self.rows, &session.organization, session.guard.as_ref()).unwrap_or_default();
         for guard in ancestors.iter().filter_map(|(scope, _)| scope.named()) {
@@ -130,6 +142,8 @@ impl Check<'_> {
         // A full set can have one more label, which stands for all those that did not fit.
         let is_valid =
             |labels: &Labels| labels.0.len() <= LABELS_MAX + 1 && labels.0.values().all(|count| *count > 0);
+        // Collect the agents that have an expiry timer and those that have labels. The two lists
+        // must be equal.
         let (mut scheduled, mut with_labels) = (Vec::new(), Vec::new());
         for (key, row) in self.rows {
             let valid = match (key, row) {
@@ -162,7 +176,8 @@ impl Check<'_> {
     }
 
     /// Checks that only a drain expires, that it has a timer, and that a released halt has no
-    /// pending release.
+    /// pending release. Also checks that a halted session exists and that the halt's epoch is not
+    /// in the future.
     pub(super) fn halt(&mut self, scope: &Scope, halt: &Halt) {
         if let Scope::Session(id) = scope {
             self.session_exists(&Key::Halt(scope.clone()), id);

@@ -22,6 +22,7 @@ pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> Ap
     // revoked must match that name.
     let matches_name = |id: &OrganizationId| holder.name.starts_with(&format!("org/{id}/"));
     let organization = holder.organization.clone().filter(matches_name);
+    // The holder must be an agent, or a proxy that may act as at least one agent.
     let Some(organization) = organization.filter(|_| !holder.agents.is_empty()) else {
         return Err(InvalidError::ApiKeyHolder.into());
     };
@@ -79,6 +80,7 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
     ctx.idempotent(Requester::identity(by), request, |ctx| {
         let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
         let key = ctx.find::<Credential>(&command.id)?;
+        // Console logins are stored in the same table, but this command must not find them.
         let key = key.filter(|key| key.console.is_none()).ok_or_else(not_found)?;
         let organization = key.holder.organization.clone().ok_or_else(not_found)?;
         if !by.may_access(&organization) {

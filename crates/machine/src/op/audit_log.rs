@@ -9,7 +9,8 @@ use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError
 use crate::row::reply::Reply;
 use crate::row::{ChannelCursor, Read as _, Record, Requester};
 
-/// Registers a node's public key for signing the audit log.
+/// Registers a node's public key for signing the audit log. Registering a known key again has no
+/// effect. Here and below, `position(0)` means that the command wrote no audit entry.
 pub(crate) fn register_key(ctx: &mut ApplyContext<'_>, key: &RegisterKey) -> ApplyResult {
     let mut keys: KeyRing = ctx.rows.keys()?.unwrap_or_default();
     if keys.iter().any(|known| known.public == key.public) {
@@ -73,7 +74,8 @@ pub(crate) fn seal(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     Ok(Reply::Done(ctx.position(0)))
 }
 
-/// Records an authorization failure of the API layer in the audit log.
+/// Records an authorization failure of the API layer in the audit log. This always returns a
+/// refusal, because `permission_denied` both writes the audit entry and builds that refusal.
 pub(crate) fn record_auth_failure(ctx: &mut ApplyContext<'_>, failure: &RecordAuthFailure) -> ApplyResult {
     let (rpc, reason) = (failure.rpc.clone(), failure.reason.clone());
     Err(ctx.permission_denied(&failure.by, AccessError::Rpc { rpc, reason }))

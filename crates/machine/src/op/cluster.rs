@@ -1,5 +1,9 @@
 //! The commands that configure the cluster as a whole: its initialization, state machine version,
 //! membership and command-signing CAs.
+//!
+//! The command-signing CAs are the certificate authorities whose users can sign admin commands.
+//! They are stored as a `TrustStore`. The state machine version selects the behavior that all
+//! replicas follow, so that nodes can be upgraded one at a time.
 
 use audit::signed_command::{CommandKind, TrustStore};
 use audit::{Detail, Entry, Kind};
@@ -12,7 +16,8 @@ use crate::row::{Chain, Cluster, Record, Requester, SharedGuard};
 use crate::scope::GuardScope;
 use crate::version;
 
-/// Initializes the cluster and writes the genesis entry of its audit log.
+/// Initializes the cluster and writes the first (genesis) entry of its audit log. This also stores
+/// the default guard, which has the limits and policy rules for agents that have no others.
 pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
     if ctx.initialized {
         return Err(Refusal::AlreadyInitialized.into());

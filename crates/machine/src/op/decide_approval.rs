@@ -38,6 +38,7 @@ fn record_decision(
     decide: &Decide,
     mut approval: Record<Approval>,
 ) -> ApplyResult {
+    // This digest identifies the decision, so that a repetition of it can be recognized.
     let payload = Canonical::new("haltgate approval decision v1")
         .put(0, &decide.decision)
         .put(1, &decide.info_digest)
@@ -98,7 +99,8 @@ fn record_decision(
     Ok(reply)
 }
 
-/// Returns the reply that describes an approval's current state.
+/// Returns the reply that describes an approval's current state. `sequence` is the number of the
+/// command's audit entry, or 0 if it wrote none.
 fn reply(ctx: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> Reply {
     Reply::Approval(ApprovalReply {
         id: approval.id.clone(),
@@ -110,7 +112,8 @@ fn reply(ctx: &ApplyContext<'_>, approval: &Record<Approval>, sequence: u64) -> 
 }
 
 /// Completes the successor, which is the call with the approver's edited parameters. Assigns its
-/// nonce and call number if they are 0, and checks that the nonce is unused.
+/// nonce and call number if they are 0, and checks that the nonce is unused. A nonce is a number
+/// that only one allowed call of a session can use.
 fn complete_successor(
     ctx: &mut ApplyContext<'_>,
     approval: &Approval,

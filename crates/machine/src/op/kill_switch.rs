@@ -3,6 +3,10 @@
 //! An engaged kill switch is called a halt. From the least to the most strict, its mode refuses new
 //! sessions (drain), requires approval for all calls (pause), or denies all calls (halt). Each
 //! scope has one halt row, so engaging a scope again updates that row.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. The halt epoch
+//! is a cluster-wide counter that increases with every change to a halt or a revocation. Under the
+//! two-person rule, two different users must request a release.
 
 use audit::{Detail, Entry, Kind};
 use decision::HaltMode;
@@ -121,7 +125,8 @@ fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt
 }
 
 /// Releases a halt. Under the two-person rule, the first user's command only records a release
-/// request.
+/// request. A caller that belongs to an organization cannot release a halt that a cluster operator
+/// engaged.
 pub(crate) fn release(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
     let organization = check_access(ctx, &release.by, &release.scope)?;
     let halt = ctx.find::<Halt>(&release.scope)?;

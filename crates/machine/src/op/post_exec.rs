@@ -8,6 +8,10 @@
 //! For example, a call holds $10 and a partial report charges $3. The hold then expires, which
 //! charges the other $7. If a late final report says $2, the $7 is replaced by $2, so that report
 //! charges -$5 and the call has cost $5 in total.
+//!
+//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
+//! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
+//! is a mark on a session that policy rules can test, for example that it has read untrusted data.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
@@ -42,6 +46,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
         let call = find_call_by_request(ctx, &report.session, request_id)?;
         let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(request_id.clone()))?;
         let numbered = PostExec {
+            // A call's ID is the pair of its session ID and its number.
             call_number: call.id.1,
             ..report.clone()
         };
@@ -49,6 +54,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
     })
 }
 
+/// Applies a report to its call. This checks the call's phase, charges the accounts and meters,
+/// updates the session, which can trip its circuit breaker, and writes the audit entry.
 fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
     let number = report.call_number;
     let id = (report.session.clone(), number);

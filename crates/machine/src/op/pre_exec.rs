@@ -18,6 +18,12 @@
 //!   Such a call is stored as `Phase::DeniedRetryable`. All other denials are final.
 //!
 //! Names such as `Rule::R5` are the specification's names for the built-in rules.
+//!
+//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
+//! that apply to it. A guard in observe mode only records what it would deny. A meter limits an
+//! account's cost, tokens or calls per calendar period. A nonce is a number that only one allowed
+//! call of a session can use, which prevents replays. A label is a mark on a session that policy
+//! rules can test, for example that it has read untrusted data.
 
 use audit::Entry;
 use audit::facts::Bytes;
@@ -78,6 +84,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         path.effective(),
     )?;
     let nonces = nonces(ctx, &call.session, call.nonce)?;
+    // Four random bytes form the number that decides a probabilistic denial.
     let [a, b, c, d, ..] = ctx.random();
     let mut facts = CallFacts {
         call,
@@ -181,7 +188,8 @@ struct Outcome {
 }
 
 impl UnappliedDecision<'_> {
-    /// Applies the decision. `inputs` are its encoded inputs, for the audit entry.
+    /// Applies the decision: performs the effects of its verdict, writes the audit entry and stores
+    /// the call for retries. `inputs` are the decision's encoded inputs, for the audit entry.
     fn execute(
         self,
         ctx: &mut ApplyContext<'_>,
@@ -296,6 +304,8 @@ impl UnappliedDecision<'_> {
         id.filter(|_| is_by_approval)
     }
 
+    /// Reserves the call's hold, marks its nonce as used, counts the call, and uses up its approval
+    /// if it needed one.
     fn allow(
         &self,
         ctx: &mut ApplyContext<'_>,
@@ -322,6 +332,8 @@ impl UnappliedDecision<'_> {
         })
     }
 
+    /// Counts the denial, trips the circuit breaker if necessary, and determines whether a retry is
+    /// evaluated again.
     fn deny(
         &self,
         ctx: &mut ApplyContext<'_>,
@@ -368,6 +380,7 @@ impl UnappliedDecision<'_> {
         })
     }
 
+    /// Makes the call wait for an approval, and opens one unless the call already has one.
     fn require_approval(
         &self,
         ctx: &mut ApplyContext<'_>,

@@ -3,6 +3,12 @@
 //!
 //! A guard is validated when it is written. Every call reads the current guards, so a change
 //! applies to existing sessions from the next command on.
+//!
+//! A named guard is one that sessions register under by name, and it can have a parent. The ceiling
+//! is the cluster operator's guard, which applies to every session. A tenant is a caller that
+//! belongs to an organization, and a cluster operator is one that does not. A halt is an engaged
+//! kill switch. A label is a mark on a session that policy rules can test, for example that it has
+//! read untrusted data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,6 +159,7 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
 }
 
 /// Writes a guard, and returns it with its new version and the sequence number of its audit entry.
+/// This also creates the account of a named guard that has a budget.
 fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
     let earlier = ctx.rows.guard(&put.scope)?;
     let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
@@ -164,6 +171,7 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
         let account = AccountId::Guard(organization.clone(), id.clone());
         accounts::open(ctx, account, guard.budget)?;
     }
+    // After a restore from a backup, the audit log may not contain the replaced guard yet.
     if let Some(earlier) = &earlier {
         guard_audit::record_replaced(ctx, &put.scope, earlier);
     }
@@ -228,6 +236,8 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
 
 /// Checks that the change does not move an agent out of a halted guard tree.
 fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
+    // Find the parent that applies before the change. Only the guard of an agent or an organization
+    // can move agents to another tree.
     let (organization, parent) = match &put.scope {
         GuardScope::Agent(organization, agent) => (
             organization,

@@ -11,6 +11,7 @@ use crate::row::{Call, Record, Requester, Session};
 use crate::ticket_check::rejection_reason;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult {
+    // The caller can be any agent of the session's organization, not only the session's owner.
     let caller_organization = redeem.by.organization.as_ref();
     let session = ctx.session_where(&redeem.by, &redeem.session, |session| {
         caller_organization == Some(&session.organization)
@@ -32,6 +33,7 @@ fn redeem_ticket(ctx: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<S
         &redeem.ticket,
     )?;
     let code = refused.as_ref().map(|reason| reason.code().into_owned());
+    // A rejected attempt is audited under the same kind, with the rejection as its reason.
     let sequence = ctx.record(Entry {
         operator_id: redeem.by.name.clone(),
         call_number: redeem.call_number,

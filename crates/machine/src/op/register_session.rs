@@ -1,5 +1,11 @@
 //! Handles Register, which opens a session, resumes one by its ID, or finds one by its session key
 //! (section 14 of the specification).
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name, and it can have a parent. A session's guard path is the list of all guards that apply
+//! to it. The effective guard combines them by taking the strictest value of each limit. A halt is
+//! an engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
+//! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
 
 use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
@@ -66,6 +72,7 @@ fn discard_obsolete_reply(ctx: &mut ApplyContext<'_>, register: &Register) -> Ap
     Ok(())
 }
 
+/// Resumes an existing session of the agent, and makes it active again if it is stale.
 fn resume(
     ctx: &mut ApplyContext<'_>,
     register: &Register,
@@ -125,6 +132,8 @@ fn reuse(
     Ok((session.id, path.effective().clone(), 0))
 }
 
+/// Opens a new session and creates its budget account if necessary. If the agent has reached its
+/// session limit, this ends one of its stale sessions to make room.
 fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(SessionId, Guard, u64)> {
     let mut session = Session::new(
         register.organization.clone(),
@@ -183,6 +192,7 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
     Ok((id, guard, sequence))
 }
 
+/// Encodes the agent's description of its software for the audit entry.
 fn software(register: &Register) -> Option<Bytes> {
     Some(register.software.as_ref()?.bytes())
 }
@@ -274,6 +284,7 @@ fn find_stale_session(
     let (first, last) = session_index_range(&new_session.organization, Some(&new_session.agent));
     let start = SessionId::parse(&ctx.generate_id("ses_")).map_or(first.clone(), index_key);
     let mut found = ctx.scan(&start, &last, SAMPLE_SIZE)?;
+    // Wrap around to the start of the range if the sample is not full yet.
     let missing = SAMPLE_SIZE.saturating_sub(found.len());
     found.extend(ctx.scan(&first, &start, missing)?);
     for (key, _) in found {

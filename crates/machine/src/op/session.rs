@@ -1,5 +1,11 @@
 //! The commands that act on existing sessions: an agent's heartbeats and its request to end a
 //! session, and an operator's actions on sessions, their labels and their circuit breakers.
+//!
+//! A session trips when its circuit breaker opens, and its calls are then denied until an operator
+//! resets it. A label is a mark on a session that policy rules can test, for example that it has
+//! read untrusted data. A session is stale if it has sent no recent call or heartbeat. A cluster
+//! operator is a caller that belongs to no organization. In a reply, the sequence number 0 means
+//! that the command wrote no audit entry.
 
 use audit::{Entry, Kind};
 use decision::breaker::session_limits::RateWindow;
@@ -70,6 +76,7 @@ pub(crate) fn control(ctx: &mut ApplyContext<'_>, action: &ControlSession) -> Ap
     })
 }
 
+/// Checks that the action makes sense in the session's current state.
 fn check_applicable(action: SessionAction, session: &Session) -> Result<(), PreconditionError> {
     Err(match (action, session.status) {
         (
@@ -161,6 +168,7 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
         // The other reasons have no counter. The operator must remove their cause.
         _ => {}
     }
+    // The session's organization, agent and guard now have one tripped session fewer.
     update_scopes(ctx, session, |_, state| state.reset_one())
 }
 
@@ -183,6 +191,7 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
         session.labels = (!remaining.is_empty()).then_some(remaining);
         let mut state = ctx.find_or_default::<ScopeState>(&session.agent_scope())?;
         if let Some(retained) = &mut state.labels {
+            // `expire` also removes the labels whose expiry time has just been deleted.
             retained.until.retain(|label, _| !is_cleared(label));
             retained.expire(ctx.now());
             ctx.save(state);

@@ -1,5 +1,8 @@
 //! Sets or removes a meter, which limits an account's cost, tokens or calls per calendar period
 //! (section 11.1 of the specification).
+//!
+//! A tenant is a caller that belongs to an organization, and a cluster operator is one that does
+//! not. A hold is the amount that is reserved for a call that is still running.
 
 use audit::{Entry, Kind};
 
@@ -25,6 +28,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
             let error = AccessError::MeterSetByClusterOperator(set.account.clone(), name.clone());
             return Err(ctx.permission_denied(&set.by, error));
         }
+        // Validate the change, and describe it for the audit entry.
         let detail = match (&set.change, earlier) {
             (MeterChange::Put(meter), _) => {
                 // Tenants and cluster operators each have their own limit on the number of meters.
@@ -43,6 +47,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                 return Err(NotFoundError::Meter(set.account.clone(), name.clone()).into());
             }
         };
+        // Record any period that has ended under the old settings, and then replace or remove the
+        // meter.
         meters::close_ended_periods(ctx, &mut account)?;
         let sequence = ctx.record(Entry { detail, ..entry });
         let mut all = account.meters.take().unwrap_or_default();
@@ -59,6 +65,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                 by_cluster_operator,
                 usage,
             };
+            // The usage may already have reached an alert threshold of the new settings.
             meters::alert(ctx, &set.account, &mut state)?;
             all.push(state);
             all.sort_by_key(|state| state.id);

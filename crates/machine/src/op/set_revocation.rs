@@ -138,6 +138,7 @@ fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResul
         let (first, last) = revocation_range(organization);
         ctx.scan(&first, &last, REVOKED_MAX).map(|keys| keys.len())
     };
+    // A tenant has its own limit, and must also leave some of the list free for cluster operators.
     let total = count(None)?;
     let is_full = match &command.by.organization {
         Some(organization) => {

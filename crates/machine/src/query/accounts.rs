@@ -1,4 +1,7 @@
 //! Queries over accounts and their holds.
+//!
+//! An account is the budget of an organization, an agent, a named guard or a session. A hold is the
+//! budget that is reserved for an allowed call until its actual cost is reported.
 
 use std::ops::ControlFlow;
 
@@ -66,6 +69,7 @@ pub fn open_holds<R: Rows>(rows: &R, id: &AccountId, account: &Account) -> Resul
     if account.held == NanoUsd::ZERO {
         return Ok(0);
     }
+    // Holds are keyed by session, so a shared account requires a scan over all sessions.
     let (first, last) = match id {
         AccountId::Session(id) => (Key::Hold(id.clone(), 0), Key::Hold(id.clone(), u64::MAX)),
         AccountId::Organization(_) | AccountId::Agent(..) | AccountId::Guard(..) => (

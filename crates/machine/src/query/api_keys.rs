@@ -34,6 +34,7 @@ pub fn credentials<R: Rows>(
         (OrganizationId::below_all(), CredentialId::below_all()),
         (OrganizationId::above_all(), CredentialId::above_all()),
     ];
+    // A caller that belongs to an organization gets only that organization's key range.
     let [first, last] = all.map(|(organization, id)| (by.organization.clone().unwrap_or(organization), id));
     // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
     let from = match &page.after {
@@ -46,6 +47,7 @@ pub fn credentials<R: Rows>(
             return Ok(ControlFlow::Continue(()));
         };
         let cursor = (organization, id.clone());
+        // The scan starts at the cursor, whose key was already listed on the previous page.
         let credential = match page.after.as_ref() == Some(&cursor) {
             true => None,
             false => rows.get::<Credential>(&id)?,

@@ -1,4 +1,8 @@
 //! Budget accounts and allocations (section 11 of the specification).
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. An
+//! allocation is an account whose budget is reserved from another account, which is called its
+//! source. A named guard is a set of limits that a group of sessions runs under.
 
 use decision::{Limit, NanoUsd};
 
@@ -68,7 +72,8 @@ impl Account {
         self.estimated = Some(sum.min(self.spent)).filter(|sum| *sum > NanoUsd::ZERO);
     }
 
-    /// Returns the amount that the source account holds for this allocation.
+    /// Returns the amount that the source account reserves for this allocation: the allocation's
+    /// limit plus any amount by which it is overdrawn.
     pub(crate) fn held_on_source(&self) -> NanoUsd {
         self.granted()
             .unwrap_or_default()

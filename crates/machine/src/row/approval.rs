@@ -2,6 +2,14 @@
 //!
 //! A call that needs human approval is pending until an approver decides. The approver can also
 //! edit the call's parameters, and the edited call is called the successor.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
+//! meter limits an account's cost, tokens or calls per calendar period. A nonce is a number that
+//! only one allowed call of a session can use, which prevents replays. Log time is the cluster's
+//! clock, which the leader writes into each Raft log entry. The guard path is the list of all
+//! guards (sets of limits and rules) that apply to a session. A signal is a finding from inspecting
+//! a call's parameters, such as `sql.drop_table`. A label is a mark on a session that policy rules
+//! can test, for example that it has read untrusted data.
 
 use decision::session_labels::Findings;
 use decision::{
@@ -138,6 +146,9 @@ impl Approval {
     /// specification). An approval counts as expired from `expires_at` on, even if its timer has
     /// not fired yet.
     pub fn transition(&self, now: Timestamp) -> Transition {
+        // `terminal` says why the approval can no longer be used. An expired or canceled approval
+        // has no decision of its own, so it is passed as `Approve` with a terminal state, which
+        // `decide` denies.
         let (decision, terminal) = match self.status {
             status if !status.is_final() && now >= self.expires_at => {
                 (HumanDecision::Approve, Some(Terminal::Expired))

@@ -1,4 +1,9 @@
 //! Credentials other than certificates: API keys, console links and console sessions.
+//!
+//! The console is the web interface for users. A sidecar is a proxy that may act as several agents
+//! of one organization. Log time is the cluster's clock, which the leader writes into each Raft log
+//! entry. A revocation key is a name under which a certificate can be revoked, such as its serial
+//! number.
 
 use decision::{Digest, DurationNs, Timestamp};
 

@@ -3,6 +3,10 @@
 //! An engaged kill switch is called a halt. Its mode determines whether it denies calls, requires
 //! approval for them (pause), or only refuses new sessions (drain). Every change increments a
 //! cluster-wide counter, the halt epoch.
+//!
+//! A scope names what something applies to, such as `org/acme` for an organization. Log time is the
+//! cluster's clock, which the leader writes into each Raft log entry. A tenant is a caller that
+//! belongs to an organization, and a cluster operator is one that does not.
 
 use decision::{DurationNs, HaltMode, Timestamp};
 

@@ -2,6 +2,9 @@
 //! specification).
 //!
 //! Meters are stored in their account's row, so checking them needs no additional read.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
+//! tenant is a caller that belongs to an organization, and a cluster operator is one that does not.
 
 use std::fmt;
 

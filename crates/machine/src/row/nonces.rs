@@ -1,4 +1,6 @@
 //! The nonces that a session has used, stored as a sparse bitmap.
+//!
+//! A nonce is a number that only one allowed call of a session can use, which prevents replays.
 
 decision::stored! {
     /// A block of 256 consecutive nonces.
@@ -30,6 +32,9 @@ impl Nonces {
     }
 }
 
+/// Returns the index of the 64-bit word that contains a nonce within its block, and the mask of the
+/// nonce's bit in that word. Bits 6 and 7 of the nonce select the word, and bits 0 to 5 select the
+/// bit.
 fn bit_position(nonce: u64) -> (usize, u64) {
     (usize::try_from((nonce >> 6) & 3).unwrap_or(0), 1 << (nonce & 63))
 }

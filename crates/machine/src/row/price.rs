@@ -1,5 +1,9 @@
 //! Price tables for calls whose cost is not given. An unlisted tool or model has a default price,
 //! so it is never free by omission.
+//!
+//! The tables are part of a guard, which is a set of limits and policy rules. To hold an amount is
+//! to reserve it for a call until the actual cost is reported. `NanoUsd` counts billionths of a US
+//! dollar.
 
 use decision::{NanoUsd, Pattern, ToolName, ToolPattern};
 
@@ -62,6 +66,7 @@ impl Default for Prices {
             tools: Vec::new(),
             models: Vec::new(),
             other_models: TokenPrice {
+                // These are 15 and 75 USD per million tokens.
                 input: NanoUsd::new(15_000_000_000),
                 output: NanoUsd::new(75_000_000_000),
                 cached_input: None,

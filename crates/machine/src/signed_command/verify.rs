@@ -2,6 +2,9 @@
 //!
 //! For each entry of an admin command, the verifier checks who signed the command and that the
 //! entry matches the signed text.
+//!
+//! A proof is the user's certificate chain followed by signed statements. A trust store lists the
+//! certificate authorities (CAs) whose users can sign commands.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +20,20 @@ use crate::row::Guard;
 /// Reconstructs the fields of a signed command that its audit entry records. Returns `None` if no
 /// signed command produces such an entry.
 ///
-/// This parses the entries' `detail` strings, so it must change together with them.
+/// This parses the entries' `detail` strings, whose formats the comments below show. The handlers
+/// in `op` and `audit::Detail` write those strings, so this function must change together with
+/// them.
 pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
     let with_request = |verb| {
         AdminCommand::new(verb)
             .with("request", &entry.request_id)
             .with("reason", &entry.reason)
     };
+    // Returns the word of `detail` at a zero-based index. A missing word matches no signed field.
     let detail_word = |index| entry.detail.split(' ').nth(index).unwrap_or("?");
     let with_account = |verb| with_request(verb).with("account", detail_word(0));
     let with_session = |verb| with_request(verb).with("session", &entry.session_id);
+    // These are the account's available amounts before and after the command.
     let (before, after) = (entry.budget_before, entry.budget_after);
     Some(match entry.kind {
         Kind::HaltReleased | Kind::ReleaseRequested
@@ -34,9 +41,12 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         {
             return None;
         }
+        // The detail starts with "<scope>".
         Kind::HaltReleased | Kind::ReleaseRequested => {
             with_request(CommandKind::Release).with("scope", detail_word(0))
         }
+        // The detail is "<account> <limit>" for a budget, "<account>#<meter> ... removed" for a
+        // removed meter, and "<account>#<meter> <settings>" for any other change to a meter.
         Kind::BudgetSet => match entry.detail.split_once('#') {
             None => with_account(CommandKind::SetBudget).with("limit", detail_word(1)),
             Some((account, meter)) if meter.ends_with(" removed") => {
@@ -49,6 +59,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
                 .with("account", account)
                 .with("meter", meter),
         },
+        // For a grant or an adjustment, the detail is "<account> <limit>".
         Kind::BudgetGranted => with_account(CommandKind::Grant).with("amount", after.saturating_sub(before)),
         // The entry of an unlimited account has no balances from which to derive the amount.
         Kind::Adjustment => match Detail::from_entry(entry) {
@@ -58,11 +69,15 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             }) => with_account(CommandKind::Adjust),
             _ => with_account(CommandKind::Adjust).with("amount", before.saturating_sub(after)),
         },
+        // The detail is "<guard account> returned <amount> to <source account> ...".
         Kind::Allocation if detail_word(1) == "returned" => with_account(CommandKind::Return),
+        // The detail is "<guard account> allocated <amount> from <source account>". The guard
+        // account has the form "org/<organization>/guard/<guard>".
         Kind::Allocation => with_request(CommandKind::Allocate)
             .with("account", detail_word(4))
             .with("amount", detail_word(2))
             .with_each("guard", detail_word(0).rsplit('/').next()),
+        // The detail is "<scope> version <number>".
         Kind::GuardPut => {
             let guard = entry.guard_body().and_then(Guard::from_body);
             with_request(CommandKind::PutGuards).with(
@@ -70,6 +85,9 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
                 guard.map_or("?".to_owned(), |guard| guard_identifier(detail_word(0), guard)),
             )
         }
+        // This entry stores the decision in `reason` and the approver's note in `detail`. `shown`
+        // is the digest of what the approver reviewed. A rejection only stops a call, so it is
+        // never signed.
         Kind::ApprovalDecided if entry.reason != "reject" => AdminCommand::new(CommandKind::Decide)
             .with("request", &entry.request_id)
             .with("reason", &entry.detail)
@@ -79,15 +97,21 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         Kind::CircuitReset => with_session(CommandKind::ResetCircuit),
         Kind::SessionUnpaused => with_session(CommandKind::Resume),
         Kind::LabelsCleared => with_session(CommandKind::ClearLabels),
+        // The detail is "<scope>".
         Kind::LatchReset => with_request(CommandKind::ResetLatch).with("scope", detail_word(0)),
+        // The detail is "<key ID> for <identity> until <time>".
         Kind::CredentialIssued => with_request(CommandKind::IssueKey).with("identity", detail_word(2)),
+        // The detail is "<identity>".
         Kind::IdentityReinstated | Kind::ReinstateRequested => {
             with_request(CommandKind::ReinstateIdentity).with("identity", detail_word(0))
         }
+        // The detail is "<key ID>".
         Kind::KeyRetired => with_request(CommandKind::RetireKey).with("key", detail_word(0)),
+        // The detail is "version <number> members <IDs>".
         Kind::VersionActivated => {
             AdminCommand::new(CommandKind::ActivateVersion).with("version", detail_word(1))
         }
+        // Changes that a node makes on its own are not signed.
         Kind::MembershipChanged if !entry.operator_id.starts_with("node/") => {
             AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
         }
@@ -98,8 +122,8 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
 }
 
 /// Returns whether a release belongs to a drill, which is a self-test of the kill switch. A drill
-/// releases its own halt without a signature. No certificate can have an identity in the drill's
-/// organization.
+/// releases its own halt without a signature. Drills run in `PROBE_ORGANIZATION`, and no
+/// certificate can have an identity in that organization.
 pub(super) fn is_drill(name: &str, organization: &str) -> bool {
     organization == PROBE_ORGANIZATION && name.starts_with(&format!("org/{organization}/"))
 }
@@ -129,10 +153,12 @@ pub enum SignedCommandError {
     #[error("the user's role or organization does not permit the command")]
     NotPermitted,
     /// The signer was revoked earlier in the log.
-    #[error("the signer had been revoked")]
+    #[error("the signer had been revoked before this command was executed")]
     Revoked,
     /// The same signed command appears earlier in the log.
-    #[error("the signed command had already been executed")]
+    #[error(
+        "the signed command had already been executed: the same command appears earlier in the audit log"
+    )]
     Replayed,
 }
 
@@ -154,10 +180,7 @@ pub struct SignedCommandVerifier {
 }
 
 impl SignedCommandVerifier {
-    /// Verifies the next entry.
-    ///
-    /// # Errors
-    /// Fails if a correct node could not have written this entry.
+    /// Verifies the next entry, and tracks the changes to CAs and revocations that it records.
     pub fn push(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
         match (from_entry(entry), &entry.signed_command) {
             (Some(recorded), Some(proof)) => self.check_signed(entry, &recorded, proof)?,
@@ -204,29 +227,31 @@ impl SignedCommandVerifier {
         let proof = Proof::parse(proof).ok_or(SignedCommandError::Malformed)?;
         // The last statement is the command itself. Any earlier ones are the steps of a console
         // login.
-        let (last, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
-        // A command that replaces the CAs must be valid under both the current ones and the next
-        // ones.
-        let next = TrustStore::from_command(&last.command);
-        let trust_stores = TrustStore::applicable(self.authorities.as_ref(), next.as_ref());
-        let keys = trust_stores.map(|store| store.check(&proof)).reduce(Result::and);
-        let keys = keys.ok_or(SignatureError::Untrusted)??;
-        if !matches_entry(entry, recorded, last) {
+        let (statement, _) = proof.signed.last().ok_or(SignedCommandError::Malformed)?;
+        // A command that replaces the CAs must be valid under the new ones, and also under the
+        // current ones if those require signatures.
+        let new_trust_store = TrustStore::from_command(&statement.command);
+        let trust_stores = TrustStore::applicable(self.authorities.as_ref(), new_trust_store.as_ref());
+        // Each check returns the names under which the signer's certificate can be revoked. Fail if
+        // there is no trust store or if any check fails.
+        let revocation_keys = trust_stores.map(|store| store.check(&proof)).reduce(Result::and);
+        let revocation_keys = revocation_keys.ok_or(SignatureError::Untrusted)??;
+        if !matches_entry(entry, recorded, statement) {
             return Err(SignedCommandError::Mismatch);
         }
         if !is_permitted(entry, recorded) {
             return Err(SignedCommandError::NotPermitted);
         }
         let is_revoked = |key: &String| self.revoked.contains(key);
-        if keys.iter().any(is_revoked) || is_revoked(&last.by) {
+        if revocation_keys.iter().any(is_revoked) || is_revoked(&statement.by) {
             return Err(SignedCommandError::Revoked);
         }
         // A command without a request ID is legitimately recorded again if its reply was lost.
-        let digest = Digest::sha256(format!("{last}{recorded}").as_bytes());
+        let digest = Digest::sha256(format!("{statement}{recorded}").as_bytes());
         if !entry.request_id.is_empty() && !self.executed.insert(digest) {
             return Err(SignedCommandError::Replayed);
         }
-        self.authorities = next.or(self.authorities.take());
+        self.authorities = new_trust_store.or(self.authorities.take());
         self.signed = self.signed.saturating_add(1);
         Ok(())
     }

@@ -14,6 +14,11 @@
 //!
 //! Each check has a mode. In enforce mode, a failed check denies the call. In observe mode, the
 //! failure is only recorded.
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name, and all sessions under it share its account. `decide` is the function that computes a
+//! call's verdict. A tenant is a caller that belongs to an organization, and a cluster operator is
+//! one that does not.
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
@@ -257,11 +262,13 @@ impl Accounts {
         Some(&self.accounts.get(self.own_index?)?.row)
     }
 
+    /// Returns the available amount of the session's own account, or `None` if there is no limit.
     pub fn own_available(&self) -> Option<NanoUsd> {
         self.own().and_then(Account::available)
     }
 
-    /// Reserves an allowed call's hold on every account on its path.
+    /// Reserves an allowed call's hold on every account and meter that it is charged to. This also
+    /// stores the hold and schedules its expiry.
     pub fn hold(
         &mut self,
         ctx: &mut ApplyContext<'_>,

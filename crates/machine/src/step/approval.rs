@@ -4,6 +4,10 @@
 //! `op::decide_approval` records the approver's decision. A granted approval allows one call to run
 //! once. If the approver edited the parameters, it allows the edited call, which is called the
 //! successor, instead of the original.
+//!
+//! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
+//! guard is a set of limits and policy rules. A meter limits an account's cost, tokens or calls per
+//! calendar period.
 
 use audit::{Entry, Kind};
 use decision::session_labels::Findings;

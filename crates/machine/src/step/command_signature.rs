@@ -2,6 +2,9 @@
 //!
 //! Without a signature, the state machine has to trust the node that authenticated the user. With
 //! `require_signed_commands`, a compromised node cannot issue commands in a user's name.
+//!
+//! A proof is the user's certificate chain followed by the signed statements. It is stored in the
+//! audit log, so that an auditor can verify it later. A CA is a certificate authority.
 
 use audit::signed_command::{AdminCommand, CommandKind, Proof, Signature, Statement, TrustStore, parse_user};
 use decision::{DurationNs, OrganizationId};
@@ -45,6 +48,7 @@ pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> 
     };
     match proof {
         Ok(proof) => ctx.proof = Some(proof),
+        // `first` is the current trust store, unless only the new one applies.
         Err(error) if first.requires_signature(verb, &by.name) => {
             return Err(ctx.permission_denied(by, AccessError::Signature(verb, error)));
         }
@@ -54,6 +58,8 @@ pub(crate) fn check_signature(ctx: &mut ApplyContext<'_>, command: &Command) -> 
     Ok(())
 }
 
+/// Returns the error for a missing signature. Replacing the CAs always requires a signature, so its
+/// error does not mention the `require_signed_commands` setting.
 const fn unsigned_error(verb: CommandKind) -> ProofError {
     match verb {
         CommandKind::SetAuthorities => ProofError::Unsigned,
@@ -100,6 +106,7 @@ fn verify(
     };
     proof.signed.push((statement, signature.bytes.clone()));
     for store in trust_stores {
+        // A successful check returns the names under which the certificate can be revoked.
         let keys = match store.check(&proof) {
             Ok(keys) => keys,
             Err(error) => return Ok(Err(ProofError::Verification(error.to_string()))),

@@ -7,6 +7,10 @@
 //! Two mechanisms detect loops. The pattern detectors compare a call with the list
 //! `session.recent`. Result-aware loop detection, which also considers what the calls returned, has
 //! its own state in `session.loop_state`.
+//!
+//! A guard is the set of limits that applies to the session, and its `breakers` are the settings of
+//! the detectors. A report is the PostExec request in which an agent states the cost and outcome of
+//! a call.
 
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
@@ -154,6 +158,7 @@ pub(crate) fn warnings(
     let Some(warn_at) = guard.warn_at else {
         return Vec::new();
     };
+    // Compare `used / limit` with `warn_at` in integers, by multiplying both sides out.
     let scaled = |amount: u64, ratio: PerBillion| u128::from(amount).saturating_mul(ratio.parts().into());
     let mut warnings = Vec::new();
     let mut check = |warning: Warning, used: u64, limit: Option<u64>| {
@@ -247,7 +252,8 @@ pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
     loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
 }
 
-/// Trips the circuit breaker. If it is already tripped, the first reason is retained.
+/// Trips the circuit breaker, records that in the audit log, and invalidates the session's tickets
+/// (its single-use authorizations for allowed calls). If it is already tripped, nothing changes.
 pub(crate) fn trip(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -278,7 +284,8 @@ pub(crate) fn trip(
     Ok(())
 }
 
-/// Applies a change to the state of each scope that counts the session.
+/// Applies a change to the shared state of each scope that counts the session: its organization,
+/// its agent and, if it has one, its named guard.
 pub(crate) fn update_scopes(
     ctx: &mut ApplyContext<'_>,
     session: &Session,

@@ -1,4 +1,7 @@
 //! Validation and removal of API keys, console links and console sessions.
+//!
+//! All three are stored as a `Credential`. A console link is a single-use token that a browser
+//! exchanges for a session in the web console.
 
 use audit::{Entry, Kind};
 use decision::{CredentialId, OrganizationId};

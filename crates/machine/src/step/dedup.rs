@@ -3,6 +3,10 @@
 //! A request ID identifies a retry, which gets the stored reply. A call number identifies a call
 //! within its session, and only a sliding window of numbers is remembered. A nonce can be used by
 //! only one allowed call, and is remembered for the whole session.
+//!
+//! A call's ID is the pair of its session ID and its number, so `id.1` is the call number. A
+//! transient denial (`Phase::DeniedRetryable`) is one whose cause can go away, such as a rate
+//! limit.
 
 use std::borrow::Cow;
 

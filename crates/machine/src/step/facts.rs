@@ -6,6 +6,12 @@
 //! decision and the nonce and parameter digest to which that decision is bound. The built-in rule
 //! R4 allows a call only if it has that nonce and digest. If the approver edited the parameters,
 //! the edited call is called the successor, and has its own nonce and digest.
+//!
+//! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
+//! guard is a set of limits and policy rules. A session's guard path is the list of all guards that
+//! apply to it. The effective guard combines them by taking the strictest value of each limit. A
+//! guard in observe mode only records what it would deny. A hold is the budget that is reserved for
+//! an allowed call until its actual cost is reported.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::session_limits::{timed_out, total_calls_reached};
@@ -100,6 +106,7 @@ impl CallApproval {
         let withdrawn = withdrawn.and_then(|earlier| earlier.approval.as_ref());
         let presented = call.approval.as_ref();
         let presented = presented.filter(|id| withdrawn != Some(*id));
+        // Choose among candidates 1, 2, 4 and 5, in that order.
         let id = match &pending {
             Some(pending) => pending.approval.clone(),
             None => presented
@@ -220,7 +227,8 @@ fn find_matching_approval(
         return Ok(None);
     };
     let waiting = session.waiting.iter().map(|waiting| &waiting.approval_id);
-    let mut open = None;
+    let mut fallback = None;
+    // Pending approvals are visited before rejected ones, so the first match is the best fallback.
     for id in waiting.chain(session.rejected.iter().flatten()) {
         let Some(approval) = ctx.find::<Approval>(id)? else {
             continue;
@@ -232,9 +240,9 @@ fn find_matching_approval(
         if approval.status.is_granted() {
             return Ok(Some(approval));
         }
-        open = open.or(Some(approval));
+        fallback = fallback.or(Some(approval));
     }
-    Ok(open)
+    Ok(fallback)
 }
 
 /// Returns whether this is the call that the approval was requested for, or its successor.
@@ -305,8 +313,9 @@ impl CallFacts<'_> {
         }
     }
 
-    /// Builds one set of facts from the limits in `guard`. If `budget_off` is set, the session's
-    /// own budget is not enforced.
+    /// Builds one set of facts from the limits in `guard`. With `Mode::Enforce`, the rules of
+    /// guards in observe mode are left out. If `budget_off` is set, the session's own budget is not
+    /// enforced.
     fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
         let skip_observing_guards = mode == Mode::Enforce && self.path.enforced().is_some();
@@ -432,6 +441,8 @@ pub(crate) fn behavior_facts<'f>(session: &Session, guard: &Guard, call: &PreExe
         same_tool: last_call.is_some_and(|last| last.tool == call.tool),
         last_error_signal: identical_call.is_some_and(|last| last.failed),
         error_amplification: guard.error_amplification,
+        // Each finding can come from a pattern detector, which reads the recent calls, or from the
+        // loop detector, which has its own `state`.
         name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)
             || state.is_some_and(|(state, loops)| state.has_unreported_streak(loops, current_call)),
         retry_storm: breakers.retry_storm(recent, &candidate)

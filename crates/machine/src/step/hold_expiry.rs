@@ -15,7 +15,11 @@ use crate::step::dedup::close_call;
 use crate::step::meters;
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
-/// that is still reserved. Returns `false`, and changes nothing, if the hold was no longer open.
+/// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
+/// the hold was no longer open.
+///
+/// This also updates the meters (the limits per calendar period), writes an audit entry and adds
+/// the charge to the session's cost, which can trip its circuit breaker.
 pub(crate) fn expire_hold(
     ctx: &mut ApplyContext<'_>,
     session: &SessionId,
@@ -45,6 +49,7 @@ pub(crate) fn expire_hold(
     let after = own_available(ctx, &path, &session)?;
     let usage = Usage {
         basis: Some(CostSource::Expired),
+        // Without a report, there is no model name and no token count.
         closed_periods: meters::settle(ctx, &mut hold, meters::Settlement::Expired, "", 0)?,
         ..Usage::default()
     };

@@ -4,6 +4,9 @@
 //!
 //! INVARIANT: nothing in this module removes a label from a session (property I13 in the
 //! specification).
+//!
+//! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
+//! that apply to it. A label on an agent is called retained, and has its own expiry time.
 
 use decision::{AgentId, DurationNs, Keyword, Labels, OrganizationId};
 

@@ -9,6 +9,9 @@
 //!
 //! All of a call's use belongs to the period in which it was allowed. If that period has ended by
 //! the time of the report, the use is only noted in the audit log.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
+//! report is the PostExec request in which an agent states the cost and outcome of a call.
 
 use audit::{Entry, Kind};
 use decision::facts::Shortfall;
@@ -91,6 +94,9 @@ impl Metered {
 
     /// Applies a change to each meter that counts the call, including those that match the reported
     /// `model`. Meters that have been removed are skipped.
+    ///
+    /// This first closes the periods that have ended. After the change, it records any alert that
+    /// is due and saves the account.
     fn update_each(
         &mut self,
         ctx: &mut ApplyContext<'_>,
@@ -179,6 +185,8 @@ pub(crate) fn settle(
         if charge.start == usage.start {
             usage.spent = usage.spent.saturating_add(added).max(0);
             usage.held = usage.held.saturating_sub(released);
+        // The call's period has ended, so only describe the charge. The list is capped to bound the
+        // size of the audit entry.
         } else if closed.len() < METERS_MAX {
             let (name, unit, start) = (&meter.name, meter.unit, charge.start.utc());
             closed.push(format!("{id}#{name} {} {unit} since {start}", unit.format(added)));
@@ -243,6 +251,7 @@ pub(crate) fn end_periods(ctx: &mut ApplyContext<'_>, id: &AccountId) -> Result<
     Ok(meters)
 }
 
+/// Returns an audit entry that describes the usage of a meter.
 fn entry(ctx: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState) -> Result<Entry, Fault> {
     let mut entry = match id {
         AccountId::Session(session) => ctx.session_entry(kind, &ctx.require::<Session>(session)?),
@@ -255,6 +264,7 @@ fn entry(ctx: &ApplyContext<'_>, kind: Kind, id: &AccountId, state: &MeterState)
     Ok(entry)
 }
 
+/// Describes a meter's usage, as in `org/acme#daily spent 3 held 1 of 10 calls since <time>`.
 pub(crate) fn describe(id: &AccountId, meter: &Meter, usage: &PeriodUsage) -> String {
     let (name, unit) = (&meter.name, meter.unit);
     let span = match meter.period {

@@ -4,6 +4,9 @@
 //! kill switch has been engaged. The retry is therefore decided again, but only on the facts that
 //! can invalidate a verdict, such as halts and the session's status. Budgets and policy rules are
 //! not checked again. Throughout this module, `earlier` is the call's stored row.
+//!
+//! HITL is the verdict that requires human approval. A halt is an engaged kill switch. A nonce is a
+//! number that only one allowed call of a session can use, which prevents replays.
 
 use audit::Entry;
 use audit::facts::DecisionInputs;
@@ -39,6 +42,7 @@ pub(crate) fn answer_retry(
         observed: None,
     };
     let (decision, facts) = decide_on(&inputs, call);
+    // If the verdict is unchanged, return the stored reply without a new audit entry.
     match (earlier.phase, decision.verdict) {
         (Phase::Allowed, Verdict::Allow) => return Ok(replay(earlier.row.reply)),
         (Phase::AwaitingApproval, Verdict::Hitl) => {
@@ -127,6 +131,8 @@ fn facts(
             nonce_seen: true,
             ..facts
         },
+        // The call is still waiting. `decide` sees the approval only if an approver has deferred or
+        // escalated it, which changes the reason that is reported.
         Phase::AwaitingApproval => Facts {
             status: status(session, call.call_number, is_postponed),
             malformed: call.params == Params::Malformed,

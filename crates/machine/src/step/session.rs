@@ -4,6 +4,14 @@
 //! An ended session is retained for a while, for late reports and queries, and is then deleted. A
 //! session can have too many holds and rows for one command, so the functions that settle or delete
 //! them take a `limit` and schedule a timer for the rest.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported.
+//! Settling a hold replaces it with a charge. A session key is a name that a client chooses, so
+//! that it can find its session without storing the ID. A session is stale if it has sent no recent
+//! call or heartbeat. A guard is a set of limits and policy rules. A halt is an engaged kill
+//! switch. A session trips when its circuit breaker opens, and its calls are then denied until an
+//! operator resets it. A session's scopes are its organization, its agent and the named guard that
+//! it registered under, each of which counts its sessions.
 
 use audit::{Entry, Kind};
 use decision::{GuardId, RequestId, SessionId, Timestamp};
@@ -130,7 +138,8 @@ pub(crate) fn terminate(
 }
 
 /// Ends the session if it has been idle for too long, and otherwise schedules the next check.
-/// Returns the number of rows that it processed.
+/// Returns the amount of work done: the number of holds that it settled if it ended the session,
+/// and otherwise 1.
 pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
     let Some(mut session) = ctx.find::<Session>(&id)? else {
         return Ok(1);

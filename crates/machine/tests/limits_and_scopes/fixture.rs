@@ -15,11 +15,13 @@ use crate::log_batches::{batch, run};
 /// A cluster with one session of `acme/bot-1`.
 pub struct World {
     pub rows: BTreeMap<Key, Row>,
+    /// The log position of the last batch.
     index: usize,
     session: SessionId,
 }
 
 impl World {
+    /// Initializes a cluster whose default limits and rules are `guard`, and opens the session.
     pub fn with_guard(guard: Guard) -> Self {
         let mut world = Self {
             rows: BTreeMap::new(),
@@ -41,6 +43,7 @@ impl World {
         world
     }
 
+    /// Applies one command, checks the state's invariants and returns the reply.
     pub fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let batch = batch(self.index, 1, vec![command]);

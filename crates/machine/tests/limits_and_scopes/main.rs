@@ -1,5 +1,8 @@
 //! Tests of trip policies, session limits, permissions and scope names. Most of them iterate over a
 //! table of cases, which would be too repetitive as a golden script.
+//!
+//! A trip policy selects the denials that open a session's circuit breaker. A golden script is a
+//! file of commands and their expected output in `tests/scripts`.
 
 #![expect(
     clippy::unwrap_used,

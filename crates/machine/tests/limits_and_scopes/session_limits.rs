@@ -1,5 +1,8 @@
 //! Tests the limits on a session's call numbers, tracked tools and counters, the default limits on
 //! the number of sessions, and the validation of a guard's amounts.
+//!
+//! A guard is a set of limits and policy rules. `Reason::WithinThresholds` is the reason for an
+//! ordinary ALLOW.
 
 use decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
 use machine::command::{PreExec, PutGuard, SessionAction};
@@ -12,6 +15,7 @@ use crate::log_batches::{batch, run};
 #[test]
 fn call_numbers_are_accepted_only_within_the_window() {
     let (highest, max_behind, max_ahead) = (500_000_u64, 4_096, 1_000_000);
+    // Each row has a call number and whether it is accepted after the call `highest`.
     let rows = [
         (highest + 1, true),
         (highest + max_ahead, true),
@@ -131,6 +135,8 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
             };
             // Set the counter directly instead of registering that many sessions.
             scope_state.open = open;
+            // Bypass `World::apply`, because the changed counter violates the invariants. The
+            // number 9 is an arbitrary unused log position.
             let reply = run(&mut world.rows, &[], 9, &batch(9, 1, vec![register()]))
                 .replies
                 .remove(0);

@@ -17,6 +17,7 @@ fn retried_register_reports_an_unreadable_session() {
     let Reply::Registered(registered) = world.apply(command.clone()) else {
         panic!("the session was not opened")
     };
+    // Corrupt the session by storing a row of the wrong type under its key.
     let key = Key::Session(registered.session);
     world.rows.insert(key.clone(), Row::Empty);
 

@@ -1,4 +1,9 @@
 //! Tests which denials trip a session's circuit breaker under each trip policy.
+//!
+//! A session trips when its circuit breaker opens, and its calls are then denied until an operator
+//! resets it. A guard is a set of limits, and its trip policy selects the denials that cause a
+//! trip. A hold is the budget that is reserved for an allowed call until its actual cost is
+//! reported.
 
 use decision::{DurationNs, HitlRule, NanoUsd, Reason};
 use machine::command::{Engage, Limit, Params, PreExec, SessionAction, SetBudget};
@@ -242,6 +247,8 @@ fn approval_requests_and_random_denials_never_trip() {
         assert_eq!(world.call(call), Ok(Reason::HitlAllCalls));
         assert!(!world.tripped());
 
+        // Random denial applies only when little budget is left. The first call reserves almost all
+        // of it, and the second one is then denied.
         let mut world = World::with_guard(Guard {
             budget: Some(NanoUsd::new(1_000)),
             probabilistic: Some(decision::PerBillion::ONE),

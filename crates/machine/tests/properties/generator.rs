@@ -2,6 +2,11 @@
 //!
 //! A step refers to sessions, approvals and holds by index. The generator resolves each index
 //! against the current state, so that most commands refer to objects that exist.
+//!
+//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
+//! allowed call until its actual cost is reported. A nonce is a number that only one allowed call
+//! of a session can use, which prevents replays. A ticket is a single-use authorization to run an
+//! allowed call.
 
 use std::collections::BTreeMap;
 
@@ -90,6 +95,7 @@ impl Generator {
             }),
             fund("org/acme", Limit::Amount(NanoUsd::new(400))),
             fund("org/globex", Limit::Unlimited),
+            // Test guard 10 has no limits, and `left` becomes a child of `team`.
             put_guard("org/acme/guard/team", 10),
             put_guard("org/acme/guard/left", 10),
             open_session(0, Some("left")),
@@ -264,6 +270,8 @@ impl Generator {
         })
     }
 
+    /// Converts a `Register` step. Returns `None` if there is no free slot for a new session or no
+    /// session to resume.
     fn register(&self, rows: &Rows, step: &Step) -> Option<Register> {
         let Step::Register {
             agent,
@@ -283,6 +291,7 @@ impl Generator {
             None => None,
         };
         let (organization, name) = AGENTS[*agent];
+        // No guard is named "none", so that choice tests a refused registration.
         let guard = guard.map(|guard| decision::GuardId::parse(["team", "left", "none"][guard]).unwrap());
         Some(Register {
             by: agent_principal(*agent),
@@ -323,6 +332,7 @@ impl Generator {
             (number, 0) => (number, 100 + number),
             (number, nonce) => (number, nonce),
         };
+        // `call.params` is in 0..20, so most calls have ordinary, inspectable parameters.
         let params = match call.params {
             0 => Params::Malformed,
             1 => Params::Opaque,
@@ -347,6 +357,7 @@ impl Generator {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            // Only the calls with sample arguments 1 name a model, so that some calls have none.
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
         };
@@ -429,6 +440,7 @@ impl Generator {
             }),
             tokens_in: *tokens,
             tokens_out: 0,
+            // Only reports with ten or more tokens name a model, so that both cases occur.
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::sha256(&tokens.to_be_bytes())),
             call: None,
@@ -451,6 +463,8 @@ impl Generator {
                 let account = self.account(*account)?;
                 let amount_in_use = amount_in_use(rows, &account);
                 let headroom = i64::from(*limit) * 3;
+                // The step's `limit` is 0 for suspended, 1 for unlimited, and otherwise scales the
+                // headroom.
                 let limit = match (limit, &account) {
                     (0, _) => Limit::Suspended,
                     (1, _) => Limit::Unlimited,
@@ -509,6 +523,8 @@ impl Generator {
         })
     }
 
+    /// Converts an `Engage` or `Release` step into a kill switch command. A release prefers a scope
+    /// that is currently halted.
     fn halt(&self, rows: &Rows, step: &Step) -> Option<Command> {
         Some(match step {
             Step::Engage {

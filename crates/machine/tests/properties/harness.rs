@@ -1,6 +1,11 @@
 //! The harness of the property tests. It applies random steps to an in-memory state machine. After
 //! every batch, it checks the state machine's invariants and compares the results with the
 //! independent model in `oracle.rs`.
+//!
+//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
+//! allowed call until its actual cost is reported. A halt is an engaged kill switch. A latch is a
+//! tripped circuit breaker that also blocks other sessions of an agent or guard until an operator
+//! resets it. Log time is the cluster's clock, which the leader writes into each Raft log entry.
 
 use audit::Entry;
 use decision::{NanoUsd, SessionId};
@@ -73,6 +78,7 @@ impl Harness {
         let halts: Vec<_> = self.rows.iter().filter_map(engaged).collect();
         for (scope, by) in halts.iter().flat_map(|scope| [(scope, root()), (scope, user(3))]) {
             self.commit(vec![Command::Release(Release {
+                // The two users' names differ in length, which gives their requests different IDs.
                 request: request(&format!("release-{scope}-{}", by.name.len()), ""),
                 by,
                 scope: scope.clone(),
@@ -100,6 +106,7 @@ impl Harness {
             self.now += 25 * 3_600 * 1_000_000_000;
             self.commit(vec![Command::FireTimers])?;
         }
+        // Only allocations (sub-budgets) may still reserve money, and no temporary row may remain.
         for (key, row) in &self.rows {
             match (key, row) {
                 (Key::Account(id), Row::Account(account))

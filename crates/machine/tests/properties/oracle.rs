@@ -5,6 +5,14 @@
 //!
 //! Throughout this module, `before` is the state before a batch and `rows` is the state after it. A
 //! halt is an engaged kill switch, and its modes are ordered by strictness: drain, pause, halt.
+//!
+//! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
+//! meter limits an account's cost, tokens or calls per calendar period. An allocation is an account
+//! whose budget is reserved from another account, which is called its source. A nonce is a number
+//! that only one allowed call of a session can use, which prevents replays. A successor is the
+//! replacement call that an approver creates by editing a call's parameters. A ticket is a
+//! single-use authorization to run an allowed call. A guard is a set of limits and policy rules. A
+//! guard in observe mode only records what it would deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,6 +169,7 @@ impl Oracle {
                     "a ticket was redeemed twice".into()
                 })?;
             }
+            // The detail starts with the account that received or returned the allocation.
             Kind::Allocation => drop(
                 self.allocated
                     .insert(entry.detail.split(' ').next().unwrap().parse().unwrap()),
@@ -396,8 +405,9 @@ impl Oracle {
                 return Ok(());
             };
             for account in &hold.accounts {
-                // Skip the check in this case, because the model does not track what a guard's
-                // account spent before it became an allocation.
+                // Skip the whole check if the hold predates or outlives the account's time as an
+                // allocation, or if its source has been an allocation. The model does not track
+                // which of an account's charges belong to an allocation.
                 let as_allocation = hold.allocations.iter().flatten().any(|(id, _)| id == account);
                 let source = rows
                     .account(account)

@@ -13,6 +13,8 @@ use super::sample_values::{GUARDS, guards, request, root, user};
 /// Derives a command from `number`. The commands share a few IDs so that they interact.
 pub fn rare_command(number: u32) -> Command {
     let hash = Digest::sha256(&number.to_be_bytes());
+    // `random` derives a number below `bound` from one byte of the hash. Bytes 0 and 1 choose among
+    // three credential IDs, byte 2 chooses the command, and byte 3 chooses its variation.
     let random = |byte: usize, bound: usize| usize::from(hash.as_bytes()[byte]) % bound;
     let credential_id = |byte| CredentialId::parse(&random(byte, 3).to_string().repeat(32)).unwrap();
     let (id, other_id, secret, text) = (

@@ -1,5 +1,10 @@
 //! The fixed sets of principals, scopes, guards, arguments and request IDs that random steps choose
 //! from.
+//!
+//! A principal is an authenticated caller. A scope names what something applies to, such as
+//! `org/acme` for an organization. A guard is a set of limits and policy rules. A meter limits an
+//! account's cost, tokens or calls per calendar period. A label is a mark on a session that policy
+//! rules can test, for example that it has read untrusted data.
 
 use decision::Keyword;
 use decision::RuleSet;
@@ -330,6 +335,7 @@ pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Comm
 /// Returns a command that allocates budget to a guard. If `amount` is `None`, the command gives the
 /// allocation back to its source instead. `kind` selects the source account and the guard.
 pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
+    // The source is an index into `ACCOUNTS`: 0 is the organization and 5 is the guard `team`.
     let (source, guard) = [(0, "team"), (0, "left"), (5, "left")][kind];
     let (by, justification) = (root(), String::new());
     let request = admin_request(id, &format!("allocation {kind} {amount:?}"));

@@ -1,4 +1,9 @@
 //! Looks up the approvals, holds and halts that steps refer to, and builds commands for them.
+//!
+//! A step is a randomly generated action of a property test. A hold is the budget that is reserved
+//! for an allowed call until its actual cost is reported. A halt is an engaged kill switch. A guard
+//! is a set of limits and policy rules. A seal is a set of signatures over a range of audit
+//! entries.
 
 use audit::{Entry, Seal, Signer};
 use decision::params::json::Value;
@@ -19,6 +24,7 @@ pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Opt
     let session = rows.session(&call.session).unwrap()?;
     let guard_path = GuardPath::for_session(rows, &session).unwrap();
     let text = arguments(digest);
+    // The second argument is the maximum nesting depth.
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
     let facts = machine::guard::evaluate::evaluate_arguments(
@@ -129,5 +135,6 @@ pub fn seal(rows: &Rows, entries: &[Entry], count: u64, invalid: bool) -> Option
     let from = chain.sealed_to + if invalid { 2 } else { 1 };
     let to = (chain.sealed_to + count).min(chain.head.sequence);
     let range = entries.entries(from, to).unwrap();
+    // The seed 0 gives the key that `Step::Key(0)` registers.
     audit::seal(&Signer::from_seed(&[0; 32]), &range).ok()
 }

@@ -1,6 +1,12 @@
 //! Defines the steps of the property tests and the proptest strategies that generate them. The
 //! strategies use few names, small amounts, and boundary values for times and call numbers, so that
 //! steps often interact.
+//!
+//! A guard is a set of limits and policy rules. A hold is the budget that is reserved for an
+//! allowed call until its actual cost is reported. A meter limits an account's cost, tokens or
+//! calls per calendar period. A seal is a set of signatures over a range of audit entries. A nonce
+//! is a number that only one allowed call of a session can use, which prevents replays. Log time is
+//! the cluster's clock, which the leader writes into each Raft log entry.
 
 use machine::command::SessionAction;
 use machine::row::HaltMode;
@@ -43,6 +49,8 @@ pub enum Step {
     End(usize),
     /// Fires the timers that are due.
     FireTimers,
+    /// Sets an account's limit. A `limit` of 0 suspends the account, 1 makes it unlimited, and
+    /// larger values give an amount that grows with the value.
     Budget {
         account: usize,
         limit: u8,
@@ -73,6 +81,7 @@ pub enum Step {
         amount: Option<i64>,
         request: u16,
     },
+    /// Writes the test guard with the index `guard` at one of `GUARD_SCOPES`.
     Guard {
         scope: usize,
         guard: usize,
@@ -80,6 +89,7 @@ pub enum Step {
         stale: bool,
         request: u16,
     },
+    /// Engages the kill switch. `ttl` is in seconds.
     Engage {
         by: usize,
         scope: usize,
@@ -93,6 +103,7 @@ pub enum Step {
         scope: usize,
         request: u16,
     },
+    /// Clears the labels of a session. The fields are the session index and the request ID.
     ClearLabels(usize, u16),
     ControlSession {
         session: usize,
@@ -107,6 +118,7 @@ pub enum Step {
         stale: bool,
         request: u16,
     },
+    /// Redeems the ticket (the single-use authorization) of an allowed call.
     Redeem {
         session: usize,
         call: usize,
@@ -116,6 +128,7 @@ pub enum Step {
     },
     /// Registers the audit signing key that is derived from this seed.
     Key(u8),
+    /// Signs the next `entries` audit entries. If `invalid` is set, the range is wrong.
     Seal {
         entries: u64,
         invalid: bool,
@@ -150,7 +163,10 @@ pub struct Call {
     /// Whether the cluster assigns the number and the nonce. This requires a request ID.
     pub unnumbered: bool,
     pub tool: u8,
+    /// Selects one of the sample argument sets.
     pub digest: u8,
+    /// Selects the form of the parameters: 0 is malformed, 1 is opaque, 2 and 3 send only the
+    /// digest, and all other values are ordinary parameters.
     pub params: u8,
     pub cost: Option<i64>,
     pub request: Option<u8>,
@@ -216,6 +232,8 @@ fn request() -> impl Strategy<Value = u16> {
     prop_oneof![1 => 0..60_u16, 4 => 60..u16::MAX]
 }
 
+/// Generates waits in seconds around the timeouts: a minute for holds, 90 seconds until a session
+/// is stale, and an hour or a day until it ends.
 fn waits() -> impl Strategy<Value = u64> {
     prop_oneof![
         4 => 0..3_u64,
@@ -251,6 +269,8 @@ fn action() -> impl Strategy<Value = SessionAction> {
     ]
 }
 
+/// Generates a call number. Zero selects the next one, and the large values are near or beyond the
+/// limits on how far apart a session's call numbers can be.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         12 => Just(0_u64),

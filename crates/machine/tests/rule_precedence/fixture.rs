@@ -1,5 +1,7 @@
 //! A fixture with one session of `acme/bot-1` under the guard `g`. The session has made three
 //! calls, with the arguments A, B and A.
+//!
+//! A guard is a set of limits and policy rules. Amounts are in nanodollars.
 
 use std::collections::BTreeMap;
 
@@ -74,6 +76,7 @@ impl World {
         world
     }
 
+    /// Applies one command, and checks that it is not refused and that the invariants still hold.
     pub fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let batch = batch(self.index, 1, vec![command]);
@@ -123,6 +126,7 @@ impl World {
         let guard_path = GuardPath::for_session(&self.rows, session).unwrap();
         RuleFacts {
             policy_digest: guard_path.digest(),
+            // The session has two guards: the default guard, where nothing matches, and then `g`.
             matched: vec![decision::policy::Matched::default(), matched],
             inspected: None,
         }

@@ -1,4 +1,8 @@
 //! Script commands for approvals and console sessions, and simulated results of policy rules.
+//!
+//! A guard is a set of limits and policy rules. A session's guard path lists the guards that apply
+//! to it, outermost first. An approval's info digest is the hash of the details that the approver
+//! reviews.
 
 use decision::policy::{Denied, Matched};
 use decision::{ApprovalId, CredentialId, Digest, OrganizationId, RuleId, SessionId};
@@ -30,6 +34,7 @@ impl Script {
             return Err("`rules` requires an existing session".into());
         };
         let guard_path = machine::GuardPath::for_session(&self.rows, row)?;
+        // Any value other than `current` simulates results for guards that have since changed.
         let policy_digest = match rules_version {
             "current" => guard_path.digest(),
             _ => Digest::sha256(rules_version.as_bytes()),
@@ -66,6 +71,7 @@ impl Script {
             Some(Row::Approval(row)) => row.info_digest,
             _ => Digest::sha256(b"nothing"),
         };
+        // `by=` is either an agent's full identity or the organization of the approver.
         let by = match args.take_key("by") {
             Some(agent) if agent.contains("/agent/") => self.agent_named(agent)?,
             organization => Principal {
@@ -81,6 +87,7 @@ impl Script {
             "reject" => ApprovalDecision::Reject,
             "defer" => ApprovalDecision::Defer,
             "escalate" => ApprovalDecision::Escalate,
+            // The remaining command is `modify`, which approves a call with edited parameters.
             _ => {
                 let params = args.take_key("params").unwrap_or("{}").as_bytes().to_vec();
                 ApprovalDecision::Modify(Successor {

@@ -1,4 +1,7 @@
 //! Script commands for budgets, allocations and meters.
+//!
+//! An allocation is an account whose budget is reserved from another account, which is called its
+//! source. A meter limits an account's cost, tokens or calls per calendar period.
 
 use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
 use goldenscript::ArgumentConsumer;
@@ -12,6 +15,8 @@ use super::Script;
 use super::parse::{ScriptError, operator, request, required};
 
 impl Script {
+    /// Parses `budget ACCOUNT LIMIT`, `grant ACCOUNT AMOUNT`, `adjust ACCOUNT AMOUNT`,
+    /// `allocate ACCOUNT GUARD AMOUNT`, `meter ACCOUNT SETTINGS` or `return-allocation ACCOUNT`.
     pub fn budget_command(
         &self,
         name: &str,
@@ -26,6 +31,7 @@ impl Script {
         let request = required(request(args)?, &format!("{name}{}", self.index));
         let justification = if name == "adjust" { "reviewed" } else { "" }.to_owned();
         let mut argument = || args.next_pos().ok_or("missing positional argument");
+        // Builds a command from the four common fields and the given additional ones.
         macro_rules! command {
             ($command:ident $(, $field:ident = $value:expr)*) => {
                 Command::$command($command { by, account, request, justification $(, $field: $value)* })

@@ -1,5 +1,10 @@
 //! Script commands and guard settings for policy rules and their inputs: tool catalogs, signals and
 //! session labels. Also parses bundles, which write several guards atomically.
+//!
+//! A guard is a set of limits and policy rules. A tool catalog describes tools. A signal is a
+//! finding from inspecting a call's parameters, such as `sql.drop_table`. A label is a mark on a
+//! session that policy rules can test, for example that it has read untrusted data. A sink is a
+//! class of side effect, such as `egress`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +33,7 @@ impl Script {
             // Sends a call after evaluating the policy rules, as a node would. The tool's only
             // parameter is `text`.
             "call-with-rules" => {
+                // `times=N` repeats the text, so that a script can send a large parameter.
                 let times = args.take_key("times").map_or(Ok(1), str::parse)?;
                 let text = args.take_key("text").unwrap_or_default().repeat(times);
                 let params = Value::Object(vec![("text".into(), Value::String(text.into()))]);
@@ -137,6 +143,8 @@ fn catalog_entry<'p>(
             "adds_labels" => entry.adds_labels = parse_keywords(value)?,
             "sinks" => entry.sinks.push(Sink::from_name(value).unwrap()),
             "target" => entry.target.push(value.to_owned()),
+            // Any other key names an inspector for the parameter `text`, and the value is its
+            // allowlist.
             kind => entry.inspect.push(Inspect {
                 optional: false,
                 path: vec!["text".to_owned()],
@@ -168,6 +176,7 @@ fn rule<'p>(
                 .get_or_insert_default()
                 .sinks
                 .push(Sink::from_name(value).unwrap()),
+            // `given LABEL/N` requires that the session has received the label at least N times.
             "given" => {
                 let (label, count) = value.split_once('/').unwrap_or((value, "1"));
                 let test = LabelTest {

@@ -66,6 +66,8 @@ pub fn format_reply(reply: &Reply) -> String {
     }
 }
 
+/// Formats a verdict with its reason, any secondary reasons (each after a `+`), and the optional
+/// parts of the reply.
 pub fn verdict(reply: &VerdictReply) -> String {
     let mut text = format!("{} {}", reply.verdict, reply.reason);
     for also in &reply.also {
@@ -100,11 +102,13 @@ pub fn verdict(reply: &VerdictReply) -> String {
     text
 }
 
+/// Returns the name of the refusal's variant, which is the start of its `Debug` output.
 pub fn refusal_name(refusal: &Refusal) -> String {
     let name = format!("{refusal:?}");
     name.split('(').next().unwrap_or_default().to_owned()
 }
 
+/// Formats an audit entry as its number and kind, followed by the fields that are set.
 pub fn format_entry(entry: &Entry) -> String {
     let mut fields = vec![format!("#{} {}", entry.sequence, entry.kind)];
     let call = (entry.call_number != 0).then(|| format!("call {}", entry.call_number));

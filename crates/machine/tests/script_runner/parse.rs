@@ -1,4 +1,6 @@
 //! Parsers for the arguments of script commands.
+//!
+//! A guard is a set of limits and policy rules. `tests/README.md` describes the script language.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -46,6 +48,7 @@ pub fn number(args: &mut ArgumentConsumer<'_>, key: &str, default: u64) -> Resul
         .unwrap_or(default))
 }
 
+/// Parses the argument `key` as an ID, using `default` if the argument is absent.
 pub fn id<T, E: Error + 'static>(
     args: &mut ArgumentConsumer<'_>,
     key: &str,
@@ -215,6 +218,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 });
             }
             "model" => {
+                // The format is MODEL/INPUT/OUTPUT[/CACHED], with prices per million tokens.
                 let mut parts = value.split('/');
                 let mut part = || parts.next().ok_or("expected MODEL/INPUT/OUTPUT");
                 guard.prices.models.push(ModelPrice {

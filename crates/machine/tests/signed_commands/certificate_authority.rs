@@ -7,11 +7,13 @@ use rcgen::{
     BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType, SigningKey as _, date_time_ymd,
 };
 
+/// A self-signed certificate authority (CA).
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub certificate: Vec<u8>,
 }
 
+/// A user's private key and DER-encoded certificate.
 pub struct User {
     key: KeyPair,
     pub certificate: Vec<u8>,
@@ -26,7 +28,8 @@ impl Authority {
         Self { issuer, certificate }
     }
 
-    /// Issues a certificate that is valid for the year 1970, when log time starts in these tests.
+    /// Issues a certificate for the identity `name`. It is valid during 1970, because the clock in
+    /// these tests starts at the Unix epoch.
     pub fn issue(&self, name: &str) -> User {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(1971, 1, 1));
@@ -46,7 +49,8 @@ impl Authority {
     }
 }
 
-/// Returns the statement that a user signs to authorize `command` on `cluster` at the time `at`.
+/// Returns the statement that a user signs to authorize `command` on `cluster`. `at` is the signing
+/// time in nanoseconds since the Unix epoch.
 pub fn statement(command: &Command, cluster: &str, at: u64) -> Statement {
     Statement {
         cluster: cluster.into(),

@@ -7,6 +7,8 @@
 //! A node that has installed a snapshot lacks the entries that the sender had already archived. The
 //! archive tracks these gaps, and the `cluster` crate backfills them from peers. It fetches the
 //! newest entries first, so that each range can be verified against the hash chain that follows it.
+//!
+//! "The state" is the database that holds the replicated state, including the newest audit entries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

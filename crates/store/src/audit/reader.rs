@@ -74,6 +74,7 @@ impl ChainView<'_> {
             return Ok(recent);
         }
         let mut archived = seals(self.archive, sequence, recent_start.unwrap_or(u64::MAX), max)?;
+        // Keep only the archived seals that follow each other without a gap.
         let mut next = sequence;
         let consecutive = archived.iter().take_while(|seal| {
             let is_consecutive = seal.from <= next;

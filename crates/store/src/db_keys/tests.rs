@@ -101,6 +101,7 @@ proptest! {
     #[test]
     fn encoding_preserves_key_order(a in key(), b in key()) {
         let (bytes_a, bytes_b) = (encode(&a), encode(&b));
+        // The first byte identifies the table, and the order is preserved only within a table.
         if bytes_a.first() == bytes_b.first() {
             prop_assert_eq!(bytes_a.cmp(&bytes_b), a.cmp(&b));
         } else {

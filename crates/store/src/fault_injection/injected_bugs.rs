@@ -5,6 +5,9 @@
 //! variant that has no trailing comment. `scripts/test-chaos` searches for the others. Their
 //! comments give the scenario that must fail, and a regular expression that its failure message
 //! must match.
+//!
+//! A halt is an engaged kill switch, and a nonce is a number that prevents a call from being
+//! replayed. A latch is a tripped circuit breaker that stays open until an operator resets it.
 
 use machine::row::Row;
 
@@ -38,7 +41,7 @@ pub enum Bug {
     BatchBoundOff,
     /// The state machine ignores the tripped circuit breakers (latches) of agents and guards.
     LatchDropped,
-    /// A read uses the time of the last log entry instead of the current log time.
+    /// A read uses the time of the last log entry instead of the cluster's current time.
     ReadAtOldTime,
     /// Certificate expiry is checked only during the TLS handshake.
     StreamNotRevalidated, // chaos expired-stream: an expired certificate
@@ -68,7 +71,8 @@ pub(crate) fn drop_table(db: &dyn KvStore) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Removes the latch from a scope state row, for [`Bug::LatchDropped`].
+/// Removes the latch from the row that holds the state of an agent or a guard, for
+/// [`Bug::LatchDropped`]. Other rows are returned unchanged.
 pub(crate) fn without_latch(mut row: Row) -> Row {
     if let Row::ScopeState(state) = &mut row {
         state.latch = None;

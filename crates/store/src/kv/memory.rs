@@ -222,6 +222,7 @@ impl KvStore for MemoryStore {
     }
 
     fn size(&self) -> u64 {
+        // The simulation does not estimate the size of a database.
         0
     }
 

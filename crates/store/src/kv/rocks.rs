@@ -191,6 +191,7 @@ impl RocksStore {
     }
 
     fn encode(&self, batch: &[Op]) -> Result<WriteBatch, DiskError> {
+        // Reserve twice the size of the data, to leave room for RocksDB's record headers.
         let mut encoded = WriteBatch::with_capacity_bytes(size(batch).saturating_mul(2));
         for op in batch {
             match op {
@@ -415,6 +416,7 @@ fn family_options(keyspace: Keyspace, cache: &Cache, buffer_bytes: usize) -> Opt
     options.set_write_buffer_size(buffer_bytes);
     if keyspace == Keyspace::Rows {
         // Most row lookups are for keys that do not exist, such as new nonces and request IDs.
+        // Use 10 bits per key for tables, and 2% of the write buffer for its own Bloom filter.
         blocks.set_bloom_filter(10.0, false);
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(0.02);

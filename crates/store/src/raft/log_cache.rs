@@ -160,6 +160,8 @@ impl LogCache {
             self.bytes = self.bytes.saturating_sub(size(&entry));
             self.first_cached = self.first_cached.saturating_add(1);
         }
+        // A purge can extend beyond the cached entries, or beyond the whole log after a snapshot
+        // has been installed. The next entry then has the index `first_kept`.
         if self.entries.is_empty() && self.first_cached < first_kept {
             self.first_cached = first_kept;
         }
@@ -172,7 +174,8 @@ impl LogCache {
         self.log_start = self.log_start.max(first_kept);
     }
 
-    /// Plans a read of the part of `from..until` that the log contains.
+    /// Plans a read of the part of `from..until` that the log contains. `bytes_max` limits only the
+    /// cached entries in the plan.
     pub fn plan(&self, from: u64, until: u64, bytes_max: usize) -> ReadPlan {
         let end = self.last.map_or(self.log_start, |id| id.index.saturating_add(1));
         let (from, until) = (from.max(self.log_start), until.min(end));

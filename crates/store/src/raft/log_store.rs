@@ -367,7 +367,8 @@ impl RaftLogReader<Raft> for LogReader {
 
 impl Log {
     /// Modifies the cache, and tells the state machine which entries are on disk. The state machine
-    /// needs this for its ahead-of-log marker.
+    /// records whether it has applied entries that are not, and `LogStore::open` checks that
+    /// record.
     fn update_cache(&self, update: impl FnOnce(&mut LogCache)) {
         let mut cache = self.cache.lock();
         update(&mut cache);

@@ -4,6 +4,8 @@
 //! group's changes in memory, and this module writes the rows, the audit entries and the applied
 //! log ID as one atomic batch.
 //!
+//! A *row* is one record of the state, and an *overlay* collects changes to rows in memory.
+//!
 //! Normally, the batch is written first, then progress and events are published, and then the
 //! replies are sent. If a group only decides calls and records their costs, its replies are sent
 //! before the write to reduce latency.
@@ -136,6 +138,7 @@ impl StateMachine {
         let mut responses: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
         // The hash of the state after each log entry. Nodes compare these to detect divergence.
         let mut fingerprints = Vec::new();
+        // Step 1: Compute the effects of each entry in memory.
         while elapsed() < GROUP_TIME_MAX
             && let Some((entry, responder)) = group.pop_front()
         {
@@ -167,6 +170,7 @@ impl StateMachine {
                 }
             }
             applied = Some(log_id);
+            // The head of the audit log also holds the running hash of the state.
             let audit_head = overlay.chain().map_err(io::Error::other)?;
             fingerprints.push((
                 log_id.index,
@@ -192,6 +196,7 @@ impl StateMachine {
         if replies.all(are_call_replies) && !events.iter().any(Event::is_watched) {
             responses.drain(..).for_each(send);
         }
+        // Step 2: Write all changes as one atomic batch.
         let mut changes = overlay.into_changes();
         // The row operations must come first, because `record_writes` pairs them with `changes` by
         // position.
@@ -224,8 +229,8 @@ impl StateMachine {
             fail_point!(MembershipWritten);
             self.membership = membership;
         }
-        // Publish before replying, so that a caller that has a reply also sees its effects on this
-        // node.
+        // Step 3: Publish the progress and the events, and then send the remaining replies. In this
+        // order, a caller that has a reply also sees its effects on this node.
         let progress = Progress::load(&*self.rows, applied).map_err(io::Error::other)?;
         self.ctx.current.publish(applied, progress, fingerprints, events);
         responses.into_iter().for_each(send);
@@ -351,7 +356,8 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 }
 
-/// Returns whether there are replies and all of them are verdicts or settlements.
+/// Returns whether there are replies and all of them are verdicts on calls or acknowledgments of
+/// their reported costs.
 fn are_call_replies(replies: &[Reply]) -> bool {
     !replies.is_empty()
         && replies

@@ -43,12 +43,14 @@ pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<Sn
     let view = state.db.scan_view();
     // INVARIANT: The metadata and the rows come from the same view.
     let (applied, membership) = read_meta(view.as_ref())?;
-    // The previous snapshot stays on disk until the new one is complete.
-    let previous = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
-    let fits = data_dir
+    // The previous snapshot stays on disk until the new one is complete, so the new one needs its
+    // own space. Estimate its size as that of the state or of the previous snapshot, whichever is
+    // larger.
+    let previous_bytes = data_dir.snapshot().map_or(0, |previous| previous.info().bytes);
+    let space_check = data_dir
         .disk_monitor()
-        .check_space_for(state.db.size().max(previous));
-    fits.map_err(StoreError::io("building a snapshot"))?;
+        .check_space_for(state.db.size().max(previous_bytes));
+    space_check.map_err(StoreError::io("building a snapshot"))?;
     let mut chunks = ChunkWriter {
         writer: data_dir.new_snapshot()?,
         chunk: Vec::with_capacity(CHUNK_BYTES),
@@ -56,15 +58,15 @@ pub(crate) fn build(current: &CurrentState, data_dir: &dyn DataDir) -> Result<Sn
         bytes: 0,
         hasher: Sha256::new(),
     };
-    for keyspace in TAGS {
-        chunks.write_keyspace(view.as_ref(), *keyspace)?;
+    for keyspace_and_tag in TAGS {
+        chunks.write_keyspace(view.as_ref(), *keyspace_and_tag)?;
     }
     fail_point!(SnapshotHalfBuilt);
     let cluster_id = data_dir.identity().cluster_id;
     let data = chunks.finish(SnapshotInfo::empty(cluster_id, applied, membership))?;
     fail_point!(SnapshotBuilt);
-    // Sync the state first. A snapshot that is newer than the durable state would have to be
-    // installed after a power loss.
+    // Sync the state first. Otherwise, a power loss could leave the state older than the snapshot,
+    // and startup would have to install the snapshot.
     current.flush()?;
     data_dir.commit_snapshot(&data)
 }
@@ -95,6 +97,7 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
+    /// Writes every record of a keyspace as its tag, key length, value length, key and value.
     fn write_keyspace(&mut self, view: &dyn Read, (keyspace, tag): (Keyspace, u8)) -> Result<(), StoreError> {
         let mut result = Ok(());
         view.visit(keyspace, &[], None, &mut |key, value| {

@@ -1,4 +1,8 @@
 //! Tracks the active state database, and publishes apply progress and events.
+//!
+//! The state database holds the result of applying the Raft log. Installing a snapshot creates a
+//! new database, which replaces the active one. An event is a notification that applying a command
+//! produces, such as a change to the kill switch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -64,7 +68,7 @@ pub struct Progress {
     /// A hash of the audit log and of all row changes so far. It is the same on all nodes at the
     /// same log index.
     pub fingerprint: [u8; 32],
-    /// The log time of the last applied batch.
+    /// The cluster's monotonic clock (log time) at the last applied batch.
     pub log_time: Timestamp,
     /// The active state machine version, or 0 if the cluster is not initialized.
     pub version: u32,
@@ -96,9 +100,9 @@ impl CurrentState {
         self.first_unwritten.load(Ordering::Acquire)
     }
 
-    /// Reads the ahead-of-log marker, which `raft::state_machine` explains. Returns the index of
-    /// the first log entry that this node had not synced when it last wrote the state, or `None` if
-    /// it had synced all applied entries.
+    /// Returns the index of the first log entry that this node had not synced when it last wrote
+    /// the state, or `None` if it had synced all applied entries. At startup, this marker shows
+    /// whether the state may legitimately be ahead of the log (see `raft::state_machine`).
     pub fn ahead_of_log_marker(&self) -> Result<Option<u64>, StoreError> {
         let (state, key) = (self.state(), db_keys::AHEAD_OF_LOG);
         let name = "marker for a state that is ahead of the log";

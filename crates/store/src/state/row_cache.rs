@@ -3,6 +3,10 @@
 //! The cache also remembers that a row does not exist. Rows that belong to a single call have a
 //! separate partition, because there are many of them and they would otherwise evict the session
 //! rows.
+//!
+//! A row is one record of the replicated state. Two more caches serve particular kinds of rows:
+//! `TimerCache` for scheduled work, and `KeyFilter` for guards (policies) and halts (kill
+//! switches).
 
 use std::collections::HashMap;
 use std::fmt;
@@ -46,6 +50,8 @@ impl fmt::Debug for StateDb {
 /// Transient rows get one eighth of the cache.
 const TRANSIENT_DIVISOR: usize = 8;
 
+/// Returns whether a row is short-lived. These are the records of calls, their budget reservations
+/// (holds), used nonces, stored replies for retries, and audit log signatures (seals).
 fn is_transient(key: &Key) -> bool {
     matches!(
         key,

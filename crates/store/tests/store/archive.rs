@@ -1,6 +1,9 @@
 //! Tests of the audit archive, to which audit entries move from the replicated state once they are
 //! sealed (signed). The tests cover reads that span the archive and the state, and backfilling the
 //! gap that installing a snapshot leaves in the archive.
+//!
+//! A seal contains the signatures for a range of audit entries. To backfill is to fetch missing
+//! entries from another node. The workload is the fixed sequence of Raft log entries in `fixture`.
 
 use audit::{Signer, seal};
 use machine::Command;
@@ -63,6 +66,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
                 reader.seals_from(1, 1_000).unwrap(),
             )
         };
+        // `before` is the pair (entries, seals) before archiving.
         let (before, hash) = (
             entries_and_seals(&store),
             store.reader.state_hash().await.unwrap(),

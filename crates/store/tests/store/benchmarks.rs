@@ -120,6 +120,7 @@ fn write_until(stop: Arc<AtomicBool>, path: PathBuf) -> JoinHandle<()> {
         let (file, mebibyte) = (File::create(path).unwrap(), vec![1; 1 << 20]);
         let mut number = 0;
         while !stop.load(Ordering::Relaxed) {
+            // Cycle through the first 256 MiB of the file.
             file.write_all_at(&mebibyte, (number % 256) << 20).unwrap();
             file.sync_data().unwrap();
             number += 1;
@@ -150,6 +151,7 @@ async fn measure_many_sessions() {
     let (mut index, mut rng) = (4, Rng(1));
     let mut first_resident = None;
     for step in 1..=STEPS {
+        // Open the next tenth of the sessions. Each registration creates one audit entry.
         let opened = sessions / STEPS * (step - 1)..sessions / STEPS * step;
         let (before, mut registration_time) = (head(&store), Duration::ZERO);
         for first in opened.clone().step_by(500) {
@@ -162,6 +164,7 @@ async fn measure_many_sessions() {
             "a registration was refused"
         );
 
+        // Time tool calls in a random sample of the sessions.
         let sample = random_sessions(&store, &mut rng);
         let (before, mut call_time) = (head(&store), Duration::ZERO);
         for _ in 0..ROUNDS {
@@ -180,6 +183,7 @@ async fn measure_many_sessions() {
             audit_entries.last()
         );
 
+        // Sign and archive the audit entries, and then time a snapshot of the remaining state.
         index = seal_all(&mut store, index, 4_096).await;
         store.archive.archive_sealed().await.unwrap();
         let start = Instant::now();

@@ -78,6 +78,7 @@ fn records(file: &Path) -> Vec<usize> {
 /// Corrupts a record. The slice extends from the start of the record to the end of the file.
 type Damage = fn(&mut [u8]);
 
+/// The ways to corrupt a record, each with a description for failure messages.
 const DAMAGE: [(&str, Damage); 6] = [
     ("a record type for recycled files", |record| record[6] ^= 4),
     ("a length beyond the file", |record| record[5] ^= 0x40),
@@ -192,6 +193,7 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
             bytes.truncate(remaining);
             bytes.resize(remaining + zeros, 0);
         });
+        // The high file number makes this the newer WAL.
         fs::write(
             copy.path().join("state-1/000099.log"),
             &fs::read(&file).unwrap()[later..],

@@ -103,6 +103,7 @@ async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
     let (mut appended, mut applied, mut purged, mut term, mut in_snapshot) = (0, 0, 0, 0, 0);
     let mut crashes = 0;
     while crashes < 6 {
+        // Append, apply, vote, truncate, purge, build a snapshot or lose power.
         match rng.below(12) {
             0..=3 => {
                 let until = (appended + 1 + rng.below(6)).min(160);
@@ -186,6 +187,7 @@ async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
             }
         }
     }
+    // Applying the rest of the log must give the reference state.
     if appended > applied {
         let group = entries(applied..appended);
         apply(&mut store, group).await;

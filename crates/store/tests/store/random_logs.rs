@@ -70,6 +70,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
     let mut generated = 0;
     let mut commands = Generator::initial_commands(0);
     while generated < count {
+        // Count only batches, and not the membership entry at index 0.
         let position = log.len() - 1;
         let batch = batch(position, now, commands);
         let applied = run(&mut rows, &audit_entries, position, &batch);
@@ -80,6 +81,7 @@ fn generate(seed: [u8; 32], count: usize) -> (Vec<Entry>, BTreeMap<&'static str,
                 *accepted.entry(kind(command)).or_default() += 1;
             }
         }
+        // Check the invariants every `CHECK_INTERVAL` commands and at the end.
         let checks = generated / CHECK_INTERVAL;
         generated += batch.commands.len();
         if generated / CHECK_INTERVAL > checks || generated >= count {

@@ -267,6 +267,7 @@ async fn installing_a_corrupt_snapshot_keeps_the_old_state() {
         .unwrap()
         .path();
     let file = fs::File::options().read(true).write(true).open(part).unwrap();
+    // Flip a bit in chunk 2. Each chunk is preceded by its hash, so this offset is near its end.
     let at = u64::try_from(3 * CHUNK_BYTES).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

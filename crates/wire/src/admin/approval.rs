@@ -1,8 +1,11 @@
 //! Conversion between approval requests and their protobuf messages.
 //!
-//! A call that receives a HITL verdict waits until an approver decides its approval request. The
-//! approver may also edit the call's parameters, which creates a replacement call known as the
-//! successor.
+//! A call that receives a HITL (human in the loop) verdict waits until an approver decides its
+//! approval request. The approver may also edit the call's parameters, which creates a replacement
+//! call known as the successor.
+//!
+//! `info_digest` is a hash of the information that the approver saw. `Fingerprint` hashes a
+//! request's fields, so that a retry can be recognized.
 
 use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
@@ -87,7 +90,7 @@ fn successor(input: &proto::Successor) -> Result<Successor, ValidationError> {
         ValidationError::new("params_json", "must be a JSON object that can be canonicalized")
     })?;
     if !input.params_hash.is_empty() && input.params_hash != digest.as_bytes() {
-        return reject("params_hash", "does not match params_json");
+        return reject("params_hash", "does not match the hash of params_json");
     }
     let request = optional("request_id", &input.request_id, RequestId::parse)?;
     Ok(Successor {
@@ -145,8 +148,10 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
 pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError> {
     let digest = Digest::from_slice(&message.params_hash);
     if !message.params_json.is_empty() && params::inspect(&message.params_json).digest != digest {
-        return reject("params_json", "does not match params_hash");
+        return reject("params_json", "does not match the hash in params_hash");
     }
+    // Rebuild the stored record. The opening time, the digest itself and the fields that describe
+    // the decision are not hashed, so they get placeholder values.
     let approval = Approval {
         session: session_id(&message.session_id)?,
         organization: id("organization_id", OrganizationId::parse(&message.organization_id))?,

@@ -1,4 +1,7 @@
 //! Conversion for `Guards.Check`, which evaluates a hypothetical call without changing any state.
+//!
+//! A guard is a set of limits and policy rules. The call is evaluated as a PreExec request, which
+//! is the request that an agent sends to ask whether it may call a tool.
 
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, SessionId};
 use machine::guard::evaluate::RuleEvaluation;
@@ -60,8 +63,8 @@ pub fn check(
         },
         None => return reject("subject", "is required; set either session_id or agent"),
     };
-    // Without parameters, use a digest that no real call has, so that the call is not counted as a
-    // repeat.
+    // A call needs either parameters or their digest. If there are no parameters, use a digest that
+    // no real call has, so that the call is not counted as a repeat of an earlier one.
     let tool_params_hash = match message.params_json.as_slice() {
         [] => Digest::sha256(b"haltgate check").as_bytes().to_vec(),
         _ => Vec::new(),
@@ -91,7 +94,7 @@ pub struct CheckResult {
     pub hold: NanoUsd,
     /// The guards that apply to the call.
     pub guard_path: GuardPath,
-    /// The results of the policy rules and the inspectors.
+    /// The results of the policy rules and of the inspectors, which detect risks in parameters.
     pub evaluation: RuleEvaluation,
     /// The Raft log index at which the state was read.
     pub log_index: u64,

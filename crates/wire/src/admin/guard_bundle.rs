@@ -1,4 +1,7 @@
 //! Guard bundles, which write several guards atomically and may carry a signature over all of them.
+//!
+//! A guard is a set of limits and policy rules. Its scope, such as `org/acme`, names what it
+//! applies to.
 
 use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
 use machine::{Guard, GuardScope};
@@ -15,6 +18,7 @@ pub fn put_bundle(
 ) -> Result<PutBundle, ValidationError> {
     let guards = guards(&message.guards)?;
     bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
+    // An Ed25519 signature has 64 bytes.
     if !matches!(message.signature.len(), 0 | 64) {
         return reject("signature", "must be 64 bytes, or empty");
     }

@@ -2,6 +2,9 @@
 //!
 //! An operator must not believe that agents are stopped before they are. These messages therefore
 //! report a scope as stopped on every node only after every node has confirmed the halt.
+//!
+//! A halt is an engaged kill switch. It applies to a scope, such as an organization, and has one of
+//! three modes. From strongest to weakest, they are `halt`, `pause` and `drain`.
 
 use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
 
@@ -31,6 +34,7 @@ pub fn engaged_messages(in_effect: HaltMode, requested: HaltMode, until: &str) -
         "" => String::new(),
         until => format!(", until {until}"),
     };
+    // Compare the names, because `Unspecified` and `Halt` are the same mode.
     if name == mode_name(requested) {
         return [
             format!("{state} on every node{until}"),
@@ -57,7 +61,7 @@ pub const fn released_messages(needs_second_approver: bool) -> [&'static str; 2]
 }
 
 /// Returns whether a node has confirmed that it has applied a halt epoch. The epoch is a counter
-/// that increases with every change to the kill switch.
+/// that increases whenever a halt is engaged or released.
 pub fn has_confirmed(node: &NodeHaltEpoch, epoch: u64) -> bool {
     node.reachable && node.applied_epoch >= epoch
 }

@@ -20,6 +20,7 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
     };
     let proto_unit: MeterUnit = parse_enum("unit", message.unit)?;
     let proto_period: MeterPeriod = parse_enum("period", message.period)?;
+    // Find the domain values that convert to the protobuf values. `Unspecified` matches none.
     let unit = Unit::ALL.iter().find(|known| unit(**known) == proto_unit);
     let period = Period::ALL.iter().find(|known| period(**known) == proto_period);
     // A value that overflows its narrower type becomes that type's maximum, which `check` rejects.
@@ -64,6 +65,7 @@ pub const fn period(period: Period) -> MeterPeriod {
     }
 }
 
+/// Converts a meter and its usage in the period that contains `now` to a message.
 pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
     let (meter, usage) = (&state.meter, state.at(now));
     let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();

@@ -3,6 +3,9 @@
 //! A client derives the text to sign from its request, and the state machine derives the same text
 //! from the command. Both use the parsers in this crate, so the two texts match unless a node has
 //! altered the command. The signature travels in the request's gRPC metadata.
+//!
+//! Users sign commands such as releasing the kill switch or raising a budget, so that a compromised
+//! node cannot forge them.
 
 use std::any::Any;
 
@@ -62,6 +65,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         GuardsPutRequest: |request| for_request(&guard_bundle::from_single_put(request.clone()));
         GuardsPutBundleRequest: |request| to_signable(guard_bundle::put_bundle(request, caller()).map(Command::PutBundle));
         ApprovalsDecideRequest: |request| to_signable(approval::decide(request, caller()).map(Command::Decide));
+        // A request without a scope resets one session's circuit breaker. A request with a scope
+        // resets that of an agent or a guard, which is called a latch.
         SessionsResetCircuitRequest: |request| match request.scope.is_empty() {
             true => for_session(SessionAction::ResetCircuit, &request.request_id, &request.session_id, &request.justification),
             false => to_signable(admin::reset_latch(request, caller()).map(Command::ResetLatch)),
@@ -118,7 +123,7 @@ pub fn signature_from_metadata(
     }
 }
 
-/// Parses an `Identities.SetAuthorities` request.
+/// Parses an `Identities.SetAuthorities` request, which sets the CAs whose users may sign commands.
 pub fn set_authorities(
     message: &proto::IdentitiesSetAuthoritiesRequest,
     caller: Principal,

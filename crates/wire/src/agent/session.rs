@@ -1,4 +1,8 @@
 //! Conversion of a session to a `shackle.v1.SessionState` message.
+//!
+//! A session is one run of an agent. Its guard, which is a set of limits, may restrict the number
+//! of calls to each tool in a fixed period of time, called a window. A trip is the event that
+//! opened the session's circuit breaker.
 
 use std::collections::HashMap;
 
@@ -39,7 +43,8 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
     let last_call = session.last_call.as_ref();
     let trip = session.trip.as_ref();
     let windows = open_windows(session, guard, *now);
-    // Each tool has its own window, but SP/1.0 has only one field. Report the oldest open window.
+    // Each tool has its own window, but the message has only one field for the start time. Report
+    // the oldest open window.
     let oldest_window_start = windows.iter().map(|(_, usage)| usage.start).min();
     let mut state = proto::SessionState {
         session_id: id.as_str().to_owned(),

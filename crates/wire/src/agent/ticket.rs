@@ -2,6 +2,9 @@
 //!
 //! The node that returns an ALLOW signs the ticket. The component that runs the tool then redeems
 //! it with the cluster (docs/internals/specification.md, section 21).
+//!
+//! The `chain_id` of a ticket is the ID of the cluster that issued it. In messages, an encoded
+//! ticket is called an `authorization`.
 
 pub use audit::Ticket;
 use audit::{KeyRing, Signer};
@@ -39,7 +42,10 @@ pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, Va
     let ticket = Ticket::verify(bytes, keys)
         .map_err(|error| ValidationError::new("authorization", error.to_string()))?;
     if ticket.chain_id != chain_id {
-        return reject("authorization", "is a ticket from another cluster");
+        return reject(
+            "authorization",
+            "contains a ticket that was issued by another cluster",
+        );
     }
     Ok(ticket)
 }
@@ -55,6 +61,7 @@ pub fn ticket(bytes: &[u8], chain_id: &str, keys: &KeyRing) -> Result<Ticket, Va
 pub fn origin(bytes: &[u8], public_keys: &[[u8; 32]]) -> Result<Ticket, ValidationError> {
     let mut keys = KeyRing::default();
     for (index, key) in public_keys.iter().enumerate() {
+        // The key ring needs a node name for each key, so the index serves as a placeholder.
         keys.trust(*key, index.to_string())
             .map_err(|error| ValidationError::new("public_keys", error.to_string()))?;
     }

@@ -1,4 +1,8 @@
 //! Conversion of a guard's breakers, which detect loops, retry storms and high error rates.
+//!
+//! A guard is a set of limits and policy rules. A retry storm is a series of frequent calls to one
+//! tool that make no progress, and a cycle is a repeating sequence of calls. The `Breakers` message
+//! in `shackle.proto` documents each field.
 
 use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
@@ -29,6 +33,7 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationErr
         denials: above_zero(breakers.denials),
         result_aware: !breakers.ignore_results,
         polling_tools: tools("polling_tools", &breakers.polling_tools)?,
+        // If every loop setting is zero, `loops` is `None`.
         loops: Some(Loops {
             warnings_before_trip: breakers.warnings_before_trip,
             repeats: above_zero(breakers.loop_repeats),

@@ -3,6 +3,11 @@
 //!
 //! This module also converts tool types, and the `given` section of a policy rule, which tests the
 //! catalog and the session's labels.
+//!
+//! A guard is a set of limits and policy rules. Each entry of its catalog is a `ToolFact`. A *sink*
+//! is a class of side effect that a tool can have, such as `write` or `spend`. A *label* marks a
+//! session that has, for example, read untrusted data. In the `Setting` trait, `read` parses a
+//! message field and `write` produces one.
 
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::tool_catalog::{
@@ -49,6 +54,8 @@ fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
     })
 }
 
+/// Parses an instruction to inspect one argument of a tool as a shell command, SQL, a file path, a
+/// URL or a mail address. The valid dialects and allowlist entries depend on that kind.
 fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     let kind = one_of("as", &inspect.r#as, Kind::ALL)?;
     let dialects: &[Dialect] = match kind {
@@ -66,6 +73,7 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     let allowlist = patterns("allowlist", &inspect.allowlist)?;
     let find_problem = |pattern: &Pattern| match (kind, pattern.as_str()) {
         (Kind::Path, root) if root.contains('*') => Some("must contain directories without `*`"),
+        // An IPv6 address, such as `[::1]`, may contain colons.
         (Kind::Url, host) if host.contains(['/', ':']) && !host.ends_with(']') => {
             Some("must contain hosts without a scheme, port or path")
         }
@@ -145,6 +153,7 @@ impl Setting<Vec<String>> for Option<Vec<Keyword>> {
     }
 }
 
+/// Parses the `given` section of a policy rule.
 pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationError> {
     check_length("labels", given.labels.len())?;
     if given.evidence_below > 0 {
@@ -193,7 +202,7 @@ fn parse_name(field: &'static str, text: &str) -> Result<Keyword, ValidationErro
     if text == Keyword::OVERFLOW {
         return reject(
             field,
-            "must not be `overflow`, which is reserved for sessions that have too many labels",
+            "must not be `overflow`, which is a reserved label that Haltgate gives to sessions that have too many labels",
         );
     }
     id(field, Keyword::parse(text))
@@ -207,6 +216,7 @@ fn sinks(names: &[String]) -> Result<Vec<Sink>, ValidationError> {
         .collect()
 }
 
+/// Validates a path of object keys that locates a value within a call's JSON arguments.
 fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<String>, ValidationError> {
     if !(min_keys..=PATH_MAX).contains(&keys.len()) || keys.iter().any(|key| key.len() > TEXT_MAX) {
         return reject(
@@ -217,6 +227,7 @@ fn keys(field: &'static str, keys: &[String], min_keys: usize) -> Result<Vec<Str
     Ok(keys.to_vec())
 }
 
+/// Returns the value in `all` that is displayed as `name`.
 fn one_of<T: Copy + ToString>(field: &'static str, name: &str, all: &[T]) -> Result<T, ValidationError> {
     let found = all.iter().copied().find(|known| known.to_string() == name);
     found.ok_or_else(|| ValidationError::new(field, format!("must be one of {}", texts(all).join(", "))))

@@ -1,4 +1,8 @@
 //! Conversion of a guard's price tables and per-tool overrides.
+//!
+//! A guard is a set of limits and policy rules. Its price tables give the cost of tools and of
+//! model tokens, and an override sets limits for particular tools. In the `Setting` trait, `read`
+//! parses message fields and `write` produces them.
 
 use machine::ToolLimit;
 use machine::row::price::{ModelPrice, Prices, TokenPrice, ToolPrice};
@@ -92,6 +96,7 @@ impl Setting<Vec<proto::ToolOverride>> for Vec<ToolLimit> {
                 tool: tool("tool", &row.tool)?,
                 max_repeat_calls: above_zero(row.max_repeat_calls),
                 window: Setting::read("window_duration_s", window, None)?,
+                // `ask` means that every call to the tool requires approval.
                 ask: row.ask,
             })
         })

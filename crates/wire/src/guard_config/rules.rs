@@ -1,4 +1,10 @@
 //! Conversion of a guard's policy rules, including their predicates and expressions.
+//!
+//! A guard is a set of limits and policy rules. A rule has conditions that select tool calls, and
+//! an effect: it denies the call, asks for approval, only records a note, or sets a cost. The
+//! conditions test the tool name (`tools`), the call's tags (`tags`), its arguments (`when` and
+//! `expr`), risks that were detected in the arguments (`signals`), and the session and the tool
+//! catalog (`given`).
 
 use decision::RuleId;
 use decision::params::json::Value;
@@ -62,6 +68,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
     match parsed.check() {
         Ok(()) => Ok(parsed),
         Err(error) => Err(ValidationError {
+            // `check` names fields of the domain type, so translate them to the message's fields.
             field: match error.field.as_str() {
                 "effect" => "cost_usd".into(),
                 field => field.replace(".test", ".values").into(),
@@ -73,6 +80,7 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
 
 fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
     let effect = match parse_enum("effect", rule.effect)? {
+        // With `trips`, the denial also opens the session's circuit breaker.
         proto::RuleEffect::Deny => Effect::Deny { trips: rule.trips },
         proto::RuleEffect::Ask => Effect::Ask,
         proto::RuleEffect::Note => Effect::Note,
@@ -87,6 +95,7 @@ fn effect(rule: &proto::Rule) -> Result<Effect, ValidationError> {
     Ok(effect)
 }
 
+/// Parses a test of one argument. The operator determines the number and the type of its values.
 fn predicate(predicate: &proto::Predicate) -> Result<Predicate, ValidationError> {
     use proto::PredicateOp as Op;
     let op: Op = parse_enum("op", predicate.op)?;
@@ -134,6 +143,7 @@ fn scalars(values: &[String]) -> Result<Vec<Scalar>, ValidationError> {
     values.iter().map(|value| scalar(value)).collect()
 }
 
+/// Parses a JSON scalar. The nesting depth is limited to 0, because containers are not allowed.
 fn scalar(text: &str) -> Result<Scalar, ValidationError> {
     match Value::parse(text.as_bytes(), 0) {
         Ok(Value::Null) => Ok(Scalar::Null),
@@ -210,6 +220,7 @@ fn to_predicate(predicate: &Predicate) -> proto::Predicate {
     }
 }
 
+/// Formats a scalar as JSON.
 fn to_text(scalar: &Scalar) -> String {
     match scalar {
         Scalar::Text(text) => serde_json::Value::from(text.as_str()).to_string(),

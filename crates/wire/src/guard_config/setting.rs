@@ -3,6 +3,9 @@
 //! [`Setting`] is implemented once for each combination of a domain type and a protobuf type. For
 //! example, `Setting<u32> for Option<DurationNs>` converts a number of seconds. Each implementation
 //! defines the unit, and the meaning of a zero or absent value.
+//!
+//! A guard is a set of limits and policy rules for agents. HITL (human in the loop) means that a
+//! call requires approval.
 
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
@@ -91,6 +94,7 @@ impl Setting<u32> for DurationNs {
 /// An amount in USD. Zero disables the setting.
 impl Setting<f64> for Option<NanoUsd> {
     fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
+        // This setting has no second field in nano-USD, so the last two arguments are empty.
         money::amount(field, wire, "", None)
     }
 
@@ -266,16 +270,25 @@ impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
 /// docs/internals/specification.md. In the HITL mode `on_deny`, a listed rule requires approval
 /// instead of denying the call.
 const ON_DENY: [(&str, Rule); 11] = [
+    // The budget is exhausted (R5), or the call would overrun it (R5b).
     ("R5", Rule::R5),
     ("R5b", Rule::R5b),
+    // The call repeats an identical call too often.
     ("R6", Rule::R6),
+    // The tool is not allowed.
     ("P2", Rule::P2),
+    // A policy rule or a per-call requirement denies the call.
     ("P3", Rule::P3),
+    // A limit of the agent or of a named guard is reached.
     ("Q1", Rule::Q1),
+    // The session has timed out.
     ("Q3", Rule::Q3),
+    // The rate limit of the sliding window or of the fixed window is reached.
     ("Q4_RATE", Rule::Q4Rate),
     ("Q4_WINDOW", Rule::Q4Window),
+    // The session has made too many calls.
     ("Q5", Rule::Q5),
+    // A loop or a series of failures was detected.
     ("Q6", Rule::Q6),
 ];
 
@@ -298,7 +311,7 @@ impl Setting<Vec<String>> for RuleSet {
     }
 }
 
-/// The breakers. An absent message selects the default.
+/// The breakers, which detect loops and repeated failures. An absent message selects the default.
 impl Setting<Option<proto::Breakers>> for Breakers {
     fn read(
         field: &'static str,

@@ -2,6 +2,9 @@
 
 Run `check_indirect_tools.py ADAPTER` in the framework's environment. It runs the function below that
 is named after the adapter.
+
+`Scripted` is a fake client that returns a fixed verdict for each tool, and records the requests in
+`asked`. A `Scenario` lists the calls that a scripted model makes, as pairs of a tool and an amount.
 """
 
 from __future__ import annotations
@@ -71,6 +74,7 @@ def openai_agents() -> None:
         return "paid"
 
     def agent(name: str, *calls: str, **options: Any) -> Agent[Any]:
+        """Returns an agent whose model calls these tools, one per turn, and then stops."""
         steps = [
             ModelStep(
                 output=[
@@ -251,6 +255,7 @@ def langchain() -> None:
         "return": str,
     }
     call = AIMessage("", tool_calls=[{"name": "pay", "args": {"amount": 5}, "id": "1"}])
+    # An allowed call records 7: the amount 5, plus one message from each injected argument.
     for verdict, runs in ({}, [7]), ({"pay": deny()}, []):
         ran.clear()
         with Scripted(verdict) as haltgate:
@@ -300,6 +305,7 @@ def crewai() -> None:
         with driver.guarded_crew(scenario) as crew:
             pass
         driver.guard(scenario.session)
+        # The crew's own guard has exited, so only the guard that was never entered is active.
         crew.kickoff()
         assert haltgate.asked and not scenario.tools.runs
     print("a guard without `with`: guarded")

@@ -21,6 +21,7 @@ class UnauthorizedCall:
     """A stand-in for a call that was never authorized."""
 
     def __init__(self, params: Any, on_exit: Any = lambda: None) -> None:
+        # The object also serves as its own tracing span, whose `current` method does nothing.
         self.params, self._span, self._on_exit = dict(params), self, on_exit
 
     current = contextlib.nullcontext
@@ -31,6 +32,8 @@ class UnauthorizedCall:
         self._on_exit()
 
 
+# Each of the next four functions is a faulty replacement for `Authorizer.begin`. Its `authorize`
+# argument runs the real method.
 def never_authorizes(authorize: Any, params: Any) -> Any:
     return UnauthorizedCall(params)
 
@@ -50,6 +53,7 @@ def authorizes_after_running(authorize: Any, params: Any) -> Any:
     return UnauthorizedCall(params, authorize)
 
 
+# Each entry has a bug, the check that must detect it, and a part of the expected failure message.
 BUGS = [
     (never_authorizes, "allow", "ran without an ALLOW"),
     (swallows_unavailable, "outage", "connection refused: the tool ran"),

@@ -2,6 +2,9 @@
 
 Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without an
 ALLOW. If a check fails, the framework may have closed that gap, and the page should be updated.
+
+The script runs the function below that is named after the adapter. Haltgate denies the tool
+`banned`, so any execution recorded in `scenario.tools.runs` has bypassed the adapter.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ haltgate = Scripted({"banned": deny()})
 def scenario_for(tool: str = "banned") -> tuple[Scenario, Any]:
     """Returns a scenario whose model requests `tool`, and the function of the denied tool."""
     scenario = Scenario(haltgate.session(), [(tool, 5)])
+    # The functions are `free`, `banned` and `gated`, in that order.
     return scenario, scenario.tools.functions(is_async=False)[1]
 
 
@@ -135,6 +139,7 @@ def crewai() -> None:
             confirm_gap("available_functions", scenario.tools.runs)
             driver.clear_all()
             crew.kickoff()
+    # On exit, the guard raises this error because its hooks were removed.
     except RuntimeError:
         confirm_gap("a call after all hooks were cleared", len(scenario.tools.runs) == 2)
     else:

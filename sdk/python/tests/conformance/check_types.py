@@ -38,6 +38,7 @@ with tempfile.TemporaryDirectory() as directory:
         f"--cache-dir={Path(python).parents[1]}/mypy",
         "--python-executable",
     ]
+    # The last option of each checker takes the interpreter's path as its value.
     statuses = [
         subprocess.run([sys.executable, "-m", *checker, python, *files], check=False).returncode
         for checker in (mypy, ["pyright", "--pythonpath"])

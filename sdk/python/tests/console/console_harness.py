@@ -36,6 +36,8 @@ FLAGS += ["--host-resolver-rules=MAP *.example 127.0.0.1"]
 AXE = os.environ.get("AXE", "")
 """The path of `axe.min.js`, the axe accessibility checker."""
 DESKTOP, PHONE = (1280, 800), (360, 740)
+# A guard (a set of rules) under which every call needs approval. A waiting call does not block the
+# rest of its session, and calls may repeat.
 ALWAYS_REQUIRE_APPROVAL = 'hitl_mode = "always"\npause_scope = "call"\nmax_repeat_calls = 0\n'
 BUILD_DIRECTORY = tempfile.TemporaryDirectory()
 
@@ -88,11 +90,13 @@ class Cluster(ThreeNodeCluster):
         return name
 
     def kill(self, *nodes: int) -> None:
+        """Kills the nodes with these zero-based indexes."""
         for node in nodes:
             self.nodes[node].kill()
             self.nodes[node].wait()
 
     def start(self, *nodes: int, **environment: str) -> None:
+        """Restarts nodes with extra environment variables, and waits until they are ready."""
         for node in nodes:
             self.nodes[node] = subprocess.Popen(self.nodes[node].args, env=os.environ | environment)
         for node in nodes:
@@ -108,6 +112,7 @@ class Cluster(ThreeNodeCluster):
             "KEY": f"clients/{user}.key",
         }
         environment = os.environ | {f"HALTGATE_{name}": text for name, text in remote.items()}
+        # Define `haltgate` as a shell function that runs the binary under test, which is `$0`.
         command = ["bash", "-c", f'haltgate() {{ "$0" "$@"; }}; {line}', self.binary]
         return subprocess.run(
             command,

@@ -1,4 +1,9 @@
-"""Tests approvals that change while an approver is viewing them, and keyboard-only operation."""
+"""Tests approvals that change while an approver is viewing them, and keyboard-only operation.
+
+If an approver edits a call, the original is denied, and the denial contains the edited call as its
+`successor`. Nodes store the parameters of waiting calls in the directory `held`. A halt is an
+engaged kill switch. `script=False` opens a page with JavaScript disabled.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +112,8 @@ def test_agent_receives_the_winner_of_two_concurrent_edits(cluster: Cluster) -> 
 
 
 def test_node_replaces_a_losing_edit_with_the_winning_edit(signed_in: OpenPage) -> None:
+    # A node stores an edit that fails, and is down while another edit succeeds. After its restart,
+    # it must return the successful edit and delete the failed one.
     with Cluster() as cluster:
         call = {"session_key": "run", "tool": "twice", "params": {}}
         approval = cluster.send(call, "call").result(30)["approval"]["id"]
@@ -178,6 +185,7 @@ def test_old_sign_in_can_halt_but_cannot_approve_or_release(signed_in: OpenPage)
             signed_in(user, script=False, on_cluster=cluster) for user in ["approver", "admin"]
         )
         cluster.kill(0, 1, 2)
+        # Approving and releasing require a recent sign-in, and 16 minutes is too long ago.
         cluster.start(0, 1, 2, **clock_ahead(16 * 60))
         approver.goto(cluster.pending_call_url("pay"))
         assert press(approver, "Approve this call") == 403

@@ -1,6 +1,10 @@
 """Tests the console's main workflows on desktop and phone screens, with and without JavaScript.
 
 Elements are located by their accessible names, as a user would find them.
+
+A halt is an engaged kill switch, and a guard is a set of limits and policy rules. The live region
+is the part of a page that JavaScript keeps up to date. `script` selects whether JavaScript is
+enabled.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ def assert_accessible(page: Page) -> None:
 
 def refresh_live_region(page: Page) -> None:
     """Forces a refresh of the page's live region, and waits for it to complete."""
+    # Mark the current element, so that its replacement can be detected. Clearing `lastMarkup` makes
+    # the console's script replace it even if the content has not changed.
     page.evaluate("document.getElementById('live-region').dataset.old = 'yes'")
     page.evaluate("lastMarkup = ''; refresh()")
     expect(page.locator("#live-region[data-old]")).to_have_count(0, timeout=30_000)

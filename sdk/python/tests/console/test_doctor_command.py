@@ -24,6 +24,7 @@ def wait_for_finding(cluster: Cluster, text: str, user: str = "admin") -> str:
     # Each problem is followed by a line with its fix.
     findings = list(zip(lines[::2], lines[1::2], strict=True))
     assert all(problem.startswith("problem: ") and "`" in fix for problem, fix in findings)
+    # The command is the last text in backticks on the line of the fix.
     return next(fix for problem, fix in findings if text in problem + fix).split("`")[-2]
 
 
@@ -63,6 +64,7 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
         )
         apply_suggested_fix(cluster, "checked twice")
 
+        # With a minimum of 80% of the free space, the node considers its disk nearly full.
         min_free_mib = str(int(shutil.disk_usage(cluster.directory).free * 0.8) >> 20)
         for text, command, environment in [
             ("its clock", "chronyc", clock_ahead(3)),

@@ -51,6 +51,7 @@ def background_load(cluster: Cluster, **headers: str) -> Iterator[list[Call]]:
     stop = threading.Event()
 
     def agent(index: int) -> None:
+        """Makes calls on a fixed schedule, and starts a new session after every 200 calls."""
         connection = HTTPSConnection(
             cluster.https[0], context=ssl.create_default_context(cafile=cluster.ca)
         )
@@ -129,6 +130,7 @@ class Collector:
     """An OTLP trace collector that stalls while `healthy` is cleared."""
 
     def __init__(self) -> None:
+        # Each span is a trace ID, the ID of the node that exported it, and a name.
         self.spans: list[tuple[int, str, str]] = []
         self.healthy = threading.Event()
         self.healthy.set()
@@ -179,6 +181,7 @@ def test_sdk_call_is_one_trace_across_two_nodes(
             agent_trace_id = span.get_span_context().trace_id
 
         def steps() -> set[tuple[bool, str]]:
+            """Returns the trace's spans as pairs of "ran on the follower" and the span's name."""
             return {
                 (node == str(follower), name.rpartition("/")[2])
                 for trace_id, node, name in collector.spans

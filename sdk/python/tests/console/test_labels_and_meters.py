@@ -1,4 +1,10 @@
-"""Tests how the console shows signals, labels and meters, and the cost of rule expressions."""
+"""Tests how the console shows signals, labels and meters, and the cost of rule expressions.
+
+A signal is a finding about a call's parameters, such as `mail.outside` for an external recipient. A
+label marks a session, for example because it has read untrusted data. A meter limits usage per
+period, and a guard is a set of rules. The guard preset `flow` requires approval if a session with
+the label `untrusted` sends data out.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +56,7 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         page.get_by_label("Justification").fill("the source is trusted")
         assert press(page, "Clear labels") == 200
         assert mail("cem")["verdict"] == "ALLOW"
+        # The meter allows two calls, and both have been used.
         assert "org/acme#mails" in mail("dan")["model_message"]
         page.goto(f"{cluster.url}/console/budgets")
         expect(page.get_by_text("mails: 2 calls")).to_be_visible()
@@ -57,7 +64,8 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
 
 def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:
     def p99(begun: float) -> float:
-        return quantiles([call.latency * 1_000 for call in calls if call.begun > begun], n=100)[98]
+        """Returns the 99th percentile latency, in milliseconds, of the calls after `begun`."""
+        return quantiles([call.latency * 1_000 for call in calls if call.started > begun], n=100)[98]
 
     with (
         Cluster("[limits]\nregisters_per_second_per_address = 0") as cluster,
@@ -71,6 +79,7 @@ def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:
         # Both tools receive the same arguments, so any difference is caused by the expression.
         for tool in ["without-rule", "with-rule"]:
             begun, first = time.monotonic(), len(calls)
+            # Send a large call ten times per second for ten seconds, paced by the background calls.
             for after in range(first, first + 10 * RATE, RATE // 10):
                 until(lambda after=after: len(calls) > after)
                 assert (

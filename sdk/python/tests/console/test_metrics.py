@@ -1,4 +1,8 @@
-"""Tests that console sessions, adapter verdicts and drills appear in a node's metrics."""
+"""Tests that console sessions, adapter verdicts and drills appear in a node's metrics.
+
+An adapter is an endpoint for a third-party protocol, such as Claude Code's hooks. A drill is a
+self-test of the kill switch.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ def metric_values(cluster: Cluster, series: str) -> list[float]:
 
 def test_console_sessions_hooks_and_drills_are_counted(signed_in: OpenPage) -> None:
     with Cluster() as cluster:
+        # A sign-in link that is never used must not count as a session.
         cluster.link("admin")
         page = signed_in("approver", on_cluster=cluster)
         until(lambda: metric_values(cluster, "console_sessions") == [1, 1, 1], 30)

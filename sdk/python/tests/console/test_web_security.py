@@ -19,6 +19,7 @@ MARKUP = [
     "</textarea><i>",
     "javascript:alert(1)",
 ]
+# Texts with invisible characters, each with the escaped form that the console must show.
 HIDDEN = {"a\u202eb": "a\\u202eb", "a\u2066b": "a\\u2066b", "a\0b": "a\\u0000b"}
 
 
@@ -46,6 +47,7 @@ def test_untrusted_text_is_escaped(cluster: Cluster, signed_in: OpenPage, text: 
         page.goto(cluster.pending_call_url(text))
         expect(page.get_by_role("heading", level=1)).to_have_text(HIDDEN.get(text, text))
         assert_no_injection(page)
+    # The node may instead reject the text as an invalid tool name.
     except HTTPError as refused:
         assert refused.code == 400 and b"tool" in refused.read()
     page.goto(cluster.pending_call_url("hostile", **{text: text}))
@@ -68,6 +70,8 @@ def test_large_arguments_fit_a_phone_and_oversized_ones_are_hidden(
 ) -> None:
     keys = ["".join(name) for name in islice(product(ascii_letters, repeat=3), 10_000)]
     page = record_csp_violations(signed_in("approver", PHONE))
+    # Parameters over 64 KiB are shown only as a digest. The second loop stays just below that
+    # limit.
     for params in [{"line": "x" * 65_536}, dict.fromkeys(keys, 0)]:
         page.goto(cluster.pending_call_url("large", **params))
         expect(page.get_by_text("SHA-256 digest of the parameters")).to_be_visible()
@@ -96,6 +100,7 @@ def test_other_origins_cannot_submit_frame_or_redirect(
             f'<iframe src="{url}"></iframe><form method="post" action="{url}">{inputs}<button>Win</button></form>'
         )
     )
+    # The browser must refuse to show the console in the frame.
     assert page.frames[1].url.startswith("chrome-error:")
     assert press(page, "Win") in (401, 403)
     assert page.request.post(url, form=fields | {"form": ""}).status == 403

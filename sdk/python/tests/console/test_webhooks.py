@@ -37,6 +37,7 @@ class Receiver(ThreadingHTTPServer):
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.received: list[tuple[bytes, dict[str, str]]] = []
+        # Each entry is an HTTP status, "hangs" (never responds) or "closes" (disconnects).
         self.failures: list[int | str] = []
         self.secrets = {
             str(directory / name): f"whsec_{base64.b64encode(os.urandom(32)).decode()}"
@@ -91,6 +92,7 @@ def test_only_events_that_need_attention_are_sent(receiver: Receiver) -> None:
             "DENY",
         ]
         call = {"session_key": "run", "tool": "pay", "params": {}, "follow_approval": True}
+        # Four requests, with the IDs a, a, b and c, must share one approval request.
         (approval,) = {cluster.send(call, id).result(30)["approval"]["id"] for id in "aabc"}
         cluster.cli("approvals", "approve", approval, user="approver")
         assert cluster.send(call, "d").result(30)["verdict"] == "ALLOW"

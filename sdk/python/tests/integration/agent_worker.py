@@ -39,6 +39,7 @@ if agent == "slow":
     with suppress(Exception):
         asyncio.run(driver.run_async(Scenario(session, [("free", SLOW_AMOUNT)], LoggingTools())))
     sys.exit()
+# Start at 100, because some smaller amounts make the test tool fail or sleep.
 for amount in count(100):
     driver.run_sync(Scenario(session, [("free", amount)], LoggingTools()))
     # Pause as a real model would, which also leaves CPU time for other agents to start.

@@ -88,6 +88,8 @@ class ClaudeCode:
         return marker.exists(), json.loads(process.stdout)
 
     def _model_response(self, request: Event) -> bytes:
+        """Returns a streamed Messages API response: the Bash call, or "done" after its result."""
+        # Look for tool results only after the model's last turn, because a run may be resumed.
         turns = request["messages"]
         last = max(
             (index for index, turn in enumerate(turns) if turn["role"] == "assistant"), default=-1

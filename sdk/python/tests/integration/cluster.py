@@ -1,4 +1,8 @@
-"""Starts real nodes and clusters for tests, and administers them through the CLI."""
+"""Starts real nodes and clusters for tests, and administers them through the CLI.
+
+The tests use the organization `acme`. A guard is a set of limits and policy rules. A hold is the
+budget that an allowed call reserves until its actual cost is reported.
+"""
 
 from __future__ import annotations
 

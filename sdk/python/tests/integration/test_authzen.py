@@ -1,4 +1,9 @@
-"""Tests the AuthZEN 1.0 endpoints against the specification."""
+"""Tests the AuthZEN 1.0 endpoints against the specification.
+
+AuthZEN is the OpenID standard API for authorization decisions. Under `RULES`, the tool `denied` is
+denied, `asked` needs approval, and other tools are allowed. An allowed call adds `DEFAULT_HOLD` to
+the sum of the organization's spent and reserved amounts, which `dev_node.balance()` returns.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,7 @@ numbers = itertools.count()
 
 
 def evaluation(tool: str = "search", agent: str = "bot-1", **overrides: Any) -> dict[str, Any]:
+    """Returns an evaluation request. A counter in its context makes each request distinct."""
     subject, resource = {"type": "agent", "id": agent}, {"type": "tool", "id": tool}
     return {
         "subject": subject,

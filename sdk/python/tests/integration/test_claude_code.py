@@ -1,4 +1,10 @@
-"""Tests that Claude Code runs a tool only if Haltgate and its own permissions both allow it."""
+"""Tests that Claude Code runs a tool only if Haltgate and its own permissions both allow it.
+
+In every test, a scripted model asks to run `touch FILE`, and the file's name selects the verdict:
+`denied` is denied, `asked` needs approval, and other names are allowed. `claude.run` returns
+whether the tool ran, and Claude Code's output. `balance()` returns the spent and the reserved
+budget, and each execution costs `DEFAULT_HOLD`.
+"""
 
 from __future__ import annotations
 
@@ -127,7 +133,14 @@ def settings(
     allowed: bool = True,
     query: str = "",
 ) -> dict[str, Any]:
-    """Returns the settings from the documentation page, adjusted for one test case."""
+    """Returns the settings from the documentation page, adjusted for one test case.
+
+    Args:
+        kind: The type of hook, `http` or `command`.
+        fail_closed: Keep the hook's `onFailure` setting, which blocks the tool if the hook fails.
+        allowed: Whether Claude Code's own permissions allow the tool.
+        query: A query string to append to the hook's URL.
+    """
     (page,) = re.findall(r"```json\n(.*?)```", PAGE.read_text(), re.DOTALL)
     config: dict[str, Any] = json.loads(
         page.replace(
@@ -267,6 +280,8 @@ def test_settings_printed_by_dev_work_when_pasted(
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
         assert dev.stdout
         printed = ""
+        # Collect the JSON settings from the output. They start with `{"hooks"` and span several
+        # lines.
         while not printed.endswith("}]}]}}"):
             line = dev.stdout.readline()
             assert line, "haltgate dev exited before printing the hook settings"

@@ -58,6 +58,7 @@ def post_with_retries(cluster: ThreeNodeCluster, node: int, path: str, id: str, 
 
     def attempt() -> Any:
         response = post_once(cluster, node, path, id, body) or {"code": "gone"}
+        # Only error responses have a code.
         if "code" not in response:
             return response
         time.sleep(response.get("retry_after_ms", 500) / 1000)
@@ -71,6 +72,7 @@ def call_body(number: int, run: str = "run") -> dict[str, Any]:
 
 
 def kill_leader(cluster: ThreeNodeCluster) -> int:
+    """Kills the leader and returns its zero-based index."""
     (leader,) = (member["grpc"] for member in cluster.cli("members") if member["leader"])
     index = cluster.endpoints.split(",").index(leader)
     cluster.nodes[index].kill()
@@ -83,7 +85,9 @@ def test_retry_after_failover_returns_the_recorded_verdict(cluster: ThreeNodeClu
     killed = kill_leader(cluster)
     retried = post_with_retries(cluster, 2 if killed == 1 else 1, CALLS, "lost", call_body(1))
     assert lost["verdict"] == "ALLOW" and retried == {**lost, "replayed": True}
-    assert str(cluster.balance()[1]) == "0.001", "the retry must not create a second hold"
+    # A hold is the budget that an allowed call reserves.
+    _, held = cluster.balance()
+    assert str(held) == "0.001", "the retry must not create a second hold"
 
 
 def test_concurrent_registrations_with_one_key_share_a_session(cluster: ThreeNodeCluster) -> None:
@@ -135,6 +139,7 @@ def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNode
         try:
             until(lambda: len(allowed) > 500)
             print(f"{300 / (allowed[-1] - allowed[-301]):.0f} calls per second")
+            # A key has the form `hg_ID_SECRET`, and the command takes the ID.
             cluster.cli("api-key", "revoke", cluster.api_key.split("_")[1], "--reason", "leaked")
             revoked_at = time.monotonic()
             kill_leader(cluster)

@@ -18,6 +18,7 @@ from cluster import DEFAULT_HOLD, NO_LOOP_DETECTION, ZERO, DevNode, until
 if TYPE_CHECKING:
     from typing_extensions import Self
 
+# The name of each framework's driver module, and the name of its virtual environment.
 FRAMEWORKS = {
     "langchain": "langchain",
     "openai_agents": "openai-agents",
@@ -107,6 +108,8 @@ def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) 
             ),
             20,
         )
+        # The balance is the spent and the reserved budget. Each call reserves `DEFAULT_HOLD`. The
+        # three canceled tools have been reported and charged, and the other two are still running.
         assert dev_node.balance() == (3 * DEFAULT_HOLD, 2 * DEFAULT_HOLD)
         # CrewAI and ADK tools run to completion, as docs/integrations/coverage.md states.
         until(lambda: dev_node.balance() == (5 * DEFAULT_HOLD, ZERO), 90)

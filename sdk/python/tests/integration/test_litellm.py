@@ -1,4 +1,9 @@
-"""Tests that the LiteLLM proxy returns a model's tool calls only if all of them are allowed."""
+"""Tests that the LiteLLM proxy returns a model's tool calls only if all of them are allowed.
+
+Under `RULES`, the tool `denied` is denied, `asked` needs approval, and other tools are allowed.
+`dev_node.balance()` returns the spent and the reserved budget, and each allowed call costs
+`DEFAULT_HOLD`.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,7 @@ class Model(BaseHTTPRequestHandler):
         common = {"id": "chatcmpl-1", "created": 1, "model": "scripted"}
         usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
         message: Message = {"role": "assistant", "content": None, "tool_calls": calls}
+        # The first word may instead select another call format. The second word is then the tool.
         if tools[0] == "function_call":
             message = {"role": "assistant", "content": None, "function_call": calls[1]["function"]}
         if tools[0] == "custom":
@@ -204,6 +210,7 @@ def test_response_is_returned_only_if_every_call_is_allowed(
         status, body = proxy.complete(tools, f"run {tools} {stream}", stream)
         assert (status == 200) == passes, body
         assert ("call_read" in body) == passes
+        # Both calls are charged if the response passes, and neither is charged otherwise.
         assert dev_node.balance() == (spent + 2 * DEFAULT_HOLD * passes, ZERO)
 
 

@@ -39,6 +39,7 @@ ALLOWS_TOOL: dict[str, AllowsTool] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def rules(dev_node: DevNode) -> None:
+    # Deny `pay` if `n` exceeds 2^53, above which a 64-bit float cannot represent every integer.
     when = '{ path = ["n"], op = "greater_than", values = ["9007199254740992"] }'
     dev_node.put_guard(
         f'max_repeat_calls = 0\nrules = [{{ id = "big", effect = "deny", tools = ["pay"], when = [{when}] }}]\n'
@@ -56,6 +57,7 @@ def request_body(path: str, params: str = '{"a":{"b":1}}', tool: str = "read") -
     if path == "/access/v1/evaluation":
         subject = '"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"}'
         return f'{{{subject},"resource":{{"type":"tool","id":"{tool}"}},"context":{params}}}'
+    # The remaining endpoint is LiteLLM's guardrail API.
     call = f'{{"id":"{id}","function":{{"name":"{tool}","arguments":{json.dumps(params)}}}}}'
     return f'{{"input_type":"response","litellm_call_id":"{id}","litellm_trace_id":"malformed","tool_calls":[{call}]}}'
 
@@ -185,6 +187,7 @@ class RawConnection:
 def request_head(
     dev_node: DevNode, *lines: str, length: int | None = None, close: bool = True
 ) -> bytes:
+    """Returns the request line and headers of a call, with `lines` as additional headers."""
     headers = [
         f"authorization: Bearer {dev_node.api_key}",
         f"idempotency-key: malformed-{next(numbers)}",
@@ -257,6 +260,7 @@ def test_slowloris_request_times_out(dev_node: DevNode, slow: str) -> None:
         raw.socket.sendall(start if slow == "body" else b"")
         raw.socket.settimeout(0.5)
         received, ended = b"", False
+        # Send one byte every half second, until the node responds or closes the connection.
         for byte in body if slow == "body" else start:
             try:
                 raw.socket.sendall(bytes([byte]))
@@ -275,6 +279,7 @@ def test_idle_connections_do_not_block_other_clients(dev_node: DevNode) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     with ExitStack() as idle:
         for index in range(10_000):
+            # The first 501 connections complete the TLS handshake, and the others never start it.
             idle.enter_context(connect(dev_node) if index > 500 else RawConnection(dev_node).socket)
             if not index % 500:
                 assert ALLOWS_TOOL["/v1/calls"](

@@ -1,4 +1,9 @@
-"""Tests the SDK in processes that fork or are killed."""
+"""Tests the SDK in processes that fork or are killed.
+
+`dev_node.balance()` returns the spent and the held budget. A hold is the estimate that an allowed
+call reserves until its outcome is reported, and an expired hold is charged in full. The journal is
+a directory in which the SDK stores unsent reports.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,10 @@ def test_forks_threads_and_tasks_share_no_id_and_no_connection(dev_node: DevNode
     dev_node.put_guard(NO_LOOP_DETECTION)
     spent, _ = dev_node.balance()
     lines = run(dev_node, FORKING_AGENT).stdout.splitlines()
-    assert len(set(lines)) == len(lines) > 200 == sum(line.startswith("call") for line in lines)
+    # The agent prints a line for each call ID and each socket, and no line may repeat. It makes 40
+    # calls before it forks twice, and 40 in each of the four processes afterward.
+    calls = sum(line.startswith("call") for line in lines)
+    assert len(set(lines)) == len(lines) > 200 == calls
     assert dev_node.balance() == (spent + Decimal("0.2"), ZERO)
 
 

@@ -1,5 +1,8 @@
 //! Tests that a witness cosigns only checkpoints that extend the previous one, and tests of the
 //! text format of inclusion proofs.
+//!
+//! A checkpoint is a signed statement of the audit log's length and Merkle root. A witness is an
+//! external service that adds its own signature to it.
 
 use super::WitnessError::{Inconsistent, Malformed, OtherChain, SizeMismatch, Unsigned};
 use super::{Inclusion, Witness, WitnessError, request};
@@ -10,7 +13,9 @@ fn signer(number: u8) -> Signer {
     Signer::from_seed(&[number; 32])
 }
 
-/// Builds a request for a chain with one entry per character of `entries`, signed by `keys`.
+/// Builds a request for a log with one entry per character of `entries`. `old` is the size that the
+/// request claims for the witness's latest checkpoint, and `keys` lists the numbers of the signing
+/// keys.
 fn build_request(old: u64, entries: &str, keys: &[u8]) -> String {
     let size = entries.len().try_into().unwrap();
     let mut prover = Prover::consistency(old, size, Frontier::default());

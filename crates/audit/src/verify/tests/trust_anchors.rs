@@ -2,6 +2,11 @@
 //!
 //! A trust anchor is information that the auditor obtained outside the log: a public key, the hash
 //! of the first entry, or a checkpoint.
+//!
+//! A chain is a hash-linked audit log, and its first entry is called the genesis. A seal contains
+//! the signatures for a range of audit entries. A checkpoint is a signed statement of the log's
+//! length and hashes. `anchored.to` is the last entry that the anchors authenticate. In these
+//! tests, a chain is an (entries, seals) pair.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! `haltgate command-signing`: configures the CAs for signed admin commands, and which identities
 //! must sign.
+//!
+//! Users sign admin commands with the keys of their certificates, so that a compromised node cannot
+//! issue commands in their name. The API calls these settings `Authorities`.
 
 use client::request_id;
 use decision::Digest;
@@ -21,6 +24,7 @@ pub async fn run(command: CommandSigning, output: Output) -> Result<(), CliError
     Ok(())
 }
 
+/// Returns the current settings, or `None` if command signing has never been configured.
 async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
     let response = remote.call(admin::IdentitiesGetAuthoritiesRequest {}).await?;
     Ok(response.authorities)
@@ -30,6 +34,7 @@ async fn get(remote: &Remote) -> Result<Option<admin::Authorities>, CliError> {
 async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliError> {
     let remote = args.remote.connect()?;
     let current = get(&remote).await?;
+    // On first use, the CAs default to those that this client uses to verify the nodes.
     let default_ca_file = current.is_none().then_some(&args.remote.ca);
     let mut settings = current.unwrap_or_else(|| admin::Authorities {
         require_signed_commands: true,
@@ -43,6 +48,7 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
         let certificates = blocks.into_iter().filter(|block| block.label == "CERTIFICATE");
         settings.certificates = certificates.map(|block| block.contents).collect();
     }
+    // `name` returns the SPIFFE trust domain and the identity in the user's certificate.
     settings.trust_domain = args.remote.credentials().name()?.0;
     if let Some(required) = args.require_signed_commands {
         settings.require_signed_commands = required;

@@ -20,10 +20,12 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     }
 }
 
+/// Creates a single-use sign-in link for the current user, and prints it.
 async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
     let secret = daemon::ConsoleToken::generate().secret().to_owned();
     let request = admin::CredentialsOpenConsoleRequest { secret };
     let link = remote.call(request).await?;
+    // The request is a signed command that lets the console session act for the user.
     if link.signing_unavailable {
         output::warning(
             "the cluster did not accept your signature, so this console session can only view data and stop agents",
@@ -39,6 +41,7 @@ async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Ends all console sessions of the user `name`, or of the current user if `name` is `None`.
 async fn sign_out(
     remote: &Remote,
     name: Option<String>,

@@ -1,4 +1,9 @@
 //! `haltgate identity`: revokes and reinstates identities and certificates before they expire.
+//!
+//! A revocation names either an identity, such as `org/acme/operator/olga`, or one certificate, as
+//! `serial/HEX` or `spki/HEX` (the hash of its public key). Each change increments the halt epoch,
+//! a counter that it shares with the kill switch. A node has confirmed the change when it reports
+//! that it has reached that epoch.
 
 use client::request_id;
 use serde_json::{Value, json};

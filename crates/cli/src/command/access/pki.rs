@@ -1,6 +1,8 @@
 //! `haltgate pki`: a certificate authority (CA) for development and small installations.
 //!
-//! A certificate carries its identity as a SPIFFE URI in a subject alternative name.
+//! A certificate carries its identity as a SPIFFE URI in a subject alternative name, such as
+//! `spiffe://haltgate/org/acme/agent/bot-1`. A sidecar is a proxy that acts for several agents, and
+//! its certificate has an additional URI for each of them.
 
 use std::io::{ErrorKind, Write as _};
 use std::net::IpAddr;
@@ -198,6 +200,8 @@ impl CertificateFiles {
     }
 }
 
+/// Prints the first certificate in a PEM file. It then fails if the intermediate certificates that
+/// follow exceed the limit that nodes accept.
 fn inspect(path: &Path, output: Output) -> Result<(), CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&bytes).map_err(file_error(path))?;

@@ -30,8 +30,10 @@ use crate::output;
 /// can fail because the log has grown in the meantime.
 const ATTEMPTS_MAX: usize = 4;
 
+/// Fetches a checkpoint, has the witnesses sign it, prints it and updates the cache file.
 pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> {
     let mut witnesses = Vec::new();
+    // Each `--witness` option has two values: a URL and a public key.
     for [url, key] in args.witness.as_chunks().0 {
         witnesses.push((url, key.parse::<WitnessKey>().map_err(CliError::usage)?));
     }
@@ -39,6 +41,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         fetch_cosigned(&args.remote).await?
     } else {
         let remote = args.remote.connect()?;
+        // A size of 0 selects the latest checkpoint.
         let checkpoint = fetch(&remote, 0).await?;
         (remote, checkpoint)
     };
@@ -46,6 +49,7 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     for key in signing_keys::keys(&remote).await? {
         keys.trust(key.public, key.node)?;
     }
+    // Verify the nodes' signatures, and collect the keys that made them for the JSON output.
     let signed = checkpoint.signed(&keys)?;
     let (key_ids, verifier_keys): (Vec<_>, Vec<_>) = signed
         .iter()
@@ -60,6 +64,8 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
     let cached = cached.unwrap_or_default();
     let (mut tree, mut failures) = (cached.clone(), Vec::new());
     for (url, key) in witnesses {
+        // Each witness needs a proof from its own previous size, so each starts from the cached
+        // tree. The tree of the last witness is saved.
         tree = cached.clone();
         match submit(&remote, &checkpoint, (url, &key), &mut tree).await {
             Ok(new) => {
@@ -80,12 +86,14 @@ pub async fn run(args: &TakeCheckpoint, output: Output) -> Result<(), CliError> 
         "key_ids": key_ids, "verifier_keys": verifier_keys,
     });
     output.summary(value, note.trim_end());
-    // A rejection determines the exit status in preference to an unreachable witness.
+    // Sort rejections last, so that a rejection rather than an unreachable witness determines the
+    // exit status.
     failures.sort_by_key(|error| error.status() == ExitStatus::Failure);
     if let Some(worst) = failures.pop() {
         failures.iter().for_each(output::error);
         return Err(worst);
     }
+    // `row::bytes` encodes the tree as CBOR, which `minicbor::decode` reads above.
     let save_cache = |path| AtomicFile::write(path, &machine::row::bytes(&tree)).map_err(file_error(path));
     args.cache.as_deref().map_or(Ok(()), save_cache)
 }
@@ -111,33 +119,32 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
     };
     let warn_unsigned =
         |endpoint: &str, error: &CliError| output::warning(&format!("{endpoint} did not sign: {error}"));
-    // First ask every node for its log size, to find out which nodes are reachable. Waiting for the
-    // unreachable ones now keeps the checkpoint below recent, which matters because a node can sign
-    // only recent sizes.
-    let mut others = Vec::new();
+    // First ask every node for its log size, to find out which nodes are reachable. A node can sign
+    // only recent sizes, so the unreachable nodes must time out before the checkpoint is fetched.
+    let mut nodes = Vec::new();
     let connections = join_all(args.endpoints.iter().map(connect)).await;
     for (endpoint, connection) in args.endpoints.iter().zip(connections) {
         match connection {
-            Ok((remote, size)) => others.push((endpoint, remote, size)),
+            Ok((remote, size)) => nodes.push((endpoint, remote, size)),
             Err(error) => warn_unsigned(endpoint, &error),
         }
     }
     // Take the checkpoint from the node with the shortest log, because every node can sign a
-    // checkpoint of that size. After the `pop` below, `others` contains the remaining nodes.
-    others.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
-    let longest = others.first().map(|(endpoint, _, size)| (*endpoint, *size));
+    // checkpoint of that size. That node is removed from the list, and the rest are asked to sign.
+    nodes.sort_by_key(|(.., size)| std::cmp::Reverse(*size));
+    let longest = nodes.first().map(|(endpoint, _, size)| (*endpoint, *size));
     let too_few = || {
-        CliError::unavailable("no majority of the nodes in --endpoints signed the checkpoint")
+        CliError::unavailable("the checkpoint was not signed by a majority of the nodes in --endpoints")
             .with_hint("run `haltgate status` to find the unreachable nodes")
     };
-    let (shortest, remote, _) = others.pop().ok_or_else(too_few)?;
-    let mut retries = 1..ATTEMPTS_MAX;
+    let (shortest, remote, _) = nodes.pop().ok_or_else(too_few)?;
+    let mut retries_left = 1..ATTEMPTS_MAX;
     loop {
         let mut checkpoint = fetch(&remote, 0).await?;
         let size = checkpoint.size;
-        let responses = join_all(others.iter().map(|(_, other, _)| fetch(other, size))).await;
+        let responses = join_all(nodes.iter().map(|(_, other, _)| fetch(other, size))).await;
         let mut missing = Vec::new();
-        for ((endpoint, ..), response) in others.iter().zip(responses) {
+        for ((endpoint, ..), response) in nodes.iter().zip(responses) {
             match response {
                 Ok(same) if same.body() == checkpoint.body() => {
                     same.signatures.into_iter().for_each(|line| checkpoint.add(line))
@@ -155,14 +162,14 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
         // before it was fetched. A shorter log cannot be explained by replication lag.
         if let Some((other, earlier_size)) = longest.filter(|(_, earlier_size)| *earlier_size > size) {
             return Err(CliError::failure(format!(
-                "the audit logs differ: {shortest} has {size} entries, but {other} already had {earlier_size}"
+                "the audit logs differ: {shortest} has {size} entries, but {other} reported {earlier_size} entries earlier; replication lag cannot explain this"
             )));
         }
-        if missing.is_empty() || retries.next().is_none() {
+        if missing.is_empty() || retries_left.next().is_none() {
             for (endpoint, error) in &missing {
                 warn_unsigned(endpoint, error);
             }
-            let is_majority = others.len() + 1 - missing.len() > args.endpoints.len() / 2;
+            let is_majority = nodes.len() + 1 - missing.len() > args.endpoints.len() / 2;
             return is_majority.then_some((remote, checkpoint)).ok_or_else(too_few);
         }
     }
@@ -190,8 +197,8 @@ async fn submit(
                 return Ok(key.cosignature(&checkpoint.body(), &lines)?.0.clone());
             }
             (StatusCode::CONFLICT, Ok(witness_size)) if witness_size > checkpoint.size => {
-                // The witness is ahead of this checkpoint. That is harmless if the log has grown to
-                // that size in the meantime.
+                // The witness is ahead of this checkpoint. If the log has grown to that size in the
+                // meantime, nothing is wrong, but the user must run the command again.
                 let log_size = fetch(remote, 0).await?.size;
                 if witness_size <= log_size {
                     break;
@@ -218,7 +225,9 @@ async fn submit(
             }
         }
     }
-    let error = CliError::unavailable("another client submitted a newer checkpoint meanwhile");
+    let error = CliError::unavailable(
+        "the witness did not cosign the checkpoint, because another client submitted a newer checkpoint in the meantime",
+    );
     Err(error.with_hint("run the command again"))
 }
 

@@ -1,4 +1,8 @@
 //! `haltgate explain`: prints an audit entry with its recorded facts, and recomputes its verdict.
+//!
+//! A verdict is the decision about a tool call, and its facts are the inputs from which it was
+//! computed. A guard is a set of limits and policy rules. An entry that changes a guard contains
+//! the new guard, which is printed instead of the facts.
 
 use std::collections::BTreeMap;
 use std::io::BufReader;
@@ -25,8 +29,10 @@ use crate::output::{self, Style};
 const FIELDS: &str = "sequence kind time actor signed organization agent session tool verdict reason rule \
      explanation findings matched_rules all_reasons detail policy_digest";
 
+/// The known guards, by the digest with which audit entries refer to them.
 type Guards = BTreeMap<Digest, Guard>;
 
+/// Prints the entry. Fails afterward if its facts produce a different verdict than it records.
 pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let sequence = args.sequence;
     let mut guards = Guards::new();
@@ -48,8 +54,10 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         .guard_body()
         .map(|body| Guard::from_body(body).ok_or_else(unreadable));
     let guard = guard.transpose()?.as_ref().map(guard_config);
+    // `replayed` is `None` if there is no verdict to recompute, and an error if the results differ.
     let replayed = (entry.kind == Kind::Verdict && entry.facts.is_some()).then(|| recompute_verdict(&entry));
     let decision = replayed.iter().flatten().next().map(|(decision, _)| decision);
+    // The matched policy rules are omitted from the facts, because they are listed separately.
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
     let rules = matched_rules(&entry, &metadata, &guards);
@@ -68,10 +76,13 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     // The signature is only displayed here. `audit verify` verifies it.
     let proof = entry.signed_command.as_deref().and_then(Proof::parse);
     let signed = proof.and_then(|proof| {
+        // A command from the CLI has one signed statement. A command from the console has several:
+        // the user's sign-in comes first, and the command itself comes last.
         let method = match proof.signed.len() {
             0 | 1 => "signed with",
             _ => "signed in the console for",
         };
+        // The first revocation key identifies the user's certificate as `serial/HEX`.
         let serial = revocation_keys(proof.certificates.first()?).into_iter().next()?;
         let verb = &proof.signed.last()?.0.command.kind;
         Some(format!("{verb} command, {method} certificate {serial}"))
@@ -86,6 +97,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         "findings": findings.to_string(), "matched_rules": rules,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });
+    // The text output omits the fields that are empty.
     let empty = [json!(null), json!(""), json!([])];
     let is_set = |field: &&str| value.get(field).is_none_or(|value| !empty.contains(value));
     let fields = Vec::from_iter(FIELDS.split(' ').filter(is_set));
@@ -111,6 +123,8 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
 /// Returns the policy rules that matched or could not be evaluated. A rule is identified by its ID,
 /// or by its position if its guard is not available.
 fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) -> Vec<String> {
+    // `metadata.guards` is empty if only one guard applied. The entry's policy digest then
+    // identifies that guard.
     let single_guard = Digest::from_slice(&entry.policy_digest);
     let mut rules = Vec::new();
     for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {

@@ -1,5 +1,9 @@
 //! `haltgate audit prove` and `verify-proof`: Merkle inclusion proofs, which disclose one entry
 //! without revealing the others.
+//!
+//! A checkpoint is a signed statement of the audit log's size and Merkle root. A proof contains a
+//! checkpoint, one entry, and the hashes that lead from that entry to the root. Witnesses are
+//! external services that may have co-signed the checkpoint.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -15,6 +19,7 @@ use crate::command::audit::{HEADER, columns, row};
 use crate::error::{CliError, file_error};
 use crate::{input_file, output, trust_anchors};
 
+/// Builds the proof for one entry from an export of the audit log, and prints it.
 pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {
     let ProveEntry {
         sequence,
@@ -27,12 +32,14 @@ pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {
         let message = format!("entry {sequence} is not in the checkpoint, which covers entries 1 to {size}");
         return Err(CliError::usage(message));
     }
+    // Sequence numbers start at 1, but the leaves of the tree are numbered from 0.
     let index = sequence - 1;
     let invalid =
         |reason: &dyn std::fmt::Display| CliError::failure(format!("{}: {reason}", export.display()));
     let reader = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut lines = serde_json::Deserializer::from_reader(reader).into_iter();
     let (mut prover, mut entry_json) = (Prover::inclusion(index, size), String::new());
+    // Hash every entry that the checkpoint covers, and keep the JSON of the entry to prove.
     while prover.tree().size() < size
         && let Some(line) = lines.next()
     {
@@ -58,6 +65,8 @@ pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Checks that the proof's entry is in its checkpoint, and that a trusted key and each required
+/// witness signed the checkpoint. Prints the entry if so.
 pub fn verify(args: &VerifyProof, output: Output) -> Result<(), CliError> {
     let VerifyProof {
         file,

@@ -1,4 +1,7 @@
 //! `haltgate audit key`: lists, rotates and retires the keys that sign the audit log.
+//!
+//! Each node has its own key, and registers it with an entry in the audit log. An entry is sealed
+//! once it has been signed. Auditors trust a new key only after its registration is sealed.
 
 use std::time::Duration;
 
@@ -51,6 +54,7 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Retires a key, and returns the Raft log index of the change.
 async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
     let request = admin::ClusterRetireKeyRequest {
         request_id: request_id(),

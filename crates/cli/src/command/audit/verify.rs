@@ -7,6 +7,10 @@
 //! consistent. An attacker can create a consistent file with new keys, so authenticity also
 //! requires a trust anchor that was stored outside the cluster: public keys, a checkpoint or the
 //! genesis hash.
+//!
+//! A checkpoint is a signed statement of the log's size and Merkle root. The genesis hash is the
+//! hash of the first entry. With `--replay`, each verdict (the decision about a tool call) is also
+//! recomputed from the inputs that its entry records.
 
 use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
@@ -133,9 +137,11 @@ impl TrustedInputs {
         }
     }
 
+    /// Creates a verifier that checks the log from its first entry against these trust anchors.
     fn verifier(&self) -> Result<Verifier, CliError> {
         let mut ring = KeyRing::default();
         for (key, retired) in &self.keys {
+            // The second argument is the name of the key's node, which is not known here.
             ring.trust(*key, "").map_err(CliError::usage)?;
             // A retired key must not sign later entries, even if the file omits its retirement.
             if let Some(sequence) = retired {
@@ -254,8 +260,9 @@ impl ExportChecker {
         let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
         // If the file has no key lines, `check_key_lines` reports that instead.
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
-            let message =
-                format!("line {seal}: the seal does not directly follow the last entry that it covers");
+            let message = format!(
+                "line {seal}: the seal (a batch of signatures) does not directly follow the last entry that it signs"
+            );
             return Err(CliError::failure(message));
         }
         check_key_lines(&verified.ring, &self.keys)?;
@@ -336,6 +343,8 @@ fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
             TrustAnchor::Head => format!("authenticity: the export continues from trusted entry {to}"),
         });
     }
+    // An anchor covers some entries directly. The keys that those entries register are then trusted
+    // too, and can extend the coverage.
     let directly_covered = verified.anchored.anchors.values().max();
     if directly_covered.is_some_and(|to| *to < verified.anchored.to) {
         lines.push(format!(

@@ -3,6 +3,9 @@
 //! A witness stores the latest checkpoint that it co-signed, outside the control of the cluster's
 //! operators. It co-signs a new checkpoint only with a proof that it extends the stored one, so a
 //! rollback or a fork of the audit log is detected.
+//!
+//! A checkpoint is a signed statement of the audit log's size and Merkle root. Its text form is
+//! called a note. C2SP tlog-witness is the public HTTP protocol for witnesses.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -55,6 +58,8 @@ async fn print_latest(args: LatestWitnessed, output: Output) -> Result<(), CliEr
     Ok(())
 }
 
+/// Returns the URL path of a log's latest checkpoint. It contains the hash of the log's origin,
+/// which is the name that the log has in its checkpoints.
 fn latest_checkpoint_path(chain_id: &str) -> String {
     let origin = Checkpoint::origin_for_chain(chain_id);
     format!("/{}/checkpoint", Digest::sha256(origin.as_bytes()))
@@ -66,6 +71,7 @@ pub async fn send_request(
     path: &str,
     body: Option<String>,
 ) -> Result<(StatusCode, String), CliError> {
+    // Use the default CAs, and allow witnesses at private addresses.
     let client = HttpClient::new(None, true).map_err(CliError::usage)?;
     let request = Request::builder()
         .method(if body.is_some() { "POST" } else { "GET" })
@@ -119,7 +125,9 @@ struct WitnessServer {
     witness: Witness,
     /// The state directory, which is locked to exclude other witness processes.
     dir: File,
+    /// The file that contains the latest co-signed checkpoint.
     latest: PathBuf,
+    /// The file that contains the cluster's trusted public keys.
     keys: PathBuf,
 }
 
@@ -128,7 +136,9 @@ struct WitnessServer {
 const NO_CHECKPOINT: &str = "no checkpoint yet\n";
 
 impl WitnessServer {
+    /// Locks the state directory and loads the witness, creating its key on first use.
     fn open(args: &ServeWitness) -> Result<Self, CliError> {
+        // Fail at startup if the key file is invalid. Each request reads it again.
         trust_anchors::keys(&args.keys)?;
         let dir = fs::create_dir_all(&args.dir)
             .and_then(|()| File::open(&args.dir))
@@ -158,6 +168,7 @@ impl WitnessServer {
         server.latest().map(|_| server)
     }
 
+    /// Reads the stored checkpoint, and checks that this witness co-signed it for this log.
     fn latest(&self) -> Result<Option<Checkpoint>, CliError> {
         let note = input_file::read_text(&self.latest)?;
         let Witness { key, chain_id, .. } = &self.witness;
@@ -180,6 +191,8 @@ impl WitnessServer {
         Ok(note.ok_or(StatusCode::NOT_FOUND).into_response())
     }
 
+    /// Handles a request to add a checkpoint. If the checkpoint is accepted, this stores it durably
+    /// and then responds with the co-signature.
     fn add(&self, request: &str) -> Result<Response, CliError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let latest = self.latest()?;

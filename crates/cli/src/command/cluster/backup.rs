@@ -2,6 +2,10 @@
 //!
 //! A backup is a directory with a snapshot of the state and, optionally, an export of the audit
 //! log.
+//!
+//! The snapshot records the head of the audit log, which identifies its last entry. A restore
+//! creates a new cluster whose audit log continues from that head. The new cluster starts with a
+//! global halt, which means that the kill switch denies all calls until an admin releases it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
@@ -34,7 +38,8 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     let (dir, remote) = (&args.dir, args.remote.connect()?);
     let (state, audit_log) = (dir.join(STATE_FILE), dir.join(AUDIT_FILE));
     let partial = state.with_extension("part");
-    // The leftovers of a failed attempt may be overwritten.
+    // A state file marks a complete backup. An audit log may be overwritten only if a partial
+    // snapshot next to it shows that it is left over from a failed attempt.
     if state.exists() || audit_log.exists() && !partial.exists() {
         let error = CliError::usage(format!("{} already contains a backup", dir.display()));
         return Err(error.with_hint("choose another directory"));
@@ -78,6 +83,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
         let message = format!("the backup's digest is {digest}, which does not match --digest");
         return Err(CliError::failure(message));
     }
+    // With `--check`, only describe the backup. Otherwise, clap requires the other two arguments.
     let (false, Some(config), Some(justification)) = (args.check, args.config, args.justification) else {
         report(output, &backup, None);
         return Ok(());

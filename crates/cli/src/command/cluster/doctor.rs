@@ -2,6 +2,9 @@
 //!
 //! It reports everything that `haltgate status` does, and also checks API keys, guards and the
 //! local Claude Code settings. It prints nothing if all checks pass.
+//!
+//! A guard is a set of limits and policy rules. Claude Code can ask Haltgate about its tool calls
+//! through a hook in its settings or through the Python adapter, and should use only one of them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -101,6 +104,7 @@ async fn check_api_keys(remote: &Remote, configured_key: Option<&str>) -> Vec<Pr
 /// Reports agents whose key is more than a day old and that have made no call in the last day.
 async fn check_idle_agents(remote: &Remote, keys: &[admin::Credential]) -> Result<Vec<Problem>, CliError> {
     let since = unix_nanos(SystemTime::now() - IDLE_THRESHOLD);
+    // An agent's identity has the form `org/ORG/agent/AGENT`, so its third part is the role.
     let old_keys = keys
         .iter()
         .filter(|key| key.issued_at_ns < since && key.identity.split('/').nth(2) == Some("agent"));
@@ -116,8 +120,9 @@ async fn check_idle_agents(remote: &Remote, keys: &[admin::Credential]) -> Resul
     Ok(problems.collect())
 }
 
-/// Returns the agents that have no verdict after `since`. This searches the audit log backward,
-/// because closed sessions are deleted within an hour.
+/// Returns the agents whose calls have no verdict (decision) after `since`, in Unix nanoseconds.
+/// This searches the audit log backward, because closed sessions are deleted within an hour.
+/// Returns no agents if the search reaches its page limit.
 async fn agents_without_verdict(
     remote: &Remote,
     mut agents: BTreeSet<String>,
@@ -159,6 +164,7 @@ fn check_failed(subject: &str, error: &CliError) -> Vec<Problem> {
     vec![Problem::new(format!("cannot read the {subject}: {error}"), fix)]
 }
 
+/// Reports guards in observe mode, which only record the calls that they would have stopped.
 async fn check_guards(remote: &Remote) -> Vec<Problem> {
     let guards = match remote.list(admin::GuardsListRequest::default()).await {
         Ok(guards) => guards,
@@ -243,6 +249,7 @@ fn check_double_guarding(dir: &Path) -> Vec<Problem> {
         .filter(|file| file.extension().is_some_and(|kind| kind == "py"));
     let uses_adapter = |file: &PathBuf| {
         let text = std::fs::read_to_string(file).unwrap_or_default();
+        // `setting_sources=[]` stops the SDK from loading the settings that contain the hook.
         text.contains("haltgate.claude_agent") && !text.contains("setting_sources=[]")
     };
     let problems = programs.filter(uses_adapter).map(|file| {

@@ -1,4 +1,8 @@
 //! `haltgate members` and `haltgate join`: list and change the cluster's membership.
+//!
+//! A voter takes part in Raft elections, and a learner only receives the log. A member has a node
+//! ID from its configuration, and a Raft ID that belongs to its data directory and changes if the
+//! directory is emptied.
 
 use std::time::Duration;
 
@@ -26,8 +30,10 @@ pub async fn run(args: Members, output: Output) -> Result<(), CliError> {
     };
     match args.action {
         MemberAction::List if response.members.is_empty() => {
-            return Err(CliError::failure("the node is not a member of a cluster")
-                .with_hint("select other nodes with --endpoints"));
+            return Err(CliError::failure(
+                "cannot list the members: the node that responded is not a member of a cluster",
+            )
+            .with_hint("select other nodes with --endpoints"));
         }
         MemberAction::List => output.list(&rows(&response.members, response.leader_id), COLUMNS),
         MemberAction::Promote => {
@@ -144,6 +150,7 @@ async fn wait_until_voter(
     let (node, deadline) = (joining.node_id, Instant::now() + timeout);
     let mut last_progress = String::new();
     loop {
+        // Take the next step. The result is a description of the progress, or an error.
         let step = match remote.call(admin::ClusterMembersRequest {}).await {
             Ok(list) => match list
                 .members
@@ -165,8 +172,8 @@ async fn wait_until_voter(
             Ok(progress) => progress.to_owned(),
             // A node is busy or unreachable, or another membership change is in progress.
             Err(error) if error.status() == ExitStatus::Unavailable => format!("waiting: {error}"),
-            // The new node also requests to join by itself, which can make a step fail. Check its
-            // progress once more before giving up.
+            // The new node also requests to join by itself, which can make a step fail. Give up
+            // only if the same error occurs twice in a row.
             Err(error) if !last_progress.ends_with(&error.to_string()) => format!("retrying: {error}"),
             Err(error) => return Err(error),
         };

@@ -66,6 +66,8 @@ pub async fn probe(args: Probe) -> Result<(), CliError> {
         Err(_elapsed) => return Err(CliError::unavailable(format!("the request to {http} timed out"))),
     };
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
+    // A healthy response has a status line such as `HTTP/1.0 200 OK`, and a body that starts with
+    // `ready` (for `/readyz`) or `ok` (for `/livez`).
     let is_healthy = matches!(body.lines().next(), Some("ready" | "ok"));
     if !head.starts_with("HTTP/1.") || head.split(' ').nth(1) != Some("200") || !is_healthy {
         return Err(CliError::unavailable(output::one_line(response.trim_end())).context("the probe failed"));

@@ -3,6 +3,11 @@
 //! The first node that responds reports its own state and its view of the members. Unless `--local`
 //! is given, the command also queries the other nodes for their warnings, and lists active halts
 //! and tripped circuit breakers. `haltgate doctor` reports the same problems.
+//!
+//! A halt is an engaged kill switch. A circuit breaker trips when an agent loops, and it is latched
+//! if it still blocks the agent or its group of sessions after the session has ended. In a status
+//! response, a `leader_id` of 0 means that no leader is known, `sealed_to` is the last signed audit
+//! entry, and `newest_version` is the newest state machine version that the node supports.
 
 use std::time::Duration;
 
@@ -190,8 +195,8 @@ fn with_short_timeout(remote: Remote) -> Remote {
     }
 }
 
-/// Returns the IDs of revoked nodes if any member is unreachable, because restarting a revoked node
-/// would not help.
+/// Returns the IDs of revoked nodes, so that the report does not suggest restarting them. Skips the
+/// query if there is no leader or if all members are reachable.
 async fn revoked_nodes(remote: &Remote, status: &ClusterStatusResponse) -> Vec<u64> {
     if status.leader_id == 0 || status.members.iter().all(|member| member.reachable) {
         return Vec::new();
@@ -272,7 +277,8 @@ fn and_more(count: usize) -> String {
     }
 }
 
-/// Reports that log time is ahead of the clocks. The gap shrinks by a tenth of the elapsed time.
+/// Reports that log time is ahead of the clocks. Log time then runs 10% slower until the clocks
+/// catch up, which takes ten times as long as the gap.
 fn log_time_problem(ahead_ms: u64) -> Option<Problem> {
     let seconds = ahead_ms.div_ceil(1_000);
     let minutes = seconds.saturating_mul(10).div_ceil(60);
@@ -504,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_are_listed_most_severe_first() {
+    fn problems_are_detected_and_listed_most_severe_first() {
         let unsigned = |sealed_to| ClusterStatusResponse {
             chain_head: Some(admin::ChainHead {
                 sequence: 9_000,

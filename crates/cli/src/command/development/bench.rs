@@ -3,6 +3,11 @@
 //!
 //! The load is a closed loop (one request at a time per connection), an open loop (a fixed rate) or
 //! pipelined over streams. docs/internals/benchmark-method.md describes the workload.
+//!
+//! A verdict is the cluster's decision about a call. Each call belongs to a `Pool`, which is a
+//! group of sessions that are prepared to get the same verdict, so the expected verdict is known.
+//! In the load loops, `start` and `end` are the bounds of the measurement, which follows the
+//! warmup.
 
 mod resource_usage;
 mod sessions;
@@ -37,9 +42,13 @@ const SETTINGS: &str = "\n[limits]\nregisters_per_second_per_address = 0\ncalls_
 
 pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
     if args.connections == 0 || args.seconds == 0 || args.repeat == 0 || args.repeat > 4 {
-        return Err(CliError::usage(
-            "--connections and --seconds must be greater than 0, and --repeat must be from 1 to 4",
-        ));
+        return Err(CliError::usage(if args.connections == 0 {
+            "--connections must be greater than 0"
+        } else if args.seconds == 0 {
+            "--seconds must be greater than 0"
+        } else {
+            "--repeat must be from 1 to 4"
+        }));
     }
     let mut cluster = ProcessCluster::prepare("bench", SETTINGS)?;
     let result = measure(&mut cluster, &args).await;
@@ -71,6 +80,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     let window = Duration::from_secs(args.seconds);
     let endpoints = cluster.layout.endpoints();
     let mut connections = Vec::new();
+    // The sidecar certificate may act as all agents of the benchmark.
     let credentials = cluster.layout.credentials("sidecar")?;
     for (number, endpoint) in (0..count).zip(endpoints.iter().cycle()) {
         let channel = client::Pool::open(std::slice::from_ref(endpoint), &credentials)?.channel();
@@ -264,6 +274,7 @@ impl Decider for Node {
     }
 }
 
+/// Builds the request for a call, with either its parameters or only their digest.
 fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
     let (tool_params_hash, params_json) = match sessions.send_params {
         true => {
@@ -298,8 +309,8 @@ fn verdict(response: sp::PreExecResponse) -> Verdict {
     }
 }
 
-/// Returns whether the call was shed because of overload. A full queue returns a short retry delay,
-/// but an unreachable or leaderless node does not.
+/// Returns whether the call was shed because of overload. A full queue returns a retry delay of at
+/// most 100 ms, but an unreachable or leaderless node does not.
 fn is_overload(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unavailable
         && (1..=100).contains(&wire::RpcError::from_status(status).retry_after_ms)

@@ -1,4 +1,7 @@
 //! `haltgate conformance run`: checks the decision logic against SP/1.0 test vectors.
+//!
+//! SP/1.0 is the published protocol that Haltgate implements. Each vector gives an input and the
+//! result that the protocol requires. A file without any vectors counts as a failure.
 
 use std::path::Path;
 
@@ -15,9 +18,12 @@ pub fn run(path: &Path) -> Result<(), CliError> {
     let failed = outcomes.iter().filter(|outcome| !outcome.passed()).count();
     outln!("{} passed, {failed} failed", total - failed);
     if failed > 0 || total == 0 {
-        return Err(
-            CliError::failure(format!("{failed} of {total} test vectors failed")).context(path.display()),
-        );
+        return Err(CliError::failure(if total == 0 {
+            "no test vectors found".to_owned()
+        } else {
+            format!("{failed} of {total} test vectors failed")
+        })
+        .context(path.display()));
     }
     Ok(())
 }

@@ -131,7 +131,9 @@ impl Demo {
             match run_tool(&agent, call, ToolOutput::new(()).cost(amount)).await {
                 Ok(()) => break,
                 Err(denial) if killed.elapsed() > CLUSTER_TIMEOUT => {
-                    return Err(CliError::failure(format!("no new leader was elected: {denial}")));
+                    return Err(CliError::failure(format!(
+                        "the demo failed: no new leader was elected in time, and calls still fail: {denial}"
+                    )));
                 }
                 Err(_) => {}
             }
@@ -212,6 +214,7 @@ impl Demo {
         Ok(())
     }
 
+    /// Opens a session for `agent`. `credentials` is the name of its certificate in the layout.
     async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, CliError> {
         let layout = &self.cluster.layout;
         let client = Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?;

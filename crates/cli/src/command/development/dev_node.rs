@@ -84,6 +84,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         socket: config.listen.socket.clone(),
         is_persistent: memory.is_none(),
     };
+    // The node runs only while its future is polled, so poll it during the setup too.
     let node = daemon::run(config, || {});
     tokio::pin!(node);
     tokio::select! {
@@ -179,6 +180,7 @@ impl DevNode {
         let saved_env = std::fs::read_to_string(&path).ok().filter(|_| self.is_persistent);
         if let Some(key) = saved_env.as_deref().and_then(parse_api_key) {
             let valid = remote.list(admin::CredentialsListRequest::default()).await?;
+            // An API key has the form `hg_ID_SECRET`, so it contains its own ID.
             if valid.iter().any(|credential| key.contains(&credential.key_id)) {
                 return Ok(key.to_owned());
             }
@@ -197,6 +199,7 @@ impl DevNode {
             ttl_seconds: API_KEY_LIFETIME_DAYS * 86_400,
         };
         let issued = remote.call(issue).await?;
+        // Replace the agent's environment file. `write_private_file` fails if the file exists.
         let _ = std::fs::remove_file(&path);
         let text = format!(
             "export HALTGATE_URL='https://{}'\nexport HALTGATE_CA='{}'\nexport {API_KEY_VARIABLE}='{}'\n",

@@ -142,6 +142,7 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
     Ok(layout)
 }
 
+/// Returns the TOML configuration of `node`, which lists all `nodes` as members.
 fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
     let (id, grpc, peer, http, https) = (node.id, &node.grpc, &node.peer, &node.http, &node.https);
     let mut text = format!(
@@ -161,6 +162,7 @@ fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
 
 /// Issues a client certificate for each role.
 fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'static str, Client>, CliError> {
+    // The sidecar is a proxy identity with which `haltgate bench` acts as all of its agents.
     let bench_agents = ["agt-*".to_owned()];
     let mut clients = BTreeMap::new();
     let mut issue = |name: &'static str, identity: &str, org, agent| {

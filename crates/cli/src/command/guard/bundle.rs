@@ -1,4 +1,8 @@
 //! `haltgate guard bundle`: updates several guards atomically, and signs them offline.
+//!
+//! A guard is a set of limits and policy rules, and a bundle is a list of guards with the scopes
+//! that they apply to. A guard can list public keys in `policy_keys`, and updates must then be
+//! signed with one of those keys.
 
 use std::path::Path;
 
@@ -57,6 +61,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Reads the guard file of each `(scope, path)` pair.
 fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
     let read_one = |(scope, path): (String, String)| {
         Ok(admin::Guard {
@@ -68,11 +73,13 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
     guards.into_iter().map(read_one).collect()
 }
 
+/// Loads the private key in a file. If the file does not exist, this creates it with a new key.
 fn signer(path: &Path) -> Result<Signer, CliError> {
     let seed = daemon::signing_seed(path).map_err(CliError::usage)?;
     Ok(Signer::from_seed(&seed))
 }
 
+/// Decodes `--signature`. An empty string gives an empty signature, which means unsigned.
 pub fn parse_signature(digits: &str) -> Result<Vec<u8>, CliError> {
     unhex(digits).ok_or_else(|| CliError::usage("invalid --signature: expected 128 hexadecimal digits"))
 }

@@ -1,4 +1,7 @@
 //! Reads guard files and assembles the built-in presets.
+//!
+//! A guard is a set of limits and policy rules, written in TOML. A preset is a predefined list of
+//! rules that can be appended to a guard file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +15,9 @@ use crate::input_file;
 /// The reason that the text of a guard file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardFileError {
-    #[error("the file is empty; set at least one key, because an empty guard would apply all defaults")]
+    #[error(
+        "the file is empty; add at least one setting, because an empty guard file would reset every setting to its default"
+    )]
     Empty,
     #[error(transparent)]
     Syntax(#[from] toml::de::Error),
@@ -69,6 +74,8 @@ mod tests {
     fn content_preset_has_one_rule_per_risk_signal() {
         let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
         for signal in Signal::ALL {
+            // A signal is a finding of an inspector. It is a risk unless it proves that a call is
+            // safe (`PROOFS`) or its name ends in `.unlisted` or `.unresolved`.
             let is_risk = !Signals::PROOFS.has(*signal) && !signal.as_str().contains(".un");
             let matching = rules
                 .iter()

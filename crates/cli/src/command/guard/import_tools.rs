@@ -1,5 +1,10 @@
 //! `haltgate guard tools import`: drafts tool catalog entries from an MCP server's `tools/list`
 //! response.
+//!
+//! The tool catalog is the part of a guard (a policy file) that describes tools. An entry lists:
+//! - the labels that the tool adds to a session, such as `untrusted` after reading external data;
+//! - its sinks, which are its kinds of side effects: `egress`, `write` and `destroy` here;
+//! - the inspectors that analyze its parameters, for example as a shell command or as a URL.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,6 +54,7 @@ fn draft(json: &str, prefix: &str) -> Result<String, ImportError> {
         entries.push(catalog_entry(tool, prefix)?);
     }
     let draft = toml::to_string(&BTreeMap::from([("tools", entries)]))?;
+    // Check that the draft is a valid guard file.
     files::parse(&draft)?;
     Ok(draft)
 }
@@ -62,6 +68,7 @@ fn catalog_entry(tool: &Value, prefix: &str) -> Result<ToolFact, ImportError> {
     let read_only = hint("readOnlyHint") == Some(true);
     let destroys = !read_only && hint("destructiveHint") != Some(false);
     let is_open_world = hint("openWorldHint") != Some(false);
+    // Returns the names whose condition is true.
     let selected = |candidates: &[(&str, bool)]| {
         let applicable = candidates.iter().filter(|(_, applies)| *applies);
         applicable.map(|(name, _)| (*name).to_owned()).collect()

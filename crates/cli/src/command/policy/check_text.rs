@@ -1,5 +1,10 @@
 //! `haltgate check`: runs one piece of text through the inspectors and policy rules, without a
 //! cluster.
+//!
+//! An inspector analyzes one kind of tool parameter, such as a shell command, and its findings are
+//! called signals. A guard is a set of policy rules, together with a list of tools that says which
+//! inspector reads which parameter. The command builds a tool call that contains the text, and
+//! evaluates it with a guard.
 
 use daemon::OfflineSession;
 use decision::session_labels::Findings;
@@ -48,6 +53,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         params_json: params.to_string().into_bytes(),
         ..PreExecRequest::default()
     };
+    // The organization and agent names are placeholders.
     let result = OfflineSession::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
     let (response, signals) = result.map_err(CliError::usage)?;
     let findings = Findings {
@@ -64,6 +70,7 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
     output.object(&value, fields_to_print);
     // Exit with an error unless the verdict is ALLOW.
     verdict_result(response.verdict())?;
+    // A signal such as `shell.unresolved` means that the inspector could not analyze the text.
     if signals
         .iter()
         .any(|signal| signal.as_str().ends_with(".unresolved"))

@@ -1,5 +1,8 @@
 //! `haltgate policy test`: runs a file of calls against a guard and compares the verdicts with the
 //! expected ones.
+//!
+//! A guard is a set of limits and policy rules, and a verdict is the decision about a call: ALLOW,
+//! DENY or HITL (approval required). The calls are evaluated in this process, without a cluster.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -73,6 +76,7 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
     for (number, case) in (1..).zip(cases.calls) {
         let label = format!("call {number} ({})", case.tool);
         let invalid = |failure: wire::RpcError| CliError::usage(format!("{label}: {failure}"));
+        // A named session is taken out of the map for the call, and put back afterward.
         let existing = case.session.as_ref().and_then(|name| sessions.remove(name));
         let mut session = existing.map_or_else(open, Ok).map_err(invalid)?;
         let call = PreExecRequest {

@@ -7,6 +7,10 @@
 //!
 //! The calls go through the state machine's own breakers. The text output is in Markdown, because
 //! docs/internals/loop-detection.md contains the same tables.
+//!
+//! A guard is a set of limits, which includes the settings of the breakers (the loop detectors).
+//! Every session is simulated under each mode of `Reporting` and with two tool namings (see
+//! `Corpus`), because both affect what the breakers can detect.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -84,6 +88,8 @@ const REPORTING_MODES: [(Reporting, &str); 4] = [
 /// tool names, and a single shell tool for all calls (see `read`).
 type Corpus = (&'static str, Vec<Session>);
 
+/// Prints the stop rates of the guard, and optionally the effect of each setting and a list of the
+/// stopped sessions.
 pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError> {
     let SimulateBreakers {
         file,
@@ -98,6 +104,7 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
     let corpora = read(file)?;
     let mut stopped = Vec::new();
     if *each_session {
+        // The list of sessions uses only the first corpus, which has the original tool names.
         let [(_, sessions), _] = &corpora;
         for session in sessions {
             stopped.extend(first_stop(session, &guard)?);
@@ -146,7 +153,9 @@ pub fn simulate(args: &SimulateBreakers, output: Output) -> Result<(), CliError>
     Ok(())
 }
 
-/// Returns the table rows for one setting. The two tool namings share a row if their results agree.
+/// Returns the table rows for one setting. The two tool namings share a row if their results with
+/// reported outcomes agree. The last cell contains the result without reports, and shows the value
+/// for each naming if they differ.
 fn setting_rows(corpora: &[Corpus; 2], name: &str, varied: &Guard) -> Result<Vec<String>, CliError> {
     let [(first_naming, _), (second_naming, _)] = corpora;
     let [first, second] = corpora.each_ref().map(|(_, sessions)| {
@@ -325,6 +334,7 @@ fn replay(
             }
             continue;
         }
+        // The call was allowed. Report its outcome as completely as the reporting mode specifies.
         let Some(failed) = call.failed.filter(|_| reporting != Reporting::Nothing) else {
             continue;
         };
@@ -403,6 +413,7 @@ fn first_stop(session: &Session, guard: &Guard) -> Result<Option<Value>, CliErro
     };
     let mut settings = Vec::new();
     for (name, _) in SETTINGS {
+        // Disable all other settings, and check whether this one still stops the same call.
         let mut isolated = guard.clone();
         let others = SETTINGS.iter().filter(|(other, _)| *other != name);
         others.for_each(|(_, set)| set(&mut isolated, 0));
@@ -533,6 +544,7 @@ mod tests {
                 let rates = Rates::measure(&sessions, &Guard::default(), reporting).unwrap();
                 for (group, count) in [("solved", rates.solved), ("never repeating", rates.non_repeating)] {
                     assert!(
+                        // At most 5% (one in 20) of the productive sessions may be stopped.
                         count.stopped * 20 <= count.all,
                         "{naming}, {label}: {group} {count}"
                     );

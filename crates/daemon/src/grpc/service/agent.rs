@@ -2,6 +2,9 @@
 //! Haltgate implements.
 //!
 //! The session handlers are defined here. The other handlers are re-exported from their modules.
+//!
+//! A session is one run of an agent. The agent opens it with `Register`, asks for a verdict before
+//! each tool call with `PreExec`, and reports the outcome of the call with `PostExec`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +59,8 @@ pub async fn register(
     Ok(wire::agent::register_response(&registered, protocol, version))
 }
 
-/// Looks up an existing session by its session key. Clients may register before every call, so this
-/// must not write to the log.
+/// Looks up an existing session by its session key, which is a name that the client has chosen for
+/// it. Clients may register before every call, so this must not write to the log.
 async fn find_existing(
     state: &ServerState,
     ctx: &RequestContext,
@@ -96,7 +99,8 @@ pub async fn heartbeat(
             return Ok(None);
         };
         let remaining = query::budget_left(view, id, &session)?;
-        // A pause is not reported as a halt, because a paused agent may still send calls.
+        // The kill switch can halt or pause a session. A pause is not reported as a halt, because a
+        // paused agent may still send calls.
         let halt = query::halted(view, id, &session)?
             .filter(|(_, halt)| halt.mode == HaltMode::Halt)
             .map(|(_, halt)| halt.reason);

@@ -1,4 +1,8 @@
 //! The `Approvals` service, with which approvers list, watch and decide pending calls.
+//!
+//! A pending call is a tool call that is waiting for a human decision, and an approval request is
+//! the record of that wait. The call's parameters are stored outside the Raft log, so they may have
+//! to be fetched from another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +76,7 @@ pub fn not_found(id: &ApprovalId) -> RpcError {
     RpcError::new(Code::NotFound, format!("approval {id} not found"))
 }
 
+/// Commits an approver's decision, and records it and the request's waiting time in the metrics.
 pub async fn decide(
     state: &Arc<ServerState>,
     ctx: &RequestContext,

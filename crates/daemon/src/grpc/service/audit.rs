@@ -115,6 +115,8 @@ pub async fn get_checkpoint(
         .read(ctx, |view| Ok((view.chain()?, view.keys()?)))
         .await?;
     let chain = chain.ok_or(machine::Refusal::NotInitialized)?;
+    // A size of 0 requests the current checkpoint. An earlier one is expensive to compute and
+    // requires a cluster-wide role.
     let (tree, head) = match message.size {
         0 => (chain.frontier, chain.head.hash),
         size => {
@@ -127,6 +129,7 @@ pub async fn get_checkpoint(
     let signer = state.node.signing_key().signer();
     let cannot_sign =
         |error| RpcError::unavailable(format!("this node cannot sign checkpoints yet: {error}"));
+    // Check that this node's key is registered and may sign at this size of the log.
     key_ring.signing(signer.key_id(), size).map_err(cannot_sign)?;
     let checkpoint = Checkpoint::new(&chain.head.chain_id, size, tree.root(), head);
     let mut checkpoint = checkpoint.map_err(RpcError::internal)?;

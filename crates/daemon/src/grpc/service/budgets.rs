@@ -3,6 +3,8 @@
 //! A hold is budget that is reserved for an allowed call until the agent reports the actual cost. A
 //! meter limits usage per calendar period. An allocation is a part of an account's budget that is
 //! set aside for one guard.
+//!
+//! A guard is a set of limits and policy rules that applies to a group of agents.
 
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
 use crate::state::typed_proposal::Proposal;
 
+/// Sets or removes a meter if the message describes one, and otherwise sets the account's limit.
 pub async fn set(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -34,6 +37,7 @@ pub async fn set(
     Ok(proto::BudgetsSetResponse { account, log_index })
 }
 
+/// Raises the limit of an account.
 pub async fn grant(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -44,6 +48,7 @@ pub async fn grant(
     Ok(proto::BudgetsGrantResponse { account, log_index })
 }
 
+/// Corrects the amount that an account has spent.
 pub async fn adjust(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -54,6 +59,8 @@ pub async fn adjust(
     Ok(proto::BudgetsAdjustResponse { account, log_index })
 }
 
+/// Sets part of an account's budget aside for a guard. The response contains both the source
+/// account, from which the money comes, and the guard's account, which is the allocation.
 pub async fn allocate(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -66,6 +73,7 @@ pub async fn allocate(
     let guard_account = id
         .organization()
         .map(|organization| AccountId::Guard(organization.clone(), guard));
+    // The allocation is reported with an open hold count of 0.
     let allocation = guard_account.map(|id| admin::account(&id, &allocation, 0, position.time));
     Ok(proto::BudgetsAllocateResponse {
         account,
@@ -74,6 +82,7 @@ pub async fn allocate(
     })
 }
 
+/// Returns an allocation to the source account from which it came, and responds with that account.
 pub async fn r#return(
     state: &Arc<ServerState>,
     ctx: &RequestContext,

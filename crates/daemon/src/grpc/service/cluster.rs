@@ -1,4 +1,8 @@
 //! The `Cluster` service: bootstrap, status, membership changes, snapshots and backups.
+//!
+//! A member has two IDs. The operator configures its node ID. Its Raft ID identifies its data
+//! directory, and changes if the node starts with an empty one. In messages, a Raft ID of 0 means
+//! that there is no such member or that none was specified.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +30,8 @@ use crate::tasks::readiness::warnings;
 /// The timeout for checking whether the members are reachable.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Creates the cluster. If it already exists with the same members, this succeeds and changes
+/// nothing.
 pub async fn init(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -38,7 +44,9 @@ pub async fn init(
         return Err(state.admission.deny(ctx, "role", reason));
     }
     let members = requested_members(state, &message)?;
+    // The request ID is only validated, here and in the handlers below.
     wire::request_id(&message.request_id)?;
+    // The audit chain, which is the state of the audit log, exists once the cluster is created.
     let exists = state.cluster.read_local(|view| view.chain())?.is_some();
     if exists {
         check_same_members(&state.node, &members)?;
@@ -222,6 +230,7 @@ pub async fn transfer_leader(
     Ok(proto::ClusterTransferLeaderResponse { leader_id, term })
 }
 
+/// Activates a version of the state machine. A version of 0 means that none was specified.
 pub async fn activate_version(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -245,6 +254,7 @@ pub async fn retire_key(
     Ok(proto::ClusterRetireKeyResponse { log_index })
 }
 
+/// Starts a snapshot and waits until one covers everything that this node had applied.
 pub async fn snapshot(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -267,6 +277,7 @@ pub async fn snapshot(
     Err(state.cluster.unavailable(&failure))
 }
 
+/// Streams a backup. Unless `local` is set, the node first catches up with the leader.
 pub async fn backup(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -290,6 +301,8 @@ pub async fn backup(
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
+/// Builds a backup and sends it in chunks, checking the caller's credential before each one. If all
+/// chunks are sent, this records the time of the backup for the metrics.
 async fn send_backup(
     state: &ServerState,
     caller: &Arc<Caller>,
@@ -323,6 +336,7 @@ pub async fn list_members(node: &Node) -> Vec<proto::Member> {
         http_addr: known.member.http.clone(),
         voter: known.voter,
         matched_index: known.matched,
+        // A member's report contains its count of kill switch changes only if it responded.
         reachable: report(known.raft_id).is_some_and(|node| node.halt_epoch.is_some()),
         missing_entries: report(known.raft_id).map_or(0, |node| node.missing_entries),
     };

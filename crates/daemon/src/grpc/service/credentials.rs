@@ -1,4 +1,7 @@
 //! The `Credentials` service, which manages API keys and console sessions.
+//!
+//! The cluster stores only a digest of each secret. A console session is a user's login to the web
+//! console, and it starts with a single-use sign-in link.
 
 use std::sync::Arc;
 
@@ -18,6 +21,7 @@ use crate::identity::bearer_credential::{ApiKey, ConsoleToken};
 use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
 
+/// Issues an API key. This response is the only place where its secret appears.
 pub async fn issue(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -29,6 +33,7 @@ pub async fn issue(
     let stored = (key.id.clone(), key.digest());
     let command = admin::issue_credential(&message, ctx.principal(), holder.principal(), stored)?;
     let issued = state.propose(ctx, command).await?;
+    // A retry returns the key of the first attempt, whose secret is no longer known.
     if issued.id != key.id {
         let reason = format!(
             "this request already created the API key {}, whose secret cannot be displayed again; revoke it and issue a new one",
@@ -72,6 +77,8 @@ pub async fn revoke(
     Ok(proto::CredentialsRevokeResponse { log_index })
 }
 
+/// Creates a sign-in link for the caller. The client may supply the link's secret, and otherwise
+/// the node generates one.
 pub async fn open_console(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -106,6 +113,9 @@ pub async fn open_console(
     let opened = state.propose(ctx, command).await?;
     // Wait so that the link works on this node immediately.
     state.cluster.wait_applied(ctx, opened.position.log_index).await;
+    // The browser can sign admin commands only if the user signed this request, in which case the
+    // credential contains a proof. Tell the client if the proof is missing although this user must
+    // sign commands. Releasing a halt stands for all commands that need a signature.
     let signing_unavailable = state.cluster.read_local(|view| {
         let proof = view
             .get::<Credential>(token.id())?
@@ -113,6 +123,7 @@ pub async fn open_console(
         let must_sign = |trust_store: TrustStore| {
             trust_store.requires_signature(CommandKind::Release, &ctx.identity.to_string())
         };
+        // The key `()` selects the cluster's only `TrustStore` row.
         Ok(proof.is_none() && view.get(&())?.is_some_and(must_sign))
     })?;
     Ok(proto::CredentialsOpenConsoleResponse {
@@ -124,6 +135,7 @@ pub async fn open_console(
     })
 }
 
+/// Signs the caller out by ending the console session that authenticated this request.
 pub async fn leave_console(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -139,10 +151,12 @@ pub async fn leave_console(
     state.cluster.wait_applied(ctx, position.log_index).await;
     Ok(proto::CredentialsLeaveConsoleResponse {
         log_index: position.log_index,
+        // The sequence number is 0 if no audit entry was written, because no session ended.
         ended: position.sequence > 0,
     })
 }
 
+/// Ends the console sessions of the user that the message names.
 pub async fn end_console(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -154,6 +168,7 @@ pub async fn end_console(
     let position = state.propose(ctx, command).await?;
     Ok(proto::CredentialsEndConsoleResponse {
         log_index: position.log_index,
+        // As above, an audit entry is written only if a session ended.
         ended: position.sequence > 0,
     })
 }

@@ -1,4 +1,8 @@
 //! The `Guards` service, which stores and tests the limits and policy rules that apply to sessions.
+//!
+//! A guard is one set of such limits and rules, and its scope names the sessions to which it
+//! applies. A bundle is a group of guards that are stored in one command and can be signed
+//! together.
 
 use std::sync::Arc;
 
@@ -27,6 +31,7 @@ pub async fn put(
     message: proto::GuardsPutRequest,
 ) -> Result<proto::GuardsPutResponse, RpcError> {
     let put = admin::put_guard(&message, ctx.principal())?;
+    // Signatures always cover a bundle, so a signed guard is stored as a bundle of one.
     if !message.signature.is_empty() {
         let mut response = put_bundle(state, ctx, guard_bundle::from_single_put(message)).await?;
         return Ok(proto::GuardsPutResponse {
@@ -144,6 +149,7 @@ fn evaluate_check(
     request: &ParsedPreExec<'_>,
 ) -> Result<CheckResult, RpcError> {
     let log_index = log_index(view);
+    // Find the session, or open a temporary one, and check that the caller may access it.
     let mut overlay = Overlay::over(view);
     let id = subject_session(&mut overlay, subject, log_index.saturating_add(1))?;
     let session = overlay.session(&id).map_err(storage_error)?;
@@ -151,6 +157,8 @@ fn evaluate_check(
     if !ctx.principal().may_access(&session.organization) {
         return Err(admission.deny_foreign_session(ctx, &id));
     }
+    // Build the call as the session's agent would send it next, and evaluate the policy rules of
+    // the guard path, which consists of all guards that apply to the session.
     let guard_path = GuardPath::for_session(&overlay, &session).map_err(storage_error)?;
     let call_number = session.highest_call.saturating_add(1);
     let mut call = PreExec {
@@ -165,8 +173,11 @@ fn evaluate_check(
     let now = overlay.cluster().map_err(storage_error)?.unwrap_or_default().now;
     let evaluation =
         RuleEvaluation::new(&overlay, &guard_path, &session, &call, now).map_err(storage_error)?;
+    // Decide the call. The previous log index was reserved for opening the temporary session.
     let outcome = evaluate::apply_speculatively(&mut overlay, log_index.saturating_add(2), call);
     let reply = evaluate::expect_verdict(outcome.map_err(storage_error)??)?;
+    // Report the budget that an allowed call has reserved (its hold). A call that needs approval
+    // has no hold yet, so report its estimated cost instead.
     let reserved = overlay.hold(&id, call_number).map_err(storage_error)?;
     let estimate = match &reply.approval_id {
         Some(id) => overlay

@@ -4,6 +4,11 @@
 //! A revocation names its target with a revocation key, which is an identity path, a certificate
 //! serial number or a public key hash. Like a halt, each revocation increments the cluster's halt
 //! epoch counter.
+//!
+//! A halt is an engaged kill switch, and the halt epoch counts kill switch changes. Responses
+//! report the epoch that each node has applied, which shows whether a revocation has reached it.
+//! The command-signing CAs, which the API calls authorities, determine whose signatures on admin
+//! commands are accepted.
 
 use std::sync::Arc;
 
@@ -55,6 +60,7 @@ fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
     let is_valid = match revocation_key.split_once('/') {
         Some(("serial", serial)) => is_hex(serial, 1),
         Some(("spki", hash)) => is_hex(hash, 64),
+        // Any other key must be an identity path. The trust domain `x` is only a placeholder.
         _ => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
     };
     if is_valid {
@@ -65,7 +71,8 @@ fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
 }
 
 /// Commits a revocation. For a node, this repeats the quorum check if another command has
-/// invalidated it.
+/// invalidated it. The flag in the result says whether a second approver is needed, which matters
+/// only for a reinstatement.
 async fn commit_revocation(
     state: &ServerState,
     ctx: &RequestContext,
@@ -110,6 +117,7 @@ async fn check_quorum_remains(
         Ok((epoch, query::revocation_keys(view)?))
     };
     let (epoch, revoked) = state.cluster.read(ctx, read).await?;
+    // Count the voters that would still be reachable and not revoked afterward.
     let keys = |node: &proto::Member| state.tls.node_revocation_keys(&node.node_id.to_string());
     let is_trusted = |node: &proto::Member| !keys(node).iter().any(|node_key| revoked.contains(node_key));
     let members = list_members(&state.node).await;

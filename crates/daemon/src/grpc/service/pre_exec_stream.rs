@@ -4,6 +4,9 @@
 //! A stream has three stages. [`read`] buffers incoming requests, [`decide`] admits and decides
 //! them, and [`Responses`] checks each ALLOW again when the client is ready to receive it. Limits
 //! slow a stream down (backpressure) instead of failing its requests.
+//!
+//! Each request is a PreExec, with which an agent asks whether it may call a tool. An ALLOW is
+//! checked again because the kill switch may have been engaged while the response was waiting.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! When a session's circuit breaker trips, it can also latch the session's agent or guard. A
 //! latched agent or guard stays blocked until an operator resets it. Labels are taint marks that
 //! record what kind of data a session has handled.
+//!
+//! A session is one run of an agent, and a guard is a set of limits and policy rules for a group of
+//! agents.
 
 use std::sync::Arc;
 
@@ -31,6 +34,7 @@ pub async fn list(
     let ((listed, latched), log_index) = state
         .cluster
         .read_at(ctx, |view, index| {
+            // Only the first page lists the latched agents and guards.
             let latched = match filter.page.after {
                 None => query::latched(view, &principal)?,
                 Some(_) => Vec::new(),

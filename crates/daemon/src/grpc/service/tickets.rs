@@ -1,5 +1,8 @@
 //! `Redeem` and `VerifyAuthorization`, which check tickets. A ticket is a signed, single-use
 //! authorization to execute one call.
+//!
+//! An agent receives a ticket with an ALLOW verdict. A halt, which is an engaged kill switch,
+//! prevents the ticket from being redeemed.
 
 use std::sync::Arc;
 
@@ -81,6 +84,7 @@ async fn verify_ticket(
     ctx: &RequestContext,
     bytes: &[u8],
 ) -> Result<Ticket, RpcError> {
+    // A ticket is verified against the nodes' public keys and the ID of this cluster's audit chain.
     let keys = |view: &store::StateView<'_>| {
         let chain_id = view.cluster()?.map(|cluster| cluster.chain_id);
         Ok((view.keys()?.unwrap_or_default(), chain_id.unwrap_or_default()))

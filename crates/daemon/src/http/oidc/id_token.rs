@@ -22,7 +22,9 @@ pub type Claims = Map<String, Value>;
 pub enum IdTokenError {
     #[error("the signing key is not among the identity provider's keys")]
     UnknownKey,
-    #[error("the authorized party (azp) is not this client")]
+    #[error(
+        "the token was issued to another application (its azp claim does not match the configured client ID)"
+    )]
     AuthorizedParty,
     #[error("the token's nonce does not match this sign-in attempt")]
     Nonce,
@@ -60,6 +62,8 @@ pub fn verify(token: &str, keys: &JwkSet, issuer: &str, client_id: &str) -> Resu
     validation.set_issuer(&[issuer]);
     validation.validate_nbf = true;
     let claims = decode::<Claims>(token, &key, &validation)?.claims;
+    // The authorized party (`azp`) must be this client. It may be omitted only if the token has a
+    // single audience.
     let audiences = claims.get("aud").and_then(Value::as_array).map_or(1, Vec::len);
     match claims.get("azp") {
         None if audiences <= 1 => Ok(claims),

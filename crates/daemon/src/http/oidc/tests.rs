@@ -1,3 +1,5 @@
+//! Tests of mapping the claims of an ID token to a Haltgate user.
+
 use serde_json::{Value, json};
 
 use super::map_claims;
@@ -10,7 +12,8 @@ fn section(text: &str) -> OidcSection {
     .unwrap()
 }
 
-/// Asserts that the claims of each row map to the expected identity.
+/// Asserts that the claims of each row map to the expected identity. `None` means that the login
+/// must be rejected.
 fn assert_identities(section: &OidcSection, rows: impl IntoIterator<Item = (Value, Option<&'static str>)>) {
     for (claims, expected) in rows {
         let found = map_claims(section, claims.as_object().unwrap());

@@ -1,4 +1,7 @@
 //! Checks that one tenant's resources have no effect on the lists that another tenant sees.
+//!
+//! The test reads every list as the organization `globex`, creates resources in the organization
+//! `acme`, and reads the lists again. Neither the rows nor the page tokens may change.
 
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -17,6 +20,7 @@ use super::populate_acme;
 use crate::fixture::{TestNode, call};
 
 /// Fetches a list with one row per page, and formats every page together with its page token.
+/// `$rows` is the name of the response field that contains the rows.
 macro_rules! pages {
     ($client:expr, $request:expr, $rows:ident) => {{
         let (mut client, mut request, mut output) = ($client, $request, String::new());
@@ -121,6 +125,7 @@ async fn populate_globex(node: &TestNode) {
     let root = node.connect("cluster/admin/root").await.unwrap();
     let org_admin = node.connect("org/globex/admin/ann").await.unwrap();
     let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());
+    // This guard (a set of limits and rules) makes every call create an approval request.
     let require_approval = shackle::GuardConfig {
         hitl_mode: shackle::HitlMode::HitlAlways.into(),
         budget_usd: 1.0,
@@ -129,6 +134,7 @@ async fn populate_globex(node: &TestNode) {
     };
     for scope in ["org/globex", "org/globex/guard/team"] {
         let request_id = scope.replace('/', "-");
+        // Set a budget of 5 USD, first for the organization and then for its agent.
         let fund = admin::BudgetsSetRequest {
             request_id: format!("fund-{request_id}"),
             scope: scope.replace("guard/team", "agent/bot-1"),
@@ -154,6 +160,7 @@ async fn populate_globex(node: &TestNode) {
         assert_eq!(pending.verdict(), shackle::Verdict::Hitl, "{pending:?}");
         let engage = admin::HaltsEngageRequest {
             request_id: format!("stop-{number}"),
+            // Halt and revoke other agents, so that `bot-1` can continue to make calls.
             scope: format!("org/globex/agent/bot-{}", 5 + number),
             reason: "looking".to_owned(),
             ..Default::default()

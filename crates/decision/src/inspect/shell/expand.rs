@@ -1,8 +1,13 @@
 //! Shell word expansion: brace expansion, variable substitution and field splitting.
 //!
+//! The shell inspector uses this module to predict the arguments of a command without running it.
 //! If a value is not known statically, the expansion substitutes the placeholder `$` or an empty
-//! string and sets `Scope::has_guessed`, which makes the command unresolved. The guess still lets
-//! the inspector report risks in the rest of the command.
+//! string and sets `Scope::has_guessed`. The inspector then reports the command as unresolved,
+//! which means that its analysis was inconclusive. The guess still lets the inspector report risks
+//! in the rest of the command.
+//!
+//! The work is limited by *fuel*, a step counter. The amounts passed to `fuel.take` are rough
+//! estimates of the cost.
 
 use std::collections::BTreeMap;
 
@@ -73,6 +78,7 @@ impl Scope {
         &mut self,
         parts: Parts<'w, 'p>,
     ) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
+        // Returns the parts before and after the first unquoted `delimiter`.
         let split_at = |parts: Parts<'w, 'p>, delimiter| {
             let (before, rest) =
                 parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(delimiter))?)?;

@@ -1,6 +1,9 @@
 //! Built-in knowledge about specific programs: which arguments make them dangerous, and which
 //! programs run other programs.
 //!
+//! The shell inspector reports its findings about a command as *signals*, on which policy rules can
+//! act. For example, `ShellEgress` means that the command accesses the network.
+//!
 //! Most signals name a specific risk, such as a recursive deletion. `ShellUnresolved` means that
 //! the arguments make the program do something that the inspector cannot follow, such as running
 //! another program. It prevents the command from counting as allowlisted. For example, the
@@ -192,6 +195,8 @@ pub(super) fn risks(name: &str, args: Arguments<'_>, directory: &str) -> Signals
         "printf" if args.operands().take(1).any(assigns_variable) => found |= S::ShellUnresolved,
         "export" | "jobs" => found.insert_if(S::ShellUnresolved, args.has_option("aAfx", &[])),
         "printf" | "test" | "[" | "wait" => found.insert_if(S::ShellUnresolved, args.has_option("vp", &[])),
+        // The options `-k`, `-H` and `-B` affect assignments, history expansion and brace
+        // expansion.
         "set" => {
             let is_harmless = |word: &str| in_word_list(word, "pipefail errexit nounset +e +x");
             let changes_parsing = args.has_option("kHB", &[]) || !args.operands().all(is_harmless);
@@ -273,6 +278,8 @@ pub(super) fn search_pattern_index(line: &[&str]) -> Option<usize> {
     let ["grep" | "jq", rest @ ..] = line else {
         return None;
     };
+    // Only flags without a value may precede the pattern, because any other option could change its
+    // position.
     let is_simple_flag =
         |letters: &str| !letters.is_empty() && letters.chars().all(|c| "nirlcqvwE".contains(c));
     let flag_count = rest
@@ -378,6 +385,8 @@ fn is_harmless_sed(args: Arguments<'_>) -> bool {
     let is_harmless = |word: &str| !word.starts_with('-') || in_word_list(word, "-n -E -r");
     let has_one_script = args.iter().all(is_harmless);
     let script = args.operands().next().unwrap_or_default();
+    // Skip a leading line address, such as `1,5` or `$`. The rest must be `p`, `d`, `q` or
+    // `s/old/new/` with an optional `g`.
     let script = script.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, ',' | '$'));
     has_one_script
         && matches!(
@@ -441,6 +450,7 @@ pub(super) fn is_sensitive_assignment(assignment: &str) -> bool {
     ["LD_", "DYLD_", "BASH", "GIT_", "PS"]
         .iter()
         .any(|start| name.starts_with(start))
+        // A name that ends in `+` or `]` appends to a variable or assigns to an array element.
         || name.ends_with(['+', ']'])
         || in_word_list(
             name,

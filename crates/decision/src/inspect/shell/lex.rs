@@ -170,6 +170,7 @@ impl<'t> Lexer<'t> {
                     open_parens = open_parens.saturating_sub(1);
                     (1, Some(Terminator::CloseParen))
                 }
+                // This is a redirection such as `2>file`. In contrast, `<(…)` is part of a word.
                 bytes
                     if matches!(bytes.get(digits), Some(b'<' | b'>'))
                         && bytes.get(digits + 1) != Some(&b'(') =>
@@ -251,6 +252,7 @@ impl<'t> Lexer<'t> {
     fn read_documents(&mut self) -> Option<()> {
         for document in take(&mut self.documents) {
             let start = self.rest;
+            // Read lines until the delimiter. If it is missing, the rest of the input is the body.
             let body = loop {
                 let body = start.get(..start.len() - self.rest.len())?;
                 let line = self.take_while(|byte| byte != b'\n');
@@ -279,6 +281,7 @@ impl<'t> Lexer<'t> {
                 self.double_quoted(None, &mut word)?;
                 self.rest = after;
             }
+            // Replace the redirection's target, which so far is the delimiter, with the body.
             let command = self.script.commands.get_mut(document.command)?;
             command.redirects.get_mut(document.redirect)?.1 = word;
         }
@@ -453,6 +456,8 @@ fn parse_quoted_document(text: &str) -> Option<(&str, &str)> {
     // An unpaired `)` in the body therefore ends the substitution early, and a quote or `(` makes
     // it end late.
     let may_quote = |text: &str| text.contains(['\'', '"', '`', '\\', '#', '{', '}', '[', ']']);
+    // The body is examined in pieces that each end at a `)`. A piece is paired if it has a matching
+    // `(` on the same line and no quoting in between.
     let is_paired = |piece: &&str| {
         let Some(piece) = piece.strip_suffix(')') else {
             return true;

@@ -3,6 +3,9 @@
 //! Evaluation terminates without panicking for any tree, including one that the parser would not
 //! produce. `None` represents an evaluation error, such as a missing field, a type mismatch or
 //! exhausted [`Fuel`].
+//!
+//! Fuel is a step counter that limits the work spent on one call. The amounts passed to `fuel.take`
+//! are rough estimates of the cost.
 
 use std::cmp::Ordering;
 
@@ -77,6 +80,7 @@ impl<'a> Evaluator<'a> {
                 let names = context.signals.iter().map(|signal| text(signal.as_str()));
                 Operand::List(names.collect())
             }
+            // The target is the argument that names what the tool acts on. Follow its key path.
             Variable::Target => match context.target {
                 Some(keys) => keys
                     .iter()
@@ -86,6 +90,7 @@ impl<'a> Evaluator<'a> {
                 None => text(""),
             },
             Variable::Model => text(context.model),
+            // The estimate is stored in billionths of a dollar, but expressions use dollars.
             Variable::Estimate => Operand::Number(format!("{}e-9", context.estimate.nanos()).into()),
             Variable::Agent => text(context.agent),
             Variable::Org => text(context.organization),
@@ -167,6 +172,8 @@ impl<'a> Evaluator<'a> {
         self.fuel.take(item.fuel_cost()).map(|()| item)
     }
 
+    /// Applies a binary operator. `Select` reads a field or a list item, and `Plus` adds numbers or
+    /// concatenates strings or lists. The arms that do not return early produce a Boolean.
     fn binary(&mut self, op: Op, left: &Operand<'a>, right: &Operand<'a>) -> Option<Operand<'a>> {
         let result = match (op, left, right) {
             (Op::Select, _, Operand::Text(key)) => return self.field(left, key)?,

@@ -1,5 +1,8 @@
 //! A recursive descent parser and type checker for expressions.
 //!
+//! An expression is a condition of a policy rule, such as `args.amount > 100 && tool == "pay"`. The
+//! language is a subset of the Common Expression Language (CEL).
+//!
 //! The parser enforces limits on length, depth and node count as it runs, so untrusted input cannot
 //! overflow the stack.
 
@@ -225,6 +228,7 @@ impl<'t> Parser<'t> {
         Ok(items)
     }
 
+    /// Parses a string literal that starts with `quote`, and decodes its escape sequences.
     fn text(&mut self, quote: char) -> Result<String, ExprError> {
         let mut text = String::new();
         let mut chars = self.rest.chars();
@@ -247,6 +251,7 @@ impl<'t> Parser<'t> {
         Ok(text)
     }
 
+    /// Parses a number. A sign belongs to the literal only if it follows `e` or `E`, as in `1e-3`.
     fn number(&mut self) -> Result<Decimal, ExprError> {
         let mut previous = ' ';
         let literal = self.take_while(|c| {

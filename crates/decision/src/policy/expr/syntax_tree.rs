@@ -29,13 +29,18 @@ crate::string_enum! {
     pub enum Variable {
         0 Tool "tool",
         1 Args "args",
+        /// The key-value pairs that the agent attached to the call.
         2 Tags "tags",
+        /// The names of the inspectors' findings, such as `sql.drop_table`.
         3 Signals "signals",
+        /// The argument that names what the tool acts on.
         4 Target "target",
         5 Model "model",
+        /// The estimated cost of the call, in dollars.
         6 Estimate "estimate",
         7 Agent "agent",
         8 Org "org",
+        /// The ID of the guard (a set of limits and rules) under which the session registered.
         9 Guard "guard",
     }
 

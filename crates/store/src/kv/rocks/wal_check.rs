@@ -1,4 +1,5 @@
-//! Validates RocksDB's manifest and write-ahead logs (WALs) before a database is opened.
+//! Validates RocksDB's manifest and write-ahead logs (WALs) before a database is opened, and
+//! truncates unsynced WALs where that is needed for a safe recovery.
 //!
 //! RocksDB's own recovery has two weaknesses:
 //!
@@ -39,7 +40,7 @@ const TYPE_MAX: u8 = 4;
 pub(super) fn check(database: &Path, durability: Durability) -> Result<(), StoreError> {
     let failed = |path: &Path| StoreError::io(format!("checking {}", path.display()));
     // Only the manifest that CURRENT names is checked, because any other one may be incomplete.
-    let manifest = match fs::read(database.join("CURRENT")) {
+    let manifest_name = match fs::read(database.join("CURRENT")) {
         // There is no database yet.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(failed(database))?,
@@ -48,7 +49,7 @@ pub(super) fn check(database: &Path, durability: Durability) -> Result<(), Store
     for file in fs::read_dir(database).map_err(failed(database))? {
         let file = file.map_err(failed(database))?;
         match (file.file_name().as_encoded_bytes(), durability) {
-            (name, _) if name == manifest.trim_ascii_end() => synced.push(file.path()),
+            (name, _) if name == manifest_name.trim_ascii_end() => synced.push(file.path()),
             ([.., b'.', b'l', b'o', b'g'], Durability::Synced) => synced.push(file.path()),
             ([.., b'.', b'l', b'o', b'g'], Durability::Unsynced) => unsynced.push(file.path()),
             _ => {}
@@ -67,7 +68,8 @@ pub(super) fn check(database: &Path, durability: Durability) -> Result<(), Store
             tracing::warn!(file = %path.display(), offset = end.offset, "discarding the rest of a write-ahead log after a corrupt record");
         }
         // With several WALs, even a file that looks intact may have lost its last records.
-        // Truncating it makes RocksDB check that the next WAL continues without a hole.
+        // Truncating it makes RocksDB check that no writes are missing before the next WAL, as
+        // `ValidEnd::truncate` explains.
         if end.is_corrupt || unsynced.len() > 1 {
             end.truncate(path).map_err(failed(path))?;
         }
@@ -94,8 +96,8 @@ impl ValidEnd {
                 rest = after;
             }
             let offset_in_block = block.len() - rest.len();
-            // If there is no room for another header, the rest of the block is padding, and the
-            // records continue in the next block. Otherwise, the valid records end here.
+            // If another header would fit in this block, the valid records end here. Otherwise, the
+            // rest of the block is padding, and the records continue in the next block.
             if offset_in_block + HEADER_BYTES <= BLOCK_BYTES {
                 let is_corrupt = match Record::parse(rest) {
                     // Zeros are harmless only if they continue to the end of the file.
@@ -111,8 +113,8 @@ impl ValidEnd {
         }
     }
 
-    /// Cuts the file one byte after its valid records, so that it appears to end in a truncated
-    /// header.
+    /// Sets the file's length to one byte more than its valid records, so that it appears to end in
+    /// a truncated header. This extends an intact file by one byte.
     ///
     /// RocksDB stops reading a WAL at a truncated header. It then replays the next WAL only if no
     /// sequence numbers are missing in between, which is the behavior that we need.
@@ -162,7 +164,8 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Returns the rest of the block after this record, or `None` if the record is invalid.
+    /// Verifies this record's length and checksum. Returns the rest of the block after the record,
+    /// or `None` if the record is invalid.
     fn after(&self) -> Option<&'a [u8]> {
         let (payload, after) = self.rest.split_at_checked(self.length)?;
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[self.r#type]), payload);
@@ -189,11 +192,11 @@ impl<'a> Record<'a> {
     /// One of thousands of lengths might match by chance, so the following record must also be
     /// valid, if there is one.
     fn is_valid_if_shorter(&self) -> bool {
-        let (mut checksum, mut after) = (crc32c::crc32c(&[self.r#type]), self.rest);
-        // Extend the candidate payload by one byte at a time, until both conditions hold or the
-        // bytes run out.
-        while checksum != self.checksum || Self::parse(after).is_some_and(|next| next.after().is_none()) {
-            let Some(byte) = after.split_off(..1) else {
+        let (mut checksum, mut remaining) = (crc32c::crc32c(&[self.r#type]), self.rest);
+        // Extend the candidate payload by one byte at a time. Stop when the checksum matches and
+        // the candidate is followed either by a valid record or by too few bytes for a header.
+        while checksum != self.checksum || Self::parse(remaining).is_some_and(|next| next.after().is_none()) {
+            let Some(byte) = remaining.split_off(..1) else {
                 return false;
             };
             checksum = crc32c::crc32c_append(checksum, byte);

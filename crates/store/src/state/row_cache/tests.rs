@@ -1,4 +1,7 @@
 //! Tests that the row cache returns the same rows as the database, and that its size is bounded.
+//!
+//! The cache does not check that a row's type matches its key, so these tests store `Row::Nonces`
+//! or `Row::Empty` under any key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +20,9 @@ fn session(number: u8) -> SessionId {
     SessionId::parse(&format!("s{number}")).unwrap()
 }
 
-/// Returns times that are far enough apart for the timer cache to move its horizon many times.
-fn seconds(at: u64) -> Timestamp {
+/// Returns the time of step `at`. The steps are 4 seconds apart, so that the timer cache has to
+/// load more timers from the database many times.
+fn time_of_step(at: u64) -> Timestamp {
     Timestamp::from_nanos(at * 4_000_000_000)
 }
 
@@ -27,16 +31,26 @@ fn key() -> impl Strategy<Value = Key> {
         (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
         Just(Key::Guard(GuardScope::Ceiling)),
         (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
-        (0..20_u64, 0..3_u8).prop_map(|(at, id)| Key::Timer(seconds(at), Timer::SessionIdle(session(id)))),
+        (0..20_u64, 0..3_u8)
+            .prop_map(|(at, id)| Key::Timer(time_of_step(at), Timer::SessionIdle(session(id)))),
     ]
 }
 
 #[derive(Debug, Clone)]
 enum Step {
+    /// Stores a row that contains the number under each key, or deletes the key for `None`.
     Write(Vec<(Key, Option<u64>)>),
     Read(Key),
-    ScanTimers { from: u64, until: u64, limit: usize },
-    ScanNonces { from: u64, until: u64, limit: usize },
+    ScanTimers {
+        from: u64,
+        until: u64,
+        limit: usize,
+    },
+    ScanNonces {
+        from: u64,
+        until: u64,
+        limit: usize,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -92,7 +106,7 @@ proptest! {
                     prop_assert_eq!(cache.read(&key), expected);
                 }
                 Step::ScanTimers { from, until, limit } => {
-                    let key_for = |time| Key::Timer(seconds(time), Timer::HoldExpiry(session(0), 0));
+                    let key_for = |time| Key::Timer(time_of_step(time), Timer::HoldExpiry(session(0), 0));
                     assert_scans_match(&cache, db.as_ref(), &model, [key_for(from), key_for(until)], limit)?;
                 }
                 Step::ScanNonces { from, until, limit } => {
@@ -127,6 +141,7 @@ fn assert_scans_match(
     Ok(())
 }
 
+/// The timer cache reads at most 4,096 rows from the database at a time.
 #[test]
 fn timer_scan_spans_multiple_reads() {
     let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
@@ -153,6 +168,7 @@ fn timer_scan_spans_multiple_reads() {
     );
 }
 
+/// The filter of existing halt (kill switch) keys disables itself above 16,384 keys.
 #[test]
 fn halts_are_found_after_the_key_filter_overflows() {
     let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
@@ -194,6 +210,7 @@ fn cache_size_is_bounded_in_bytes() {
         ..Default::default()
     };
     let row = || Some(Row::Nonces(Nonces { bits: [1, 0, 0, 0] }));
+    // Each case is a row size in bytes and the maximum number of such rows in the cache.
     for (bytes, max) in [(100, 64), (10 << 10, 8)] {
         for number in 0..1_000_u32 {
             let key = number.to_be_bytes().to_vec();

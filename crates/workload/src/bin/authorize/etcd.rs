@@ -4,6 +4,13 @@
 //! state, the nonce and an audit record, provided that the state has not changed. There is no
 //! organization account, because every call would conflict on it, so etcd does less work than
 //! Haltgate here.
+//!
+//! A session is one run of an agent, and a nonce is a number that a session may use for only one
+//! allowed call. The data is stored under these keys:
+//!
+//! - `s/SESSION` contains the state of a session.
+//! - `n/SESSION/NONCE` exists if the nonce has been used.
+//! - `a/s/SESSION/NUMBER` contains an audit record.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -28,6 +35,8 @@ const TRANSACTION_OPS_MAX: usize = 100;
 /// The state of a session as it is stored in etcd.
 #[derive(Clone, PartialEq, Message)]
 struct Session {
+    /// Whether the session's circuit breaker is open. Any denial opens it, and all later calls are
+    /// then denied.
     #[prost(bool, tag = "1")]
     tripped: bool,
     #[prost(uint64, tag = "2")]
@@ -35,8 +44,10 @@ struct Session {
     /// The digest of the parameters of the last allowed call.
     #[prost(bytes = "vec", tag = "3")]
     last_digest: Vec<u8>,
+    /// The number of consecutive allowed calls that had the same parameters.
     #[prost(uint32, tag = "4")]
     repeats: u32,
+    /// The number of the session's last audit record.
     #[prost(uint64, tag = "5")]
     records: u64,
     /// The hash of the session's last audit record.
@@ -68,6 +79,8 @@ impl Decider for Connection {
         let nonce = format!("n/{:?}-{}/{}", call.pool, call.session, call.nonce);
         let digest = Digest::sha256(call.params.as_bytes());
         let mut is_nonce_reused = false;
+        // Decide the call and try to commit the result. Start again if a condition of the
+        // transaction fails.
         loop {
             let (session, revision) = match self.sessions.get(&key) {
                 Some(cached) => cached.clone(),
@@ -90,6 +103,7 @@ impl Decider for Connection {
                 "within_thresholds"
             };
             let allows = reason == "within_thresholds";
+            // The record starts with the hash of the previous record, so the records form a chain.
             let record = format!(
                 "{:02x?}|{key}|{}|{}|{digest}|{COST}|{reason}",
                 session.head, call.number, call.tool
@@ -106,6 +120,7 @@ impl Decider for Connection {
                 next.spent += COST;
                 next.last_digest = digest.as_bytes().to_vec();
                 next.repeats = repeats;
+                // A creation revision of 0 means that the key does not exist.
                 conditions.push(Compare::equal(&nonce, Target::CreateRevision(0)));
                 on_success.push(put(&nonce, Vec::new()));
             }
@@ -155,6 +170,7 @@ pub async fn prepare(channel: Channel) -> Result<(), Error> {
                 ..Session::default()
             };
             puts.push(put(&format!("s/{pool:?}-{number}"), session.encode_to_vec()));
+            // The calls of this pool always use the nonce 1, so mark it as used.
             if pool == Pool::Replay {
                 puts.push(put(&format!("n/{pool:?}-{number}/1"), Vec::new()));
             }
@@ -170,6 +186,7 @@ pub async fn prepare(channel: Channel) -> Result<(), Error> {
     Ok(())
 }
 
+/// Returns a session's stored state and the revision at which it was written.
 async fn read(channel: &Channel, key: &str) -> Result<(Session, i64), Error> {
     let transaction = Transaction {
         on_success: vec![range(key)],
@@ -226,6 +243,7 @@ enum Target {
 impl Compare {
     fn equal(key: &str, expected: Target) -> Self {
         Self {
+            // These are the values of etcd's `CompareTarget` enum.
             target: match expected {
                 Target::CreateRevision(_) => 1,
                 Target::ModRevision(_) => 2,

@@ -2,6 +2,8 @@
 //!
 //! Each implementation uses the approach that the system's documentation recommends.
 //! `scripts/bench` starts the servers.
+//!
+//! The workload sends tool calls, which the system under test must allow or deny and then record.
 
 mod etcd;
 mod redis;
@@ -107,6 +109,7 @@ async fn etcd(args: &Args, endpoints: &[String], certificates: &Path) -> Result<
     run(args, deciders).await
 }
 
+/// Sends calls on all connections concurrently, and returns the merged measurements.
 async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Measurements, Error> {
     let shared = Arc::new(SharedCounters::default());
     let barrier = Arc::new(Barrier::new(deciders.len()));
@@ -114,6 +117,7 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
     let window = Duration::from_secs(args.seconds);
     let connections = u64::from(args.connections);
     let tasks = (0..connections).zip(deciders).map(|(number, mut decider)| {
+        // `false` spreads the calls over many sessions instead of making them contend for one.
         let mut calls = Calls::new(number, connections, args.repeat, false, Arc::clone(&shared));
         let barrier = Arc::clone(&barrier);
         tokio::spawn(async move {
@@ -123,6 +127,7 @@ async fn run<D: Decider + 'static>(args: &Args, deciders: Vec<D>) -> Result<Meas
         })
     });
     let mut total = Measurements::default();
+    // Collecting the iterator starts all tasks. They would otherwise never pass the barrier.
     for task in tasks.collect::<Vec<_>>() {
         total.merge(task.await?);
     }

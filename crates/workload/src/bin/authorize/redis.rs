@@ -1,5 +1,9 @@
 //! The Redis baseline. One Lua script atomically decides a call, charges the budget and appends an
 //! audit record.
+//!
+//! A session is one run of an agent. The script denies a call if the session's circuit breaker has
+//! tripped, the call reuses a nonce (a single-use number), a budget is exhausted, or the same
+//! parameters occur more than three times in a row. Any denial trips the circuit breaker.
 
 use decision::Digest;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -44,6 +48,7 @@ const PIPELINE_DEPTH: usize = 500;
 
 pub struct Connection {
     stream: BufReader<TcpStream>,
+    /// The SHA-1 hash by which Redis identifies the loaded `DECIDE` script.
     script: String,
 }
 
@@ -60,6 +65,7 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Writes a command in the Redis protocol (RESP), without waiting for the reply.
     async fn send(&mut self, command: &[&str]) -> Result<(), Error> {
         let mut text = format!("*{}\r\n", command.len());
         for argument in command {
@@ -73,11 +79,14 @@ impl Connection {
         let mut line = String::new();
         self.stream.read_line(&mut line).await?;
         let unexpected = || Error::Response(line.clone());
+        // The first character is the reply's type: `-` for an error, and `$` for a string of the
+        // given length that follows on the next line. Other types have their value on this line.
         let length: usize = match line.trim_end().split_at_checked(1) {
             None | Some(("-", _)) => return Err(unexpected()),
             Some(("$", length)) => length.parse().map_err(|_| unexpected())?,
             Some((_, value)) => return Ok(value.to_owned()),
         };
+        // The string is followed by CRLF.
         let mut text = vec![0; length.saturating_add(2)];
         self.stream.read_exact(&mut text).await?;
         text.truncate(length);
@@ -94,6 +103,7 @@ impl Decider for Connection {
         let digest = Digest::sha256(call.params.as_bytes()).to_string();
         let record = format!("{session}|{}|{}", call.number, call.tool);
         let script = self.script.clone();
+        // The command passes five `KEYS` and then the `ARGV` values, as described at `DECIDE`.
         self.send(&[
             "EVALSHA",
             &script,
@@ -128,6 +138,7 @@ pub async fn prepare(address: &str) -> Result<(), Error> {
         let fields = format!("tripped {tripped} spent {spent} limit {LIMIT}");
         for number in 0..pool.sessions() {
             commands.push(format!("HSET {pool:?}-{number} {fields}"));
+            // The calls of this pool always use the nonce 1, so mark it as used.
             if pool == Pool::Replay {
                 commands.push(format!("SADD {pool:?}-{number}-nonces 1"));
             }

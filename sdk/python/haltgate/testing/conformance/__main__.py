@@ -36,6 +36,7 @@ from haltgate.testing.conformance._cluster import Cluster, FakeCluster, RealClus
 from haltgate.testing.conformance._fault_injection import instrument, trace_lines
 
 # The ways to run an agent, each with the driver function that it needs.
+# A driver is the module that runs an agent in one framework. See this package's docstring.
 MODES = {"sync": "run_sync", "async": "run_async", "async with AsyncSession": "run_async"}
 # The longest time, in seconds, for which an outage may delay an agent whose timeout is one second.
 MAX_OUTAGE_DELAY = 1.2
@@ -79,6 +80,7 @@ class RecordingClient(Haltgate):
             response = self._send_to_backend(attempt)
             # The client discards a late response and sends the report again, so do not count it.
             if path.endswith("/outcome") and response.elapsed <= attempt.response_timeout:
+                # The path ends with /calls/CALL_ID/outcome.
                 self.outcomes.setdefault(unquote(path.split("/")[-2]), []).append(body)
             return response
         self.request_ids.append(id)
@@ -88,6 +90,7 @@ class RecordingClient(Haltgate):
         response = self._send_to_backend(attempt)
         verdict = json.loads(response.body)
         if verdict["verdict"] == "ALLOW":
+            # Remove any prefix from the tool's name, as in `mcp.conformance.free`.
             self.allowed[id] = (body["tool"].rpartition(".")[2], body["params"]["amount"])
         if verdict["verdict"] == "HITL":
             self.pending_approvals.put(verdict["approval"]["id"])
@@ -139,7 +142,7 @@ class Target:
             verify: Call `Trial.verify` on exit.
         """
         if needs_admin and not self.cluster.has_admin:
-            raise CheckSkipped("it needs admin and approver credentials, unavailable with --url")
+            raise CheckSkipped("this check needs admin and approver credentials, which --url lacks")
         trial = Trial(self, short_ttl, timeout)
         yield trial
         trial.session.end()
@@ -347,9 +350,10 @@ def check_outage(target: Target) -> None:
     """Without a valid verdict no tool runs, and the agent is informed within 1.2 seconds."""
     for fault in FAULTS:
         # A busy machine causes occasional delays, but a faulty adapter is slow every time.
+        # The delay is the extra time compared with a run without the fault.
         delays = (time_run(target, fault) - time_run(target, None) for _ in range(5))
         if all(delay > MAX_OUTAGE_DELAY for delay in delays):
-            raise CheckFailed(f"{fault}: the agent waited more than {MAX_OUTAGE_DELAY} seconds")
+            raise CheckFailed(f"fault {fault} delayed the agent by over {MAX_OUTAGE_DELAY} seconds")
 
 
 def time_run(target: Target, fault: str | None) -> float:
@@ -376,7 +380,8 @@ def check_adapter_errors(target: Target) -> None:
         with trace_lines(line), target.trial(verify=False) as trial:
             trial.run((tool, 5), ("free", 6))
         getattr(target.driver, "reset", lambda: None)()
-        location = f"{line[0]}:{line[1]}"
+        module, line_number = line
+        location = f"{module}:{line_number}"
         require(not trial.unauthorized_runs(), f"the tool ran after an exception at {location}")
 
 

@@ -1,4 +1,18 @@
-"""The clusters that the conformance suite can run against: an in-process fake or a real node."""
+"""The clusters that the conformance suite can run against: an in-process fake or a real node.
+
+`FakeCluster` and `RealCluster` both have these members:
+
+- `client_options` contains the constructor arguments for a `Haltgate` client.
+- `guard` is the name of the guard (a named set of rules) that contains `RULES`.
+- `short_ttl_guard` has the same rules, but its approval requests expire in three seconds.
+- `has_admin` is true if the suite can set rules, decide approvals and engage the kill switch.
+- `decide` applies a decision: `approved`, `rejected`, `expired` or `modified JSON`.
+- `halt` engages the kill switch for a session, which is one run of an agent.
+
+With `modified JSON`, the approver replaces the call's parameters with that JSON. The original call
+is then denied, and the denial describes a replacement call, called the successor. The client sends
+the successor with the edited parameters and with a nonce, a single-use value from the denial.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +49,9 @@ class FakeCluster:
         self.guard: str | None = None
         self.short_ttl_guard: str | None = None
         self.has_admin = True
+        # The approval requests, by approval ID. In each, "call" is the session, tool and
+        # parameters, "id" is the call's request ID, and "successor" is the edited parameters, if
+        # any. "status" is "pending", then the decision, and "consumed" once the call is allowed.
         self._approvals: dict[str, dict[str, Any]] = {}
         self._halted: set[str] = set()
         self._session_count = 0
@@ -47,13 +64,13 @@ class FakeCluster:
                 self._session_count += 1
                 return _json_response({"session": f"ses_{self._session_count}"})
             # The other paths start with /v1/approvals/ID or /v1/sessions/ID.
-            id = request.path.split("/")[3].partition("?")[0]
+            resource_id = request.path.split("/")[3].partition("?")[0]
             if request.path.startswith("/v1/approvals/"):
-                return _json_response({"status": self._approvals[id]["status"]})
+                return _json_response({"status": self._approvals[resource_id]["status"]})
             if not request.path.endswith("/calls"):
                 return _json_response({"session": "ses", "halted": False, "halt_reason": None})
-            verdict = self._evaluate(id, request.id, json.loads(request.body))
-            return _verdict_response(request.id, id, verdict)
+            verdict = self._evaluate(resource_id, request.id, json.loads(request.body))
+            return _verdict_response(request.id, resource_id, verdict)
 
     def decide(self, approval: str, decision: str) -> None:
         status, _, params = decision.partition(" ")
@@ -62,34 +79,47 @@ class FakeCluster:
     def halt(self, session: str) -> None:
         self._halted.add(session)
 
-    def _evaluate(self, session: str, id: str, body: dict[str, Any]) -> ScriptedVerdict:
+    def _evaluate(self, session: str, request_id: str, body: dict[str, Any]) -> ScriptedVerdict:
         """Returns the verdict that a real node with `RULES` would return for a call."""
         if session in self._halted:
             return deny("run_halted:session")
+        # Remove any prefix from the tool's name, as in `mcp.conformance.gated`.
         tool = body["tool"].rpartition(".")[2]
         if tool != "gated":
             return deny("policy:banned") if tool == "banned" else allow()
         call = [session, body["tool"], body["params"]]
-        for approval, request in self._approvals.items():
-            status, edited_params = request["status"], request["successor"]
-            is_successor = body.get("nonce") == approval and body["params"] == edited_params
+        for approval_id, approval in self._approvals.items():
+            status, edited_params = approval["status"], approval["successor"]
+            # Allow a successor once. This fake uses the approval ID as the successor's nonce.
+            is_successor = body.get("nonce") == approval_id and body["params"] == edited_params
             if status == "modified" and is_successor:
-                request["status"] = "consumed"
+                approval["status"] = "consumed"
                 return {**allow(), "reason": "hitl_transition:modify_successor"}
-            if request["call"] != call or status in ("consumed", "expired"):
+            # Otherwise, only an approval request for this same call determines the verdict.
+            if approval["call"] != call or status in ("consumed", "expired"):
                 continue
             if status == "approved":
-                request["status"] = "consumed"
+                approval["status"] = "consumed"
                 return {**allow(), "reason": "hitl_transition:approve"}
             if status == "modified":
-                successor = asdict(Successor(edited_params, approval, "2", f"{id[:60]}:2"))
+                # The call number is arbitrary. The ID is shortened to fit the 64-character limit.
+                successor_id = f"{request_id[:60]}:2"
+                successor = asdict(
+                    Successor(edited_params, nonce=approval_id, call="2", request_id=successor_id)
+                )
                 return {**deny("hitl_transition:superseded_original"), "successor": successor}
-            return deny("hitl_transition:reject") if status == "rejected" else pending(approval)
-        if any(request["id"] == id for request in self._approvals.values()):
+            return deny("hitl_transition:reject") if status == "rejected" else pending(approval_id)
+        # Deny a retry of a request whose approval has already been used or has expired.
+        if any(approval["id"] == request_id for approval in self._approvals.values()):
             return deny("hitl_transition:terminal_no_effect")
-        approval = f"apr_{len(self._approvals) + 1}"
-        self._approvals[approval] = {"call": call, "status": "pending", "id": id, "successor": None}
-        return pending(approval)
+        approval_id = f"apr_{len(self._approvals) + 1}"
+        self._approvals[approval_id] = {
+            "call": call,
+            "status": "pending",
+            "id": request_id,
+            "successor": None,
+        }
+        return pending(approval_id)
 
 
 class RealCluster:
@@ -112,6 +142,7 @@ class RealCluster:
 
     def decide(self, approval: str, decision: str) -> None:
         status, _, params = decision.partition(" ")
+        # A real approval request expires by itself.
         if status != "expired":
             verb = {"approved": "approve", "rejected": "reject", "modified": "modify"}[status]
             options = ["--params", params] if params else []
@@ -147,15 +178,6 @@ class RealCluster:
 
 
 Cluster = FakeCluster | RealCluster
-"""Both classes have these members:
-
-- `client_options` contains the constructor arguments for a `Haltgate` client.
-- `guard` is the name of the guard that contains `RULES`.
-- `short_ttl_guard` has the same rules, but its approval requests expire in three seconds.
-- `has_admin` is true if the suite can set rules, decide approvals and engage the kill switch.
-- `decide` applies a decision: `approved`, `rejected`, `expired` or `modified JSON`.
-- `halt` engages the kill switch for a session.
-"""
 
 
 def pending(approval: str) -> ScriptedVerdict:

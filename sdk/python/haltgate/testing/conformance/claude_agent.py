@@ -106,13 +106,16 @@ def response_events(
     scenario: Scenario, tool_calls: list[dict[str, Any]], request: dict[str, Any]
 ) -> Iterator[dict[str, Any]]:
     """Yields the events of one model response: tool calls in the first turn, and text afterward."""
+    # Collect the tool results in the conversation. Content that is plain text has no blocks.
     content = [block for message in request["messages"] for block in message["content"]]
     blocks = [block for block in content if isinstance(block, dict)]
     results = [
         json.dumps(block.get("content")) for block in blocks if block["type"] == "tool_result"
     ]
+    # Request the calls only if they have no results yet and the request offers tools.
     requested = [] if results or not request.get("tools") else tool_calls
     scenario.model_saw[:] = results or scenario.model_saw
+    # The events follow the streaming format of Anthropic's Messages API.
     usage = {"input_tokens": 1, "output_tokens": 1}
     message = {"id": "msg", "type": "message", "role": "assistant", "model": request["model"]}
     message |= {"content": [], "usage": usage, "stop_reason": None, "stop_sequence": None}

@@ -1,5 +1,12 @@
-//! Tests that every verdict can be recomputed from an export (invariant I16). Replay must also
-//! detect entries that an attacker with the signing key has modified and signed again.
+//! Tests that every verdict can be recomputed from an audit export (invariant I16 in
+//! docs/internals/specification.md).
+//!
+//! A verdict is the decision about a tool call. Its audit entry records the inputs, which are
+//! called facts, and the digests of the guards (sets of limits and rules) that applied. Replay
+//! recomputes the verdict from them. It must also detect entries that an attacker with the signing
+//! key has modified and signed again.
+//!
+//! The modules included below are the random command generator of the state machine's tests.
 
 #[path = "../../../../../machine/tests/properties/generator.rs"]
 mod generator;
@@ -29,13 +36,15 @@ fn signer() -> Signer {
     Signer::from_seed(&[9; 32])
 }
 
-/// Returns the audit entries produced by `count` random commands.
+/// Returns the audit entries produced by at least `count` random commands.
 fn chain(count: usize) -> Vec<Entry> {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut rows, mut generator, mut now) = (generator::Rows::new(), generator::Generator::default(), 1);
     let (mut commands, mut chain, mut generated) = (generator::Generator::initial_commands(0), Vec::new(), 0);
     let (node, public) = ("exporter".to_owned(), signer().public());
     commands.push(Command::RegisterKey(RegisterKey { node, public }));
+    // Each round applies a batch of commands, lets the generator observe the replies, and generates
+    // the next batch.
     while generated < count {
         let batch = log_batches::batch(generated, now, commands);
         let applied = log_batches::run(&mut rows, &chain, generated, &batch);
@@ -53,7 +62,8 @@ fn chain(count: usize) -> Vec<Entry> {
     chain
 }
 
-/// Links and seals the entries without validating them, and verifies the resulting export.
+/// Links the entries by their hashes and signs them without validating them, as an attacker with
+/// the key could. Then verifies the resulting export. Returns `Ok(None)` if `replay` is false.
 fn verify_export(entries: &[Entry], replay: bool) -> Result<Option<Replayed>, CliError> {
     let (mut head, mut ring, mut file) = (ChainHead::empty("chain"), KeyRing::default(), String::new());
     let mut write = |line| file += &(serde_json::to_string::<Line>(&line).unwrap() + "\n");
@@ -90,6 +100,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
                 .is_none_or(|body| Guard::from_body(body).is_some())
         );
     }
+    // Every verdict stores its facts, so they must stay small.
     let mut sizes = Vec::from_iter(verdicts.iter().map(|entry| entry.facts().len()));
     sizes.sort_unstable();
     let (median, max) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
@@ -97,6 +108,7 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     assert!(median <= 300 && max <= 2_048);
 }
 
+/// Decodes the facts of an entry, applies `change` to them and stores them again.
 fn with_facts(entry: &mut Entry, change: fn(&mut DecisionInputs<'_>)) {
     let mut inputs = DecisionInputs::from_entry(entry).unwrap();
     change(&mut inputs);
@@ -110,11 +122,14 @@ fn replay_identifies_forged_and_re_signed_entries() {
     let has_guards = |entry: &Entry| {
         DecisionInputs::from_entry(entry).is_some_and(|inputs| !inputs.metadata.guards.is_empty())
     };
+    // `verdict` and `guard` are the indexes of a verdict with several guards and of a guard change.
     let verdict = chain.iter().position(has_guards).unwrap();
     let guard = chain
         .iter()
         .position(|entry| entry.kind == Kind::GuardPut)
         .unwrap();
+    // Forges the entry at `index`. The export must pass without replay, and fail with replay at the
+    // entry at `reported_index`.
     let assert_detected = |index: usize, reported_index: usize, forge: fn(&mut Entry)| {
         let mut forged = chain.clone();
         forge(&mut forged[index]);
@@ -137,8 +152,10 @@ fn replay_identifies_forged_and_re_signed_entries() {
         entry.all_reasons.push("timeout".to_owned())
     });
     assert_detected(verdict, verdict, |entry| entry.verdict = None);
+    // Flip a bit at an arbitrary position in the stored guard.
     assert_detected(guard, guard, |entry| entry.facts.as_mut().unwrap()[30] ^= 1);
     assert_detected(guard, guard, |entry| entry.facts = None);
+    // If the guard change is disguised, the first verdict that refers to the guard fails.
     assert_detected(guard, verdict, |entry| entry.kind = Kind::AccessDenied);
     assert_detected(0, 0, |entry| entry.facts = None);
     let without_facts = Vec::from_iter(chain.iter().map(|entry| Entry {

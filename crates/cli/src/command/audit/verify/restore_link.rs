@@ -1,7 +1,8 @@
 //! Checks the link between a restored cluster's audit log and the log that it was restored from.
 //!
-//! The first entry of a restored log records the head of the backup. Entries that the old log has
-//! after that head were lost in the restore.
+//! Restoring a backup starts a new audit log. Its first entry records the head of the old log at
+//! the time of the backup, which is that log's chain ID and the sequence number and hash of its
+//! last entry. Any later entries of the old log were lost in the restore.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -74,6 +75,8 @@ impl Restores {
 }
 
 impl RestoredLog {
+    /// Checks that the export `newer` continues from an entry of `export`, and counts the entries
+    /// of `export` after that one.
     fn load(export: &Path, newer: &Path) -> Result<Self, CliError> {
         let first = entries(newer)?.next().transpose()?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(restored_from), first) else {
@@ -93,7 +96,7 @@ impl RestoredLog {
             let (newer, export, chain, sequence) =
                 (newer.display(), export.display(), head.chain_id, head.sequence);
             return Err(CliError::failure(format!(
-                "the audit log in {newer} was restored from entry {sequence} of the audit log {chain}, but {export} does not contain that entry"
+                "{newer} comes from a cluster that was restored from a backup ending at entry {sequence} of the audit log {chain}, but {export} does not contain that entry"
             )));
         }
         Ok(Self {
@@ -112,6 +115,7 @@ fn restored_from(first: &Entry) -> Option<ChainHead> {
     }
 }
 
+/// Iterates over the entries of an export file, skipping its signatures and keys.
 fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>>, CliError> {
     let mut lines = BufReader::new(File::open(export).map_err(file_error(export))?);
     let mut next = move || loop {

@@ -1,4 +1,8 @@
 //! Tests that every modification of an export is either detected or reported as not authenticated.
+//!
+//! An export has one JSON line for each audit entry, seal and public key. A seal contains the
+//! signatures of a range of entries. An export is authenticated only if it matches something that
+//! the auditor already trusts, such as a key or a checkpoint (a signed hash of the log).
 
 use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal};
 use decision::{NanoUsd, Timestamp, Verdict};
@@ -19,6 +23,7 @@ fn signer(number: u8) -> Signer {
 /// one key retirement among them.
 fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
     let blank = |kind| Entry::blank(kind, Timestamp::from_nanos(1_700_000_000_000_000_000 + sequence));
+    // Entries 2, 3 and 4 register the three keys. For all other entries, `key` is `None`.
     let key = usize::try_from(sequence)
         .unwrap()
         .checked_sub(2)
@@ -112,12 +117,14 @@ fn altered(value: &Value) -> Value {
 /// Returns the variants of a line in which one field is altered, removed, duplicated or swapped
 /// with the next, each with a description.
 fn tampered_fields(line: &Value) -> Vec<(String, String)> {
+    // A line has the form `{"KIND": {FIELDS}}`.
     let (kind, fields) = line.as_object().unwrap().iter().next().unwrap();
     let fields = fields.as_object().unwrap();
     let mut tampered = Vec::new();
     let mut add = |description: String, fields: &serde_json::Map<String, Value>| {
         tampered.push((description, json!({ kind.as_str(): fields }).to_string()));
     };
+    // Pair each field with the next one, and the last field with the first.
     for ((name, value), (next, other)) in fields.iter().zip(fields.iter().skip(1).chain(fields.iter())) {
         let mut changed = fields.clone();
         changed.insert(name.clone(), altered(value));
@@ -131,6 +138,7 @@ fn tampered_fields(line: &Value) -> Vec<(String, String)> {
             add(format!("{name} and {next} exchanged"), &changed);
         }
     }
+    // A JSON map cannot hold a duplicate field, so insert the duplicate into the text.
     for (name, value) in fields {
         let twice = line
             .to_string()
@@ -162,6 +170,7 @@ fn every_tampered_field_line_and_key_is_detected() {
         assert_eq!((verified.entries, verified.anchored.to), (ENTRIES, authenticated));
 
         let mut count = 0;
+        // Asserts that verification fails if the lines from `index` onward are replaced by `rest`.
         let mut assert_detected = |index: usize, description: &str, rest: Vec<&str>| {
             let mut checker = states[index].clone();
             let read = rest.into_iter().try_for_each(|line| checker.check_line(line));

@@ -56,6 +56,7 @@ impl ResourceUsage {
         Ok(usage)
     }
 
+    /// Returns the increase of each counter since `before`. The gauges keep their current values.
     pub fn since(self, before: Self) -> Self {
         Self {
             client: self.client.saturating_sub(before.client),
@@ -103,6 +104,7 @@ fn proc_field(pid: u32, file: &str, name: &str) -> u64 {
 /// Returns the voluntary and involuntary context switches of a process's live threads.
 fn context_switches(pid: u32) -> u64 {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task"));
+    // The two `flatten` calls skip an unreadable directory and unreadable entries.
     let switches = tasks.into_iter().flatten().flatten().map(|task| {
         let file = format!("task/{}/status", task.file_name().display());
         proc_field(pid, &file, "voluntary_ctxt_switches:")

@@ -35,6 +35,7 @@ pub struct Sessions {
     ids: [Vec<String>; 4],
     /// Registrations per second while the healthy sessions were opened.
     pub registrations_per_second: u128,
+    /// Whether calls contain their parameters instead of only a digest of them.
     pub send_params: bool,
 }
 
@@ -52,8 +53,10 @@ impl Sessions {
     }
 }
 
-/// Opens the idle sessions, and then the sessions of every pool.
+/// Gives the organization a budget and a guard (its limits and policy rules) that the workload
+/// cannot exhaust. Then opens the idle sessions and the sessions of every pool.
 pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions>, CliError> {
+    // With `--presets`, this entry makes the guard inspect every call and label its session.
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let mut guard = default_config();
     if args.presets {
@@ -91,8 +94,10 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
     Ok(Arc::new(sessions))
 }
 
+/// Opens `count` sessions concurrently, and returns their IDs in the order of their numbers.
 async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<Vec<String>, CliError> {
     let mut opening = JoinSet::new();
+    // Each task opens every `SETUP_CONCURRENCY`th session, starting with number `first`.
     for first in 0..SETUP_CONCURRENCY.min(count) {
         let (admin, endpoints) = (cluster.remote("admin")?, cluster.layout.endpoints());
         let client =
@@ -119,6 +124,7 @@ async fn open_pool(cluster: &ProcessCluster, pool: Pool, count: u64) -> Result<V
 async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> Result<String, CliError> {
     let registration = Registration {
         organization: ORGANIZATION.to_owned(),
+        // Each agent has ten sessions.
         agent: format!("agt-{:06}", number / 10),
         ..Registration::default()
     };
@@ -134,6 +140,7 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
     };
     match pool {
         Pool::Healthy => {}
+        // Give the session a budget of one dollar, and spend all of it on one call.
         Pool::Exhausted => {
             let scope = format!("session/{session}");
             admin.set_budget(&scope, NANOS_PER_USD, "").await?;
@@ -154,6 +161,7 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
                 client.pre_exec(call(number, 0.001, nonce())).await?;
             }
         }
+        // Use up nonce 1. The workload then reuses it, so its calls are denied as replays.
         Pool::Replay => {
             client.pre_exec(call(1, 0.001, 1)).await?;
         }
