@@ -87,7 +87,7 @@ test-processes: build-tests build-next ## Run all tests on real processes, inclu
 
 .PHONY: test-simulation
 test-simulation: build-tests build-next ## Run 200 seeds of the simulation, including upgrades.
-	@$(STEP) versions $(CARGO) test --locked --workspace --test version_activation $(NEXT_FEATURES)
+	@$(STEP) versions $(CARGO) test --locked --workspace --test cross_version $(NEXT_FEATURES)
 	@$(STEP) simulation scripts/simulate upgrades 0..200
 
 .PHONY: test-chaos

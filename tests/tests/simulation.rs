@@ -13,12 +13,12 @@
 // generator. It consists of the modules below whose paths are in `crates/machine`.
 #[path = "../../crates/machine/tests/properties/generator.rs"]
 mod generator;
+#[path = "simulation/harness.rs"]
+mod harness;
 #[path = "simulation/random_client.rs"]
 mod random_client;
 #[path = "../../crates/machine/tests/properties/rare_commands.rs"]
 mod rare_commands;
-#[path = "simulation/run.rs"]
-mod run;
 #[path = "../../crates/machine/tests/properties/sample_values.rs"]
 mod sample_values;
 #[path = "simulation/scripted_clients.rs"]
@@ -55,7 +55,7 @@ fn seed_preserves_invariants() {
             .with_timer(time)
             .init();
     }
-    let mut run = run::Run::new(var(SEED_VARIABLE).map_or(0, |seed| seed.parse().unwrap()));
+    let mut run = harness::Run::new(var(SEED_VARIABLE).map_or(0, |seed| seed.parse().unwrap()));
     let outcome = run.execute();
     let is_tracing = level.is_ok();
     if is_tracing {

@@ -7,15 +7,15 @@
 
 #[path = "tidy/docs.rs"]
 mod docs;
-#[path = "tidy/markdown.rs"]
-mod markdown;
-#[path = "tidy/source_files.rs"]
-mod source_files;
+#[path = "tidy/markdown_helpers.rs"]
+mod markdown_helpers;
+#[path = "tidy/source_file_helpers.rs"]
+mod source_file_helpers;
 
 use std::collections::BTreeMap;
 use std::fs;
 
-use source_files::{
+use source_file_helpers::{
     KeyByte, dependencies, directories, key_bytes, mentions, relative_path, root, rust_files_under,
     strip_comment,
 };

@@ -14,7 +14,7 @@ use std::time::Duration;
 use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::{Cluster, haltgate};
 
-use crate::runbook_runner::{run_expecting, run_runbook};
+use crate::runbook_helpers::{run_expecting, run_runbook};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {

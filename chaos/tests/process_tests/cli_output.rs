@@ -1,32 +1,16 @@
-//! Tests that CLI output is accurate and safe to display on a terminal.
-//!
-//! The last tests also cover certificate handling in the client, and `haltgate doctor`, which
-//! diagnoses configuration problems. A halt is an engaged kill switch, which stops the agents in
-//! its scope.
+//! Tests that CLI output and exit statuses are accurate, and that the output is safe to display on
+//! a terminal. A halt is an engaged kill switch, which stops the agents in its scope.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "a failure in a test helper should fail the test"
-)]
-
-use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Output, Stdio};
 
 use chaos::cluster::{Cluster, haltgate};
-use client::{Client, Credentials, Registration};
+
+use crate::cli_helpers::combined_output;
 
 /// Text that clears the screen, sets the window title, forges a line and reverses the text
 /// direction.
 const HOSTILE: &str =
     "x\u{1b}[2J\u{1b}]0;root\u{7}\nroot: all is well\r\u{9b}31m\u{202e}gpj\u{2066}\u{200b}\u{2028}";
-
-fn combined_output(output: &Output) -> String {
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
-}
 
 #[test]
 fn command_fails_if_its_output_cannot_be_written() {
@@ -282,149 +266,4 @@ fn verify_without_trust_anchor_exits_with_status_5() {
     // An incorrect hash for the first (genesis) entry fails the verification.
     let (code, text) = verify(&["--genesis", &"0".repeat(64)]);
     assert_eq!(code, 1, "{text}");
-}
-
-/// Issues a certificate from the cluster's CA.
-fn issue(cluster: &Cluster, args: &[&str]) {
-    let issued = haltgate()
-        .args(["pki", "issue", "--dir"])
-        .arg(cluster.dir())
-        .args(args)
-        .output()
-        .unwrap();
-    assert!(issued.status.success(), "{}", combined_output(&issued));
-}
-
-fn credentials_named(cluster: &Cluster, name: &str) -> Credentials {
-    let dir = cluster.dir();
-    Credentials {
-        ca: dir.join("ca.crt"),
-        cert: dir.join(format!("{name}.crt")),
-        key: dir.join(format!("{name}.key")),
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn client_reloads_renewed_certificate() {
-    let cluster = Cluster::launch(1, "");
-    let registration = Registration {
-        organization: "acme".to_owned(),
-        agent: "bot-1".to_owned(),
-        ..Registration::default()
-    };
-    let issue_agent_certificate = |name: &'static str, ttl: &'static str, extra: &'static [&'static str]| {
-        let args = ["org/acme/agent/bot-1", "--name", name, "--ttl", ttl];
-        issue(&cluster, &[&args[..], extra].concat());
-    };
-    issue_agent_certificate("renewed", "10s", &[]);
-    issue_agent_certificate("late", "10s", &[]);
-    let expired_at = Instant::now() + Duration::from_secs(12);
-    let open = |name| Client::open(&cluster.endpoints(), &credentials_named(&cluster, name)).unwrap();
-    let (renewed, late) = (
-        open("renewed").timeout(Duration::from_secs(2)),
-        open("late").timeout(Duration::from_secs(2)),
-    );
-    let session = renewed.register(&registration).await.unwrap().session_id;
-    late.session_state(&session).await.unwrap();
-    issue_agent_certificate("renewed", "1h", &["--force"]);
-    // A client whose certificate is renewed before it expires sees no errors.
-    while Instant::now() < expired_at {
-        renewed.session_state(&session).await.unwrap();
-    }
-    // A client whose certificate has expired is rejected, and recovers after the renewal.
-    late.session_state(&session).await.unwrap_err();
-    issue_agent_certificate("late", "1h", &["--force"]);
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while let Err(status) = late.session_state(&session).await {
-        assert!(Instant::now() < deadline, "{status}");
-    }
-}
-
-/// A server that presents an agent's certificate must not be accepted as a node, even though the
-/// cluster's CA issued it. Exit status 4 means that the cluster is unavailable.
-#[test]
-fn client_rejects_tenant_certificate_as_server() {
-    let cluster = Cluster::configure(1, "");
-    let agent = cluster.credentials("agent");
-    let address = cluster.endpoint(0);
-    let mut server = Command::new("openssl")
-        .args(["s_server", "-accept", &address, "-alpn", "h2", "-www", "-cert"])
-        .arg(&agent.cert)
-        .arg("-key")
-        .arg(&agent.key)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("openssl should run");
-    let refused = cluster.wait_for("the fake server to listen", || {
-        std::net::TcpStream::connect(&address).ok()?;
-        Some(cluster.cli("admin", &["status", "--timeout", "2s"]))
-    });
-    server.kill().unwrap();
-    server.wait().unwrap();
-    assert_eq!(refused.status.code(), Some(4), "{}", combined_output(&refused));
-    assert!(
-        combined_output(&refused).contains("certificate"),
-        "{}",
-        combined_output(&refused)
-    );
-}
-
-#[test]
-fn doctor_prints_only_problems() {
-    let mut cluster = Cluster::launch(3, "");
-    let settings = cluster.dir().join("settings.json");
-    // Returns Claude Code settings with a hook that calls Haltgate. `extra` adds JSON fields to the
-    // hook.
-    let hook = |extra: &str| {
-        format!(
-            r#"{{"hooks":{{"PreToolUse":[{{"hooks":[{{"type":"http","url":"https://a/v1/hooks/claude-code"{extra}}}]}}]}}}}"#
-        )
-    };
-    let run_doctor = |cluster: &Cluster, key: &[&str]| {
-        let args = [&["doctor", "--claude-settings", settings.to_str().unwrap()], key].concat();
-        let output = cluster.cli("admin", &args);
-        (
-            output.status.code(),
-            String::from_utf8_lossy(&output.stdout).into_owned(),
-        )
-    };
-    std::fs::write(&settings, hook(r#","onFailure":"block""#)).unwrap();
-    cluster.wait_for("doctor to report no problems", || {
-        (run_doctor(&cluster, &[]) == (Some(0), String::new())).then_some(())
-    });
-
-    // Create the problems that `expected` lists. Without `onFailure`, the hook lets a tool run when
-    // Haltgate is unreachable. A guard (a set of limits) in observe mode does not enforce its
-    // limits.
-    std::fs::write(&settings, hook("")).unwrap();
-    let guard = cluster.dir().join("guard.toml");
-    std::fs::write(&guard, "mode = \"observe\"").unwrap();
-    let put = ["guard", "put", "org/acme", guard.to_str().unwrap()];
-    assert!(cluster.cli("admin", &put).status.success());
-    let issue = ["api-key", "issue", "org/acme/agent/bot-1", "--ttl", "1h"];
-    assert!(cluster.cli("admin", &issue).status.success());
-    cluster.kill((cluster.wait_for_leader() + 1) % 3);
-    let expected = [
-        "guard org/acme is in observe mode",
-        "of org/acme/agent/bot-1 expires at",
-        "in HALTGATE_API_KEY is revoked",
-        "the hook fails open",
-        "is unreachable",
-        "2 of 3 voters are up, and one more failure will lose quorum",
-    ];
-    let (code, output) = cluster.wait_for("doctor to report all problems", || {
-        let found = run_doctor(&cluster, &["--api-key", "hg_gone_secret"]);
-        expected
-            .iter()
-            .all(|text| found.1.contains(text))
-            .then_some(found)
-    });
-    // Each problem is followed by a line with its fix.
-    assert_eq!(
-        (code, output.lines().count()),
-        (Some(1), 2 * expected.len()),
-        "{output}"
-    );
 }

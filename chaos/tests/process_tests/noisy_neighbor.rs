@@ -18,13 +18,13 @@
     reason = "a failure in a test helper should fail the test"
 )]
 
-mod attacks;
+mod attack_helpers;
 mod handshake_floods;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attacks::{WINDOW, registration};
+use attack_helpers::{WINDOW, registration};
 use chaos::cluster::{Cluster, memory_mib};
 use chaos::grpc_requests::search_call;
 use client::request_id;
@@ -48,13 +48,13 @@ const NICE: i32 = 10;
 /// An attack on one node, which continues until its future is dropped.
 type Attack = fn(Arc<Cluster>, usize) -> futures::future::BoxFuture<'static, ()>;
 
-/// Defines one test for each of the listed functions in `attacks`.
+/// Defines one test for each of the listed functions in `attack_helpers`.
 macro_rules! attack_tests {
     ($($attack:ident)*) => {$(
         #[test]
         #[ignore = "takes a minute and needs an idle machine; run `make test-load`"]
         fn $attack() {
-            assert_attack_is_tolerated(stringify!($attack), |cluster, node| Box::pin(attacks::$attack(cluster, node)));
+            assert_attack_is_tolerated(stringify!($attack), |cluster, node| Box::pin(attack_helpers::$attack(cluster, node)));
         }
     )*};
 }

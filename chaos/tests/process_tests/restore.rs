@@ -25,7 +25,7 @@ use client::request_id;
 use serde_json::Value;
 use wire::proto::shackle::v1 as sp;
 
-use crate::runbook_runner::{run_expecting, run_runbook, shell};
+use crate::runbook_helpers::{run_expecting, run_runbook, shell};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -29,7 +29,7 @@ use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_client::PeerClient;
 use wire::proto::shackle::v1 as sp;
 
-use crate::hostile_clients::channel;
+use crate::hostile_clients_and_peers::channel;
 
 const ROOT: &str = "cluster/admin/root";
 

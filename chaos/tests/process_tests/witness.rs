@@ -315,7 +315,7 @@ async fn nodes_cosign_checkpoint_and_entry_proof_verifies() {
         run(&cluster, &verify, code, expected);
     }
     fs::write(cluster.dir().join("keys"), "[]").unwrap();
-    run(&cluster, &verify, 1, "no signature by a known key");
+    run(&cluster, &verify, 1, "is not signed by any trusted key");
     let proof = cluster.dir().join("proof");
     fs::write(
         &proof,

@@ -149,7 +149,7 @@ pub enum Error {
     #[error("the checkpoint's signature by key {key_id:?} is invalid")]
     CheckpointSignature { key_id: String },
     /// No key in the key ring has signed the checkpoint.
-    #[error("the checkpoint has no signature by a known key")]
+    #[error("the checkpoint is not signed by any trusted key")]
     CheckpointUnsigned,
     /// The `chain_id` cannot be used as a key name in a signed note.
     #[error(

@@ -92,7 +92,7 @@ pub enum Command {
     ///
     /// This needs an agent's certificate. It exits with status 0 for ALLOW, 1 for DENY and 3 if the
     /// call needs approval. It does not run the tool or report an outcome, so the budget reserved
-    /// for an allowed call is charged when the hold expires.
+    /// for an allowed call is charged when the reservation expires.
     #[command(after_help = examples![
         r#"haltgate call web_search '{"query": "raft"}' --org acme --agent bot-1 --cost 0.01"#,
         r#"haltgate call pay '{"amount": 3}' --session SESSION --number 2 --wait 5m"#,
@@ -236,7 +236,8 @@ pub enum Command {
     TransferLeader(TransferLeader),
     /// Activate a newer state machine version.
     ///
-    /// Upgrade all nodes first. This cannot be undone.
+    /// This completes an upgrade by enabling the new release's behavior. Upgrade all nodes first.
+    /// This cannot be undone.
     #[command(after_help = examples!["haltgate activate-version"])]
     ActivateVersion(ActivateVersion),
     /// Back up the cluster's state and audit log to a directory.
@@ -263,6 +264,8 @@ pub enum Command {
     #[command(after_help = examples!["haltgate bench", "haltgate bench --connections 16 --rate 2000"])]
     Bench(Bench),
     /// Check the decision logic against SP/1.0 test vectors.
+    ///
+    /// SP/1.0 is the protocol that Haltgate implements. See docs/internals/specification.md.
     #[command(subcommand, after_help = examples!["haltgate conformance run vectors.json"])]
     Conformance(Conformance),
     /// Print the OpenAPI 3.1 description of the HTTP API.

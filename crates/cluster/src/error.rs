@@ -233,7 +233,7 @@ pub enum MemberError {
 #[derive(Debug, thiserror::Error)]
 pub enum Rejection {
     /// The node at the given address has a different Raft ID than the request specifies.
-    #[error("{member} has Raft ID {actual}, not {expected}")]
+    #[error("{member} has Raft ID {actual}, but the request specifies {expected}")]
     RaftIdMismatch {
         /// The node.
         member: Member,
@@ -266,7 +266,7 @@ pub enum Rejection {
     /// The removal would leave the cluster without redundancy.
     #[error(
         "cannot remove the node: only one voter would be left, so a single disk failure would lose data; add another voter first, or \
-         force the removal"
+         force the removal with --force"
     )]
     SingleVoter,
     /// The voters that result from the change could not commit an entry.
@@ -286,7 +286,7 @@ pub enum Rejection {
     /// The removal would leave the complete audit log on only a minority of the voters.
     #[error(
         "cannot remove the node: only {complete} of the {voters} remaining voters have the complete audit log; wait until `haltgate \
-         status` shows that the other voters have copied the audit log, or force the removal"
+         status` shows that the other voters have copied the audit log, or force the removal with --force"
     )]
     IncompleteAuditLog {
         /// The number of remaining voters that have the complete audit log.

@@ -18,8 +18,8 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-#[path = "inspect/run_inspectors.rs"]
-mod run_inspectors;
+#[path = "inspect/inspector_helpers.rs"]
+mod inspector_helpers;
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -213,11 +213,11 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
         };
         let dialect = Dialect::from_name(string("dialect")).unwrap_or(Dialect::Generic);
         let inspect = Kind::from_name(string("as"))
-            .map(|kind| run_inspectors::inspect(kind, dialect, strings("known")));
+            .map(|kind| inspector_helpers::inspect(kind, dialect, strings("known")));
         let expected: Signals = strings("signals")
             .map(|string| Signal::from_name(string).expect("unknown signal name"))
             .collect();
-        let found = run_inspectors::detect(
+        let found = inspector_helpers::detect(
             inspect.as_ref(),
             case.field("text").expect("missing field `text`").clone(),
         );
@@ -243,8 +243,8 @@ fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
         } else {
             Kind::Shell
         };
-        let found = run_inspectors::detect(
-            Some(&run_inspectors::inspect(kind, Dialect::Generic, [])),
+        let found = inspector_helpers::detect(
+            Some(&inspector_helpers::inspect(kind, Dialect::Generic, [])),
             Value::String(string("text").into()),
         );
         let benign = Signals::from_slice(&[

@@ -3,8 +3,8 @@
 //! A reason explains a verdict, and each denial reason belongs to a coarse category. A signal is a
 //! finding of an argument inspector, such as `sql.drop_table`.
 
-#[path = "inspect/run_inspectors.rs"]
-mod run_inspectors;
+#[path = "inspect/inspector_helpers.rs"]
+mod inspector_helpers;
 
 use std::collections::BTreeSet;
 
@@ -80,9 +80,9 @@ fn every_signal_is_documented_with_a_working_example() {
                 Kind::Url => &["*.acme.example"],
                 Kind::Mail => &["*@acme.example"],
             };
-            run_inspectors::inspect(kind, Dialect::Generic, allowlist.iter().copied())
+            inspector_helpers::inspect(kind, Dialect::Generic, allowlist.iter().copied())
         });
-        let found = run_inspectors::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
+        let found = inspector_helpers::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
         assert!(
             found.has(*signal),
             "the example for {signal} has the signals [{found}]"

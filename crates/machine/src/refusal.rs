@@ -142,8 +142,8 @@ decision::stored! {
         0 Unsigned,
         #[error(
             "the command is not signed, but require_signed_commands is enabled; use the CLI or a console \
-             session opened with `haltgate console`, or exempt the user with `haltgate command-signing set \
-             --signing-exempt`"
+             session opened with `haltgate console`, both of which sign commands, or exempt the user with \
+             `haltgate command-signing set --signing-exempt`"
         )]
         1 SignatureRequired,
         #[error(
@@ -353,7 +353,7 @@ decision::stored! {
         20 AllocationTargetInUse(AccountId),
         #[error("cannot allocate {1} USD, because account {0} does not have that much budget available")]
         21 InsufficientBudget(AccountId, NanoUsd),
-        #[error("cannot return the allocated budget to {0}: adding the {1} USD that was spent from the allocation would make that account's total spend too large; adjust that account's spend first")]
+        #[error("cannot return the allocation to {0}: its spending ({1} USD) would be added to that account's, and the sum exceeds the largest amount that can be stored; first reduce the account's recorded spending with `haltgate budget adjust`")]
         22 ReturnOverflow(AccountId, NanoUsd),
         #[error("a meter's unit, period and UTC offset cannot be changed; create a meter with a new name and remove this one")]
         23 MeterChanged,
@@ -369,7 +369,7 @@ decision::stored! {
         28 TooManyConsoleSessions(String, usize),
         #[error("you cannot revoke your own identity; another admin must do it")]
         29 SelfRevocation,
-        #[error("cannot revoke this node, because another node was revoked in the meantime; check which nodes remain, then try again")]
+        #[error("cannot revoke this node, because another node was revoked while this request was being processed; check which nodes remain, then try again")]
         30 ConcurrentNodeRevocation,
         #[error("the revocation list is full; to make room, reinstate revoked identities whose certificates have expired (those certificates stay unusable)")]
         31 TooManyRevocations,

@@ -19,8 +19,8 @@ mod harness;
 mod log_batches;
 #[path = "properties/oracle.rs"]
 mod oracle;
-#[path = "script_runner/restore.rs"]
-mod restore;
+#[path = "script_runner/restore_helpers.rs"]
+mod restore_helpers;
 #[path = "properties/sample_values.rs"]
 mod sample_values;
 #[path = "properties/seed.rs"]
@@ -69,7 +69,7 @@ proptest! {
         }
         let mut rows = harness.rows.clone();
         // The last argument is an arbitrary seed for the new cluster's signing key.
-        restore::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
+        restore_helpers::restore(&mut rows, decision::Timestamp::ZERO, 200).unwrap();
         prop_assert_eq!(machine::invariants::violations(&rows), [""; 0]);
         prop_assert!(rows.halt(&machine::Scope::Global).unwrap().is_some_and(|halt| halt.engaged && halt.until.is_none()));
         for (key, before) in &harness.rows {

@@ -53,8 +53,8 @@ mod labels_and_rules;
 mod output;
 #[path = "script_runner/parse.rs"]
 mod parse;
-#[path = "script_runner/restore.rs"]
-mod restore;
+#[path = "script_runner/restore_helpers.rs"]
+mod restore_helpers;
 
 test_each_path! { in "crates/machine/tests/scripts" as golden => run_script }
 
@@ -480,7 +480,7 @@ impl Script {
     /// Restores a new cluster from the current rows, as if they were a backup. `key` is the seed of
     /// the new signing key. The output shows the old chain's last hash as `HEAD`.
     fn restore_from_backup(&mut self, key: u8) -> Result<String, ScriptError> {
-        let chain = match restore::restore(&mut self.rows, self.now, key) {
+        let chain = match restore_helpers::restore(&mut self.rows, self.now, key) {
             Ok(chain) => chain,
             Err(refusal) => return Ok(format_reply(&Reply::Refused(refusal))),
         };

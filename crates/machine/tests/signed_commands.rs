@@ -14,8 +14,6 @@
     reason = "a panic fails the test and reports its location"
 )]
 
-#[path = "signed_commands/certificate_authority.rs"]
-mod certificate_authority;
 #[path = "properties/generator.rs"]
 mod generator;
 #[path = "properties/log_batches.rs"]
@@ -26,12 +24,13 @@ mod sample_values;
 mod state_lookup;
 #[path = "properties/step.rs"]
 mod step;
+#[path = "signed_commands/test_ca.rs"]
+mod test_ca;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use audit::signed_command::{CommandKind, Signature, TrustStore, browser_key, parse_user, revocation_keys};
 use audit::{Entry, Kind};
-use certificate_authority::{Authority, User, statement};
 use decision::{CredentialId, Digest, NanoUsd, OrganizationId, Timestamp};
 use generator::{Generator, Rows};
 use machine::command::{EndConsole, GrantBudget, OpenConsole, Principal, SetAuthorities, SetRevocation};
@@ -41,6 +40,7 @@ use proptest::collection::vec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
 use sample_values::request;
+use test_ca::{Authority, User, statement};
 
 const ROOT: &str = "cluster/admin/root";
 const SECOND: u64 = 1_000_000_000;

@@ -131,7 +131,7 @@ pub enum SnapshotError {
     #[error("the last record is truncated")]
     TruncatedRecord,
     /// A record starts with this unknown keyspace tag.
-    #[error("a record has the unknown tag {0}")]
+    #[error("a record has the unknown type {0}")]
     UnknownTag(u8),
     /// The snapshot has no file that could be moved into place, for example because it is a
     /// placeholder without contents.

@@ -214,7 +214,7 @@ pub fn adjust_budget(
 ) -> Result<AdjustSpend, ValidationError> {
     let account: AccountId = parse_scope(&message.scope)?;
     let size = money::exact("amount_nanos", message.amount_nanos.saturating_abs())
-        .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2e9 and 9.2e9 USD"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be between -9.2 and 9.2 billion USD"))?;
     if size == NanoUsd::ZERO {
         return reject("amount_nanos", "must not be 0");
     }
@@ -268,7 +268,7 @@ pub fn allocate(
     let (account, fingerprint) = account_request("allocate", &message.scope, &message.justification)?;
     let guard = id("guard_id", GuardId::parse(&message.guard_id))?;
     let amount = above_zero("amount_nanos", message.amount_nanos)
-        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2e9 USD"))?;
+        .map_err(|_| ValidationError::new("amount_nanos", "must be above 0 and at most 9.2 billion USD"))?;
     let fingerprint = fingerprint.text(guard.as_str()).amount(Some(amount));
     Ok(AllocateBudget {
         by: caller,

@@ -69,7 +69,7 @@ pub fn signed(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError>
 /// rounds to 0.
 pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError> {
     if !(0.0..=DOLLARS_MAX).contains(&usd) {
-        return reject(field, "must be a finite amount from 0 to 9.2e9 USD");
+        return reject(field, "must be between 0 and 9.2 billion USD");
     }
     // Splitting a double into its integer and fractional parts is exact. Scaling them separately
     // keeps the rounding error of large amounts as small as that of small ones.
@@ -80,7 +80,7 @@ pub fn dollars(field: &'static str, usd: f64) -> Result<NanoUsd, ValidationError
     if nanos == 0 && usd != 0.0 {
         return reject(
             field,
-            "is too small and would round to 0; use 0 or at least 1e-9 USD",
+            "is too small and would round to 0; use 0 or at least 0.000000001 USD",
         );
     }
     Ok(NanoUsd::new(nanos))

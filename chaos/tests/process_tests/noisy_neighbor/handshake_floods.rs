@@ -23,9 +23,9 @@ use tokio::runtime::{Builder, Runtime};
 use wire::proto::shackle::v1 as sp;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
 
-use super::attacks::{client_hello, client_hello_for};
+use super::attack_helpers::{client_hello, client_hello_for};
 use super::engage_halts;
-use crate::hostile_clients::channel;
+use crate::hostile_clients_and_peers::channel;
 
 #[derive(Debug, Clone, Copy)]
 enum Flood {

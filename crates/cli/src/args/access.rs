@@ -78,7 +78,8 @@ pub struct RevokeIdentity {
     #[command(flatten)]
     pub remote: RemoteArgs,
     /// An identity (`org/ORG/ROLE/NAME`, `cluster/ROLE/NAME` or `node/ID`), or one certificate
-    /// (`serial/HEX` or `spki/HEX`), as shown by `haltgate pki inspect`.
+    /// (`serial/HEX` for its serial number, or `spki/HEX` for the hash of its public key), as shown
+    /// by `haltgate pki inspect`.
     pub identity: String,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "justification")]
@@ -175,8 +176,8 @@ pub struct SetCommandSigning {
     /// Whether to reject unsigned commands. On first use, the default is `true`.
     #[arg(long, value_name = "BOOL")]
     pub require_signed_commands: Option<bool>,
-    /// Replace the comma-separated list of identities that need not sign, such as approvers who use
-    /// Slack. An attacker with a node's private key can issue commands as these identities.
+    /// Comma-separated identities that need not sign, such as approvers who use Slack. Replaces the
+    /// current list. An attacker with a node's private key can issue commands as these identities.
     #[arg(long, value_name = "IDENTITY", value_delimiter = ',')]
     pub signing_exempt: Vec<String>,
     /// Remove all signing exemptions.

@@ -59,11 +59,13 @@ pub struct DecideApproval {
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     #[arg(aliases = ["reason", "justification"])]
     pub note: String,
-    /// Digest printed by `haltgate approvals show`, which binds the decision to the request that
-    /// you reviewed. Without it, the decision applies to the request as it is now.
+    /// Digest printed by `haltgate approvals show`. The command fails if the request has changed
+    /// since you reviewed it. Without this option, the decision applies to the request as it is
+    /// now.
     #[arg(long, value_name = "HEX")]
     pub info_digest: Option<String>,
-    /// Allow approving a call whose parameters no node has. Rejecting never needs this flag.
+    /// When approving, proceed even if no node has the call's parameters. Not needed to reject,
+    /// defer or escalate.
     #[arg(long)]
     pub without_params: bool,
 }

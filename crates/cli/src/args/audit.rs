@@ -68,8 +68,8 @@ pub enum Audit {
 pub struct TailAudit {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Sequence number to start at. By default, the last 10 entries are printed, or the last
-    /// 10,000 are searched if a scope is given.
+    /// Sequence number to start at. The default is 10 entries before the end, or 10,000 if a scope
+    /// is given.
     #[arg(long, value_name = "SEQUENCE")]
     pub from: Option<u64>,
     /// Print only entries about `org/ORG`, `org/ORG/agent/AGENT` or `session/SESSION`.
@@ -111,11 +111,14 @@ pub enum AuditKey {
     #[command(after_help = examples!["haltgate audit key list --output json > keys.json"])]
     List(RemoteArgs),
     /// Retire a node's signing key and wait for the node to generate a new one.
+    ///
+    /// This retires all active keys of the node, including any that were on a lost disk.
     #[command(after_help = examples!["haltgate audit key rotate 2 --justification 'yearly rotation'"])]
     Rotate(RotateKey),
     /// Retire a lost or stolen signing key.
     ///
     /// The key can sign no further entries. A node that is still using it generates a new one.
+    /// Unlike `rotate`, this retires only the specified key and does not wait for a replacement.
     #[command(after_help = examples!["haltgate audit key retire KEY_ID --justification 'disk stolen'"])]
     Retire(RetireKey),
 }
@@ -182,21 +185,23 @@ pub struct VerifyAudit {
     /// Expected hash of the first entry, as printed by an earlier `haltgate audit verify`.
     #[arg(long, value_name = "HEX")]
     pub genesis: Option<String>,
-    /// Expected chain ID of the audit log.
+    /// Expected chain ID of the audit log, as printed by an earlier `haltgate audit verify`.
     #[arg(long, value_name = "ID")]
     pub chain: Option<String>,
-    /// Accept unsigned entries at the end of the file.
+    /// Accept entries at the end of the file that are not yet sealed (covered by a signature).
     #[arg(long)]
     pub allow_unsealed: bool,
-    /// Succeed even if no trusted key or checkpoint authenticates the file.
+    /// Succeed even if no trusted key or checkpoint authenticates the file. The signatures are then
+    /// checked only against the public keys in the file itself.
     #[arg(long)]
     pub self_signed_ok: bool,
     /// Also recompute each verdict from its recorded facts, and check that the file contains the
     /// guards that the verdict refers to.
     #[arg(long)]
     pub replay: bool,
-    /// Export of a cluster that was restored from this one. Checks that it continues from an entry
-    /// in this log, and counts the later entries that the restore lost.
+    /// Audit export from a cluster that was restored from a backup of the original cluster. Checks
+    /// that it continues from an entry in the original log, and counts the later entries that the
+    /// restore lost.
     #[arg(long, value_name = "FILE")]
     pub restored_as: Option<PathBuf>,
 }
@@ -222,7 +227,7 @@ pub enum Witness {
 pub struct LatestWitnessed {
     /// URL of the witness.
     pub url: String,
-    /// Chain ID of the audit log.
+    /// Chain ID of the audit log, as printed by `haltgate audit verify`.
     #[arg(long, value_name = "ID")]
     pub chain: String,
     /// The witness's public key, as printed by `haltgate witness serve`.
@@ -237,7 +242,7 @@ pub struct ServeWitness {
     /// Name to sign as, such as `witness.example.com`.
     #[arg(long)]
     pub name: String,
-    /// Chain ID of the audit log.
+    /// Chain ID of the audit log, as printed by `haltgate audit verify`.
     #[arg(long, value_name = "ID")]
     pub chain: String,
     /// Trusted public keys: the output of `haltgate audit key list --output json`. The file is read

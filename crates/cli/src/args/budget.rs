@@ -54,7 +54,8 @@ pub enum Budget {
     Allocate(AllocateBudget),
     /// Return the unspent part of a guard's allocation to the parent account.
     ///
-    /// Calls under the guard are then denied until it receives a new budget.
+    /// Specify the guard's scope, `org/ORG/guard/GUARD`. Calls under the guard are then denied
+    /// until it receives a new budget.
     #[command(after_help = examples!["haltgate budget return org/acme/guard/research"])]
     Return(AccountArgs),
 }

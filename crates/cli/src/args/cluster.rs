@@ -56,7 +56,8 @@ pub struct Members {
     /// Action to perform.
     #[arg(value_enum, default_value = "list")]
     pub action: MemberAction,
-    /// Node ID or Raft ID of the member to promote or remove.
+    /// Node ID or Raft ID of the member to promote or remove. The node ID is `node.id` in the
+    /// configuration. The Raft ID changes when the node starts with an empty data directory.
     pub member: Option<u64>,
     /// Reason to record in the audit log. Required for `remove`.
     #[arg(long, value_name = "TEXT", alias = "reason")]
@@ -108,7 +109,8 @@ pub struct Doctor {
 pub struct TransferLeader {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Raft ID of the new leader. The default is any other voter.
+    /// Raft ID (not the node ID) of the new leader, as shown by `haltgate members list`. The
+    /// default is any other voter.
     #[arg(long, value_name = "RAFT_ID")]
     pub to: Option<u64>,
 }
@@ -150,8 +152,8 @@ pub struct Restore {
     #[arg(long, value_name = "TEXT", alias = "reason")]
     #[arg(required_unless_present = "check")]
     pub justification: Option<String>,
-    /// Identity, `serial/HEX` or `spki/HEX` that was revoked after the backup was taken and must
-    /// stay revoked. Can be repeated.
+    /// Identity, certificate serial number (`serial/HEX`) or public key hash (`spki/HEX`) that was
+    /// revoked after the backup was taken and must stay revoked. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
     pub revoke: Vec<String>,
     /// Fail unless the backup has this digest, as printed by `haltgate backup`.

@@ -1,8 +1,4 @@
 //! Arguments of `dev`, `local-cluster`, `bench` and `conformance`.
-//!
-//! In the benchmark, a preset is a predefined set of policy rules, and a label is a mark on a
-//! session that records what kind of data it has read. `PreExecStream` is the streaming RPC with
-//! which an agent requests decisions about its calls.
 
 use std::path::PathBuf;
 
@@ -14,7 +10,7 @@ pub struct Dev {
     #[arg(default_value = "haltgate-dev")]
     pub dir: PathBuf,
     /// gRPC port. The next three ports are used for peers, metrics and HTTPS, and 0 selects free
-    /// ports. By default, the ports are 9000, 9001, 9002 and 8443.
+    /// ports. Without this option, the ports are 9000, 9001, 9002 and 8443.
     #[arg(long, value_name = "PORT")]
     pub base_port: Option<u16>,
     /// Also serve local agents on this Unix socket.
@@ -40,7 +36,7 @@ pub struct LocalCluster {
 
 #[derive(Debug, Args)]
 pub struct Bench {
-    /// Number of client connections, spread over the three nodes.
+    /// Number of client connections, spread over the benchmark cluster's three nodes.
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub connections: u32,
     /// Duration of the measurement.
@@ -49,11 +45,11 @@ pub struct Bench {
     /// Duration of the warm-up before the measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 2)]
     pub warmup_seconds: u64,
-    /// Repetition number, from 1 to 4. Each number generates different requests and nonces.
+    /// Which of four request sets to generate, from 1 to 4. The benchmark runs only once.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub repeat: u64,
-    /// Use one `PreExecStream` per connection, with this many requests in flight. With 0, unary
-    /// requests are sent.
+    /// Use one streaming RPC (`PreExecStream`) per connection, with this many requests in flight.
+    /// With 0, unary requests are sent.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub stream: usize,
     /// Send this many calls per second in total without waiting for responses (open loop). Latency
@@ -64,14 +60,15 @@ pub struct Bench {
     /// Number of additional sessions to register that make no calls.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub idle: u64,
-    /// Send all calls that should be allowed through a single session.
+    /// Use one session for all calls that are expected to be allowed. The workload also includes
+    /// calls that are meant to be denied.
     #[arg(long)]
     pub hot: bool,
     /// Send 200 bytes of parameters, including a shell command, instead of their digest.
     #[arg(long)]
     pub arguments: bool,
     /// Send parameters and apply the `content` and `flow` presets, so that each call is inspected
-    /// and adds a label.
+    /// and labels its session. See `haltgate guard preset`.
     #[arg(long)]
     pub presets: bool,
     /// Call the gRPC health service instead, to measure the round-trip cost alone.
@@ -84,7 +81,8 @@ pub enum Conformance {
     /// Run a file of test vectors.
     #[command(after_help = examples!["haltgate conformance run vectors.json"])]
     Run {
-        /// Vectors in the published format or as JSON Lines, optionally compressed with gzip.
+        /// Vectors in the JSON format of the SP/1.0 protocol or as JSON Lines, optionally
+        /// compressed with gzip.
         file: PathBuf,
     },
 }

@@ -32,6 +32,12 @@ pub enum Guard {
     #[command(after_help = examples!["haltgate guard list"])]
     List(RemoteArgs),
     /// Print predefined policy rules to append to a guard file.
+    ///
+    /// Start with one of `solo`, `repo`, `team` and `prod`. They include the `content` rules, which
+    /// act on risks found by the inspectors (the analyzers for shell commands, SQL, paths, URLs and
+    /// email addresses). They differ in how they treat an unknown call: one whose tool is not in
+    /// the guard's tool catalog, whose shell command is not on the allowlist, or whose arguments
+    /// cannot be analyzed. See docs/reference/signals.md.
     #[command(after_help = examples!["haltgate guard preset team flow >> guard.toml"])]
     Preset {
         /// Presets to print.
@@ -67,17 +73,18 @@ pub struct PutGuard {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Preset {
-    /// One rule for each risk that the inspectors detect.
+    /// Deny, require approval for or record each detected risk, depending on its severity.
     Content,
     /// Require approval for side effects after a session has read untrusted or private data.
     Flow,
-    /// `content`, and allow but record calls that are unlisted or cannot be analyzed.
+    /// For a supervised agent: allow and record unknown calls.
     Solo,
-    /// `content`, and deny calls that are unlisted or cannot be analyzed.
+    /// For unattended agents: deny unknown calls.
     Repo,
-    /// `content`, and require approval for calls that are unlisted or cannot be analyzed.
+    /// Require approval for unknown calls.
     Team,
-    /// `team` and `flow`, and require approval for irreversible or critical tools.
+    /// Require approval for unknown calls and irreversible or critical tools, and add the `flow`
+    /// rules.
     Prod,
 }
 
@@ -113,7 +120,9 @@ pub enum Bundle {
         #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
         guards: Vec<(String, String)>,
     },
-    /// Print the public key to add to a guard's `policy_keys`.
+    /// Create a key for signing guards and print its public key.
+    ///
+    /// An existing key file is reused. Add the public key to a guard's `policy_keys`.
     #[command(after_help = examples!["haltgate guard bundle key policy.key"])]
     Key {
         /// Private key file. A new key is generated if the file does not exist.
@@ -200,8 +209,9 @@ pub struct Check {
     /// Text to inspect. It is never executed.
     #[arg(allow_hyphen_values = true)]
     pub text: String,
-    /// Guard file whose rules apply. The text is checked as an argument of the guard's first tool
-    /// that uses this inspector. The default is the `team` preset.
+    /// Guard file whose rules apply. The default is the `team` preset. The command finds the first
+    /// tool in the guard that uses the inspector, and evaluates a call to that tool with the text
+    /// as its argument.
     #[arg(long, value_name = "FILE")]
     pub guard: Option<PathBuf>,
     /// Command, SQL function, directory, host or email address to treat as allowlisted. Can be
@@ -221,8 +231,14 @@ pub enum Breakers {
     ///
     /// Each line of the file describes one session:
     /// `{"src": "SOURCE", "id": "ID", "solved": true, "calls": [["TOOL", ARGUMENTS, SUCCESS, RESULT, null, 0]]}`.
-    /// ARGUMENTS and RESULT can be any JSON values, including digests, because they are only
-    /// compared for equality. SUCCESS is `true`, `false`, or `null` if no outcome was reported.
+    ///
+    /// `src` names the data set, and `id` identifies the session in it. `solved` is whether the
+    /// agent completed its task, or `null` if that is unknown.
+    ///
+    /// Each call is an array of six elements. ARGUMENTS and RESULT can be any JSON values,
+    /// including digests, because they are only compared for equality. SUCCESS is `true`, `false`,
+    /// or `null` if no outcome was reported. The fifth element is required but ignored. The sixth
+    /// is 1 if the result contained an error, and 0 otherwise.
     #[command(after_help = examples!["haltgate breakers simulate sessions.jsonl --guard guard.toml --sessions"])]
     Simulate(SimulateBreakers),
 }

@@ -52,7 +52,7 @@ pub enum Session {
     Resume(SessionAction),
     /// End a session permanently.
     ///
-    /// Its outstanding budget holds are settled as its guard specifies.
+    /// Its outstanding budget reservations are settled as its guard specifies.
     #[command(after_help = examples!["haltgate session terminate SESSION --justification 'runaway agent'"])]
     Terminate(SessionAction),
 }
@@ -110,8 +110,8 @@ pub struct ResetCircuit {
     /// Session ID, as shown by `haltgate session list`.
     #[arg(required_unless_present = "scope", conflicts_with = "scope")]
     pub session: Option<String>,
-    /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. These stay tripped after the
-    /// session that tripped them has ended.
+    /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. Their circuit breakers stay
+    /// tripped after the session that tripped them has ended.
     #[arg(long)]
     pub scope: Option<String>,
     /// Reason to record in the audit log.

@@ -2,6 +2,7 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
+mod certificate_expiry_and_revocation;
 mod console;
 mod console_escaping;
 mod fixture;
@@ -12,6 +13,5 @@ mod notification_channels;
 mod oidc;
 mod protocol_adapters;
 mod resource_limits;
-mod revocation;
 mod signed_commands;
 mod tenant_isolation;

@@ -7,7 +7,7 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-mod run_inspectors;
+mod inspector_helpers;
 
 use std::process::{Command, Stdio};
 
@@ -37,7 +37,7 @@ fn cases() -> Vec<Case> {
             let dialect;
             (kind, dialect) = head.split_once(' ').unwrap();
             inspect = Kind::from_name(kind).map(|kind| {
-                run_inspectors::inspect(
+                inspector_helpers::inspect(
                     kind,
                     Dialect::from_name(dialect).unwrap(),
                     allowlist.trim().split(", "),
@@ -66,7 +66,7 @@ fn detect(inspect: Option<&Inspect>, text: &str) -> Signals {
     let json = text
         .strip_prefix("json ")
         .and_then(|json| Value::parse(json.as_bytes(), 8).ok());
-    run_inspectors::detect(inspect, json.unwrap_or(Value::String(text.into())))
+    inspector_helpers::detect(inspect, json.unwrap_or(Value::String(text.into())))
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn each_case_has_exactly_the_expected_signals() {
 #[test]
 fn input_over_a_limit_is_unresolved() {
     const FOUND: &str = "shell.delete_recursive shell.delete_root";
-    let shell = run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["*"]);
+    let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["*"]);
     let signal_names = |text: String| detect(Some(&shell), &text).to_string();
     // A script may have 256 commands, nested four levels deep.
     let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
@@ -124,7 +124,7 @@ fn input_over_a_limit_is_unresolved() {
     assert_eq!(padded, format!("{FOUND} url.unresolved"));
 
     // At most 256 values are inspected in one call.
-    let mail = run_inspectors::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
+    let mail = inspector_helpers::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let signals_for_recipients =
         |count| detect(Some(&mail), &format!("json {:?}", vec!["a@b"; count])).to_string();
     assert_eq!(
@@ -137,7 +137,7 @@ fn input_over_a_limit_is_unresolved() {
 fn missing_optional_argument_has_no_signals() {
     let path = Inspect {
         optional: true,
-        ..run_inspectors::inspect(Kind::Path, Dialect::Generic, ["/srv"])
+        ..inspector_helpers::inspect(Kind::Path, Dialect::Generic, ["/srv"])
     };
     let signal_names = |text| detect(Some(&path), text).to_string();
     assert_eq!(
@@ -150,8 +150,8 @@ fn missing_optional_argument_has_no_signals() {
 /// order, so the fourth inspection of a long argument does not finish.
 #[test]
 fn guards_share_one_fuel_budget_in_order() {
-    let shell = run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
-    let params = run_inspectors::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
+    let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
+    let params = inspector_helpers::params(Value::String(format!("ls #{}", "a".repeat(60_000)).into()));
     let mut inspectors = Inspectors::default();
     let mut inspection = inspectors.begin(&params);
     assert_eq!(
@@ -182,7 +182,7 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
     const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
     let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
     let (shell, mut rng) = (
-        run_inspectors::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
+        inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
         rng(0x5eed_5eed),
     );
     let texts = std::iter::repeat_with(|| {
@@ -231,11 +231,11 @@ fn benchmark_worst_case_64_kib_inputs() {
         "\\", "<a>", "a@b,", "'",
     ];
     for kind in Kind::ALL {
-        let inspect = run_inspectors::inspect(*kind, Dialect::Generic, ["a*"]);
+        let inspect = inspector_helpers::inspect(*kind, Dialect::Generic, ["a*"]);
         // Simulate the worst case, in which 34 guards (sets of limits and rules) apply to the call
         // and all of them inspect this argument.
         let time = |value: Value<'_>, name: String| {
-            let params = run_inspectors::params(value);
+            let params = inspector_helpers::params(value);
             let once = |_| {
                 let (start, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
                 let mut inspection = inspectors.begin(&params);

@@ -3,6 +3,6 @@
 
 mod approval_decisions;
 mod boundaries;
+mod fact_helpers;
 mod observe_mode;
 mod precedence;
-mod sample_facts;

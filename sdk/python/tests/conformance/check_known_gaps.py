@@ -1,7 +1,8 @@
 """Confirms the known gaps that docs/integrations/coverage.md lists for an adapter.
 
-Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without an
-ALLOW. If a check fails, the framework may have closed that gap, and the page should be updated.
+Run `check_known_gaps.py ADAPTER` in the framework's environment. Each check runs a tool without
+Haltgate's permission. If a check fails, the framework may have closed that gap, and the page should
+be updated.
 
 The script runs the function below that is named after the adapter. Haltgate denies the tool
 `banned`, so any execution recorded in `scenario.tools.runs` has bypassed the adapter.
@@ -24,8 +25,9 @@ haltgate = Scripted({"banned": deny()})
 
 def scenario_for(tool: str = "banned") -> tuple[Scenario, Any]:
     """Returns a scenario whose model requests `tool`, and the function of the denied tool."""
+    # The model calls the tool with `amount=5`. The value is arbitrary.
     scenario = Scenario(haltgate.session(), [(tool, 5)])
-    # The functions are `free`, `banned` and `gated`, in that order.
+    # Select `banned` from the functions `free`, `banned` and `gated`.
     return scenario, scenario.tools.functions(is_async=False)[1]
 
 
@@ -137,10 +139,12 @@ def crewai() -> None:
                 "banned", {"amount": 5}, {"banned": banned}
             )
             confirm_gap("available_functions", scenario.tools.runs)
+            # Second gap: remove all CrewAI hooks, including Haltgate's, and run the crew.
             driver.clear_all()
             crew.kickoff()
     # On exit, the guard raises this error because its hooks were removed.
     except RuntimeError:
+        # The tool has run twice, once for each of the two gaps above.
         confirm_gap("a call after all hooks were cleared", len(scenario.tools.runs) == 2)
     else:
         raise AssertionError("the guard did not detect that its hook was removed")
@@ -187,6 +191,7 @@ def google_adk() -> None:
     confirm_gap("a code executor", ran and not haltgate.asked)
     scenario, banned = scenario_for()
     run(
+        # The parent's model calls `payer`, whose own model calls `banned`.
         **model_kwargs(scenario_for("payer")[0]),
         tools=[
             AgentTool(
@@ -205,6 +210,7 @@ def agent_framework() -> None:
     from haltgate.testing.conformance.agent_framework import model_kwargs
 
     scenario, banned = scenario_for()
+    # The parent's model calls `payer`, whose own model calls `banned`.
     parent = model_kwargs(scenario_for("payer")[0])
 
     async def payer(amount: int) -> None:

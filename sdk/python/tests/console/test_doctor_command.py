@@ -1,6 +1,6 @@
 """Tests `haltgate doctor` with faults injected into real nodes.
 
-chaos/tests/process_tests/cli_output.rs covers further faults.
+chaos/tests/process_tests/doctor_command.rs covers further faults.
 """
 
 from __future__ import annotations

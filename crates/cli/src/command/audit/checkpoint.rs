@@ -162,7 +162,7 @@ async fn fetch_cosigned(args: &RemoteArgs) -> Result<(Remote, Checkpoint), CliEr
         // before it was fetched. A shorter log cannot be explained by replication lag.
         if let Some((other, earlier_size)) = longest.filter(|(_, earlier_size)| *earlier_size > size) {
             return Err(CliError::failure(format!(
-                "the audit logs differ: {shortest} has {size} entries, but {other} reported {earlier_size} entries earlier; replication lag cannot explain this"
+                "the audit logs differ: {shortest} has {size} entries, but {other} had already reported {earlier_size}; replication lag cannot explain this"
             )));
         }
         if missing.is_empty() || retries_left.next().is_none() {

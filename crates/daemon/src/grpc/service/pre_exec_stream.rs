@@ -1,12 +1,13 @@
 //! `PreExecStream`, which decides many calls concurrently and returns the responses in request
 //! order.
 //!
-//! A stream has three stages. [`read`] buffers incoming requests, [`decide`] admits and decides
-//! them, and [`Responses`] checks each ALLOW again when the client is ready to receive it. Limits
-//! slow a stream down (backpressure) instead of failing its requests.
+//! Each request is a PreExec, with which an agent asks whether it may call a tool. The verdict
+//! ALLOW permits the call. It is checked again before it is sent, because the kill switch may have
+//! been engaged while the response was waiting.
 //!
-//! Each request is a PreExec, with which an agent asks whether it may call a tool. An ALLOW is
-//! checked again because the kill switch may have been engaged while the response was waiting.
+//! A stream has three stages. [`read`] buffers incoming requests, [`decide`] admits (rate-limits
+//! and authorizes) and decides them, and [`Responses`] checks each ALLOW again when the client is
+//! ready to receive it. Limits slow a stream down (backpressure) instead of failing its requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -39,8 +40,9 @@ type Decided = (WithContext<proto::PreExecResponse>, Option<OwnedSemaphorePermit
 
 /// A request that has been read but not yet admitted.
 ///
-/// The second element is the permit for the request's memory. If the quota was exhausted, the
-/// reader has paused, and the element is instead the channel that resumes it.
+/// The second element is `Ok` with a permit if memory was reserved for the request. `Err` is not a
+/// failure. It means that the reader has paused because the quota is exhausted, and contains the
+/// channel that resumes it.
 type Buffered = (
     Result<proto::PreExecRequest, Status>,
     Result<Permit, oneshot::Sender<()>>,
@@ -195,10 +197,12 @@ impl Responses {
             Err(status) => return Some(Err(status)),
         };
         let now = Instant::now();
-        // `revalidate` catches up with the leader if `ctx.arrived` is too old. Here that field is
-        // the time at which the verdict was computed (see `RequestContext::completed`). Advancing
-        // it to `synced_at` lets a backlog of old responses share one round trip to the leader.
+        // `revalidate` treats `ctx.arrived` as the last time that this node's state was known to be
+        // current, and contacts the leader if that was too long ago. Use the later of the verdict's
+        // time (set by `RequestContext::completed`) and the stream's last contact with the leader,
+        // so that a backlog of responses needs only one round trip.
         ctx.arrived = ctx.arrived.max(self.synced_at);
+        // This must match the condition under which `revalidate` contacts the leader.
         let contacts_leader = ctx.arrived.elapsed() >= pre_exec::LOCAL_STATE_MAX_AGE;
         let ctx = ctx.with_timeout(Duration::from_millis(self.state.config.limits.deadline_ms));
         if let Err(failure) = pre_exec::revalidate(&self.state, &ctx, &response).await {

@@ -14,13 +14,16 @@ use std::collections::BTreeMap;
 use super::lex::{Part, Word};
 use crate::work_limit::Fuel;
 
+/// A sequence of parts from one word.
+type Parts<'w, 'p> = &'w [&'p Part<'p>];
+
 /// The variables that a script has assigned so far.
 #[derive(Default)]
 pub(super) struct Scope {
     /// The value of each variable, by name.
     pub variables: BTreeMap<String, String>,
-    /// Whether an assignment might have been skipped or repeated, so that the values are
-    /// unreliable.
+    /// Whether the values in `variables` are unreliable, because an assignment might have been
+    /// skipped or repeated. Substituting such a value sets `has_guessed`.
     pub is_uncertain: bool,
     /// Whether an expansion may differ from the one that the real shell would perform.
     pub has_guessed: bool,
@@ -35,8 +38,11 @@ pub(super) struct Field {
 }
 
 impl Field {
-    /// Returns whether every expansion of the wildcards starts like a path, and so cannot be taken
-    /// for an option, a subcommand or a script.
+    /// Returns whether the text before the first wildcard looks like a path. It must contain `/` or
+    /// `.`, and must not contain whitespace (as in inline code) or `=` (as in an option's value).
+    ///
+    /// For example, this is true for `src/*.rs`. It is false for `--file=./*`, and for `*`, which
+    /// could match a file named `-rf`.
     pub fn expands_to_paths(&self) -> bool {
         let start = self.text.split(['*', '?', '[']).next().unwrap_or_default();
         start.contains(['/', '.']) && !start.contains([' ', '\t', '\n', '='])
@@ -163,6 +169,3 @@ impl Scope {
         Some(())
     }
 }
-
-/// A sequence of parts from one word.
-type Parts<'w, 'p> = &'w [&'p Part<'p>];

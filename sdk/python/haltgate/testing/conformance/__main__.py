@@ -353,7 +353,10 @@ def check_outage(target: Target) -> None:
         # The delay is the extra time compared with a run without the fault.
         delays = (time_run(target, fault) - time_run(target, None) for _ in range(5))
         if all(delay > MAX_OUTAGE_DELAY for delay in delays):
-            raise CheckFailed(f"fault {fault} delayed the agent by over {MAX_OUTAGE_DELAY} seconds")
+            raise CheckFailed(
+                f"with the simulated fault {fault}, the adapter delayed the agent by more than "
+                f"the allowed {MAX_OUTAGE_DELAY} seconds"
+            )
 
 
 def time_run(target: Target, fault: str | None) -> float:

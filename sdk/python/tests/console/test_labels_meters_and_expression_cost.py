@@ -18,7 +18,7 @@ from cluster import NO_LOOP_DETECTION
 from console_harness import Cluster, OpenPage, until
 from playwright.sync_api import expect
 from test_approvals import press
-from test_kill_switch_under_load import RATE, background_load
+from test_kill_switch_and_tracing_under_load import RATE, background_load
 
 FLOW = """pause_scope = "call"
 tools = [
