@@ -121,9 +121,11 @@ impl Restore {
         let cluster = &mut ctx.cluster;
         cluster.chain_id.clone_from(&self.chain_id);
         // The IDs of meters and allocations are derived from audit sequence numbers, which now
-        // start again. Count the old entries, so that new IDs do not collide with existing ones.
+        // start again. To keep IDs unique, `unique_id` adds the number of entries in all earlier
+        // chains. Applied to the old chain's last sequence number, it gives the new total.
         cluster.entries_before = Some(cluster.unique_id(old.sequence));
-        // Start recording the guards in the new chain at the first one.
+        // Verdicts refer to guards by digest, so the new chain needs an entry with the text of each
+        // guard. None has one yet, and `Default` is the first guard in key order.
         cluster.unrecorded_from = Some(GuardScope::Default);
         self.record_genesis(ctx, old)?;
         op::audit_log::register_key(ctx, &self.node)?;
@@ -131,7 +133,7 @@ impl Restore {
         for revocation in &self.revocations {
             op::set_revocation::apply(ctx, revocation)?;
         }
-        // Verdicts refer to guards by digest, so the new chain needs their bodies.
+        // This records a bounded number of guards, and schedules a timer to record the rest.
         guard_audit::record_restored(ctx)?;
         Ok(swept_ranges().into_iter().map(|(first, _)| first).next())
     }

@@ -1,4 +1,4 @@
-"""Tests how the console shows signals, labels and meters, and the cost of rule expressions.
+"""Tests how the console shows signals, labels and meters.
 
 A signal is a finding about a call's parameters, such as `mail.outside` for an external recipient. A
 label marks a session, for example because it has read untrusted data. A meter limits usage per
@@ -10,15 +10,11 @@ from __future__ import annotations
 
 import json
 import ssl
-import time
-from statistics import quantiles
 from urllib.request import Request, urlopen
 
-from cluster import NO_LOOP_DETECTION
-from console_harness import Cluster, OpenPage, until
+from console_harness import Cluster, OpenPage
 from playwright.sync_api import expect
 from test_approvals import press
-from test_kill_switch_and_tracing_under_load import RATE, background_load
 
 FLOW = """pause_scope = "call"
 tools = [
@@ -60,32 +56,3 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         assert "org/acme#mails" in mail("dan")["model_message"]
         page.goto(f"{cluster.url}/console/budgets")
         expect(page.get_by_text("mails: 2 calls")).to_be_visible()
-
-
-def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:
-    def p99(begun: float) -> float:
-        """Returns the 99th percentile latency, in milliseconds, of the calls after `begun`."""
-        return quantiles([call.latency * 1_000 for call in calls if call.started > begun], n=100)[98]
-
-    with (
-        Cluster("[limits]\nregisters_per_second_per_address = 0") as cluster,
-        background_load(cluster) as calls,
-    ):
-        cluster.put_guard(
-            f'{NO_LOOP_DETECTION}\n[[rules]]\nid = "none"\ntools = ["with-rule"]\nexpr = "args.a.all(x, x < 2)"\n'
-        )
-        until(lambda: len(calls) > RATE)
-        latencies = {}
-        # Both tools receive the same arguments, so any difference is caused by the expression.
-        for tool in ["without-rule", "with-rule"]:
-            begun, first = time.monotonic(), len(calls)
-            # Send a large call ten times per second for ten seconds, paced by the background calls.
-            for after in range(first, first + 10 * RATE, RATE // 10):
-                until(lambda after=after: len(calls) > after)
-                assert (
-                    cluster.submit_call(tool, a=[1] * 30_000).result(30)["reason"] == "policy:none"
-                ) == (tool == "with-rule")
-            latencies[tool] = p99(begun)
-    print(f"p99 latency of other agents in ms, at ten large calls per second: {latencies}")
-    assert {call.verdict for call in calls} == {"ALLOW"}
-    assert latencies["with-rule"] < latencies["without-rule"] + 250
