@@ -401,7 +401,7 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         ("code=own".to_owned(), "not started in this browser"),
         (
             format!("code=own&iss=https://id.example&state={}", login.query["state"]),
-            "does not come from 127.0.0.1",
+            "does not come from the configured identity provider, 127.0.0.1",
         ),
         (
             format!("error=access_denied&state={}", login.query["state"]),
