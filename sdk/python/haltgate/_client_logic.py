@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from urllib.parse import quote
 
 from haltgate._http import Endpoint, Request, Response, RetryableError
+from haltgate._params import EncodedParams, dump_json, parse_number
 from haltgate.verdict import Approval, Denied, Successor, Unavailable, Verdict
 
 T = TypeVar("T")
@@ -248,7 +249,10 @@ def parse_strict_json(data: bytes) -> Any:
         raise ValueError(f"the value {name} is not valid JSON")
 
     return json.loads(
-        data.decode("utf-8"), object_pairs_hook=reject_duplicates, parse_constant=reject_constant
+        data.decode("utf-8"),
+        object_pairs_hook=reject_duplicates,
+        parse_constant=reject_constant,
+        parse_float=parse_number,
     )
 
 
@@ -335,6 +339,12 @@ def copy_params(params: Mapping[str, Any]) -> dict[str, Any]:
     """
     copy: dict[str, Any] = parse_strict_json(encode_json({"params": dict(params)}))["params"]
     return copy
+
+
+def encode_call(params: EncodedParams, fields: Mapping[str, Any]) -> bytes:
+    """Encodes the body of a verdict request."""
+    body = encode_json({**fields, "secret_params": params.secret_paths or None})
+    return b'%s,"params":%s}' % (body[:-1], dump_json(params.values).encode())
 
 
 def encode_json(fields: Mapping[str, Any]) -> bytes:

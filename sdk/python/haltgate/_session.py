@@ -18,6 +18,7 @@ cluster.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import inspect
 import json
@@ -37,7 +38,7 @@ from haltgate._client_logic import (
     Money,
     Steps,
     Wait,
-    copy_params,
+    encode_call,
     encode_json,
     format_dollars,
     new_id,
@@ -45,7 +46,9 @@ from haltgate._client_logic import (
     unavailable,
     validate_id,
 )
+from haltgate._edits import apply_edit
 from haltgate._http import HttpProtocol, Request, RetryableError
+from haltgate._params import EncodedParams, encode_params
 from haltgate._trace import Span
 from haltgate._transport import Transport
 from haltgate.verdict import ApprovalPending, Denied, Unavailable, Verdict
@@ -118,6 +121,7 @@ class BaseSession(Generic[CallType]):
         model: str | None = None,
         estimated_tokens: int | None = None,
         follow_approval: bool = False,
+        subagent: str | None = None,
     ) -> CallType:
         """Returns a context manager that runs its block only if the cluster allows the call.
 
@@ -128,7 +132,8 @@ class BaseSession(Generic[CallType]):
 
         Args:
             tool: The name of the tool.
-            params: The tool's arguments. They must be JSON-serializable.
+            params: The tool's arguments. Besides JSON values, they can contain tuples, sets, enums,
+                dates, decimals, UUIDs, paths, bytes, dataclasses and pydantic models.
             id: An idempotency key of 1 to 64 visible ASCII characters. Requests with the same ID in
                 a session are one call, which is decided, charged and run at most once, even across
                 processes. The default is a random ID.
@@ -141,6 +146,8 @@ class BaseSession(Generic[CallType]):
             estimated_tokens: The number of tokens that the call is expected to use.
             follow_approval: Whether an approval of the same tool and parameters in this session
                 also authorizes this call, once. Set it if a retry cannot use the same `id`.
+            subagent: The name of the subagent that makes the call. Loop detection counts the calls
+                of each subagent separately.
 
         Raises:
             Denied: The cluster denied the call.
@@ -150,7 +157,7 @@ class BaseSession(Generic[CallType]):
             TypeError: `estimate` is not a `str` or `Decimal`.
             ValueError: `id`, `estimate` or `wait` is invalid.
         """
-        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens)
+        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         return self._call_type(self, params, id, estimate, wait, fields)
 
     def report(
@@ -296,12 +303,19 @@ class BaseSession(Generic[CallType]):
         return (yield from send(self._register_request, _parse_session_id))
 
     def _ask(
-        self, id: str | None, wait: Wait | None, estimate: Money | None, **fields: Any
+        self,
+        id: str | None,
+        wait: Wait | None,
+        estimate: Money | None,
+        params: EncodedParams,
+        **fields: Any,
     ) -> Steps[Verdict]:
         # This method is not a generator, so that invalid arguments raise TypeError or ValueError
         # immediately and are not converted to Unavailable.
         fields["estimate"] = None if estimate is None else format_dollars(estimate)
-        return self._decide(validate_id(id or new_id()), encode_json(fields), parse_wait(wait))
+        return self._decide(
+            validate_id(id or new_id()), encode_call(params, fields), parse_wait(wait)
+        )
 
     def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
         """Opens the session if necessary, and returns the verdict for the call `id`."""
@@ -428,7 +442,11 @@ class BaseCall:
         self._has_generated_id = id is None
         self.id = validate_id(id or new_id())
         """The call's ID. It changes to the successor's ID if an approver edits the parameters."""
-        self.params = copy_params(params)
+        # The JSON form of `params`, which is what the cluster evaluates.
+        self._encoded = encode_params(params)
+        # Whether an approver has edited `params`.
+        self._is_edited = False
+        self.params = _snapshot(params)
         """The authorized parameters, including an approver's edits. Run the tool with these."""
         self.verdict: Verdict | None = None
         """The cluster's verdict, or `None` until one has been received."""
@@ -464,6 +482,25 @@ class BaseCall:
             ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
         )
 
+    def paused(self, *, cost: Money | None = None) -> None:
+        """Records that the tool paused, for example to ask its user a question.
+
+        The pause is reported when the `with` block exits, even if it exits with an exception. The
+        reserved budget is released, and the call counts as neither a failure nor a repeat.
+
+        Args:
+            cost: The cost in US dollars of the work that the tool did before it paused.
+        """
+        self._outcome = {"execution": "paused", "cost": cost and format_dollars(cost)}
+
+    def not_started(self) -> None:
+        """Records that the tool was allowed but did not start, so that the call is not charged.
+
+        This is reported when the `with` block exits, even if it exits with an exception. An
+        approval that the call used is not given back.
+        """
+        self._outcome = {"execution": "not_started"}
+
     def _enter(self) -> Steps[None]:
         if self.verdict is not None and self.verdict.allowed:
             raise unavailable("INVALID_REQUEST", "this call has already run; create a new one")
@@ -475,7 +512,7 @@ class BaseCall:
         """Returns if the tool may run, and raises `Denied` otherwise."""
         try:
             verdict = yield from self._session._ask(
-                self.id, self._wait, self._estimate, params=self.params, **self._fields
+                self.id, self._wait, self._estimate, self._encoded, **self._fields
             )
         except BaseException as error:
             # The cluster may have allowed the call even though no response arrived.
@@ -489,9 +526,13 @@ class BaseCall:
         if successor := verdict.successor:
             # An approver edited the parameters, which creates a replacement call (the successor).
             # Submit it once, without waiting for another approval or following another successor.
-            self.id, self.params = successor.request_id or new_id(), successor.params
-            fields = {"params": self.params, "nonce": successor.nonce, **self._fields}
-            verdict = yield from self._session._ask(self.id, None, self._estimate, **fields)
+            self.params = apply_edit(self.params, successor.params)
+            self._encoded = EncodedParams(successor.params, encode_params(self.params).secret_paths)
+            self.id, self._is_edited = successor.request_id or new_id(), True
+            fields = {"nonce": successor.nonce, **self._fields}
+            verdict = yield from self._session._ask(
+                self.id, None, self._estimate, self._encoded, **fields
+            )
         self.verdict = verdict
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
@@ -509,6 +550,9 @@ class BaseCall:
 
     def _exit(self, error: BaseException | None) -> None:
         """Reports the outcome and ends the span. `error` is the exception that the tool raised."""
+        if "execution" in self._outcome:
+            # Frameworks signal a pause with an exception, which is not a failure of the tool.
+            error = None
         if error is not None:
             # KeyboardInterrupt and CancelledError are not subclasses of Exception.
             message = (
@@ -519,7 +563,7 @@ class BaseCall:
             self._outcome |= {"ok": False, "error": _sanitize_error(message.strip())}
         assert self.verdict is not None
         self._session._report(self.verdict.session, self.id, self._outcome)
-        self._span.end(error, self._outcome["ok"])
+        self._span.end(error, self._outcome.get("ok", True))
 
 
 class Signature:
@@ -553,6 +597,7 @@ def call_fields(
     follow_approval: bool,
     model: str | None,
     estimated_tokens: int | None,
+    subagent: str | None,
     dry_run: bool = False,
 ) -> dict[str, Any]:
     """Returns the fields of a verdict request, except for its parameters and cost estimate."""
@@ -562,6 +607,7 @@ def call_fields(
         "follow_approval": follow_approval or None,
         "model": model,
         "estimated_tokens": estimated_tokens,
+        "subagent": subagent or None,
         "dry_run": dry_run or None,
     }
 
@@ -602,6 +648,14 @@ def build_outcome(
         "model": model,
         "result_hash": _hash_result(result),
     }
+
+
+def _snapshot(params: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a deep copy of `params`, or a shallow one if they cannot be copied deeply."""
+    try:
+        return copy.deepcopy(dict(params))
+    except Exception:  # noqa: BLE001 (an object can hold a lock or define its own copying)
+        return dict(params)
 
 
 def _parse_session_id(body: Any) -> str:

@@ -25,6 +25,7 @@ from haltgate._http import (
     verify_node_certificate,
 )
 from haltgate._outbox import log
+from haltgate._params import encode_params
 from haltgate._session import BaseCall, BaseSession, Signature, call_fields
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
@@ -230,10 +231,13 @@ class AsyncSession(BaseSession[AsyncCall]):
         estimated_tokens: int | None = None,
         dry_run: bool = False,
         follow_approval: bool = False,
+        subagent: str | None = None,
     ) -> Verdict:
         """Requests a verdict and returns it. See `Session.ask`."""
-        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, dry_run)
-        return await self._run(self._ask(id, wait, estimate, params=dict(params), **fields))
+        fields = call_fields(
+            tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
+        )
+        return await self._run(self._ask(id, wait, estimate, encode_params(params), **fields))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted. See `Session.on_halt`.

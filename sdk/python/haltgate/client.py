@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from haltgate._client_logic import Cluster, Money, Wait
 from haltgate._http import Credentials, StrPath
 from haltgate._outbox import log
+from haltgate._params import encode_params
 from haltgate._session import BaseCall, BaseSession, Signature, call_fields
 from haltgate._transport import Transport
 from haltgate.verdict import Verdict
@@ -206,6 +207,7 @@ class Session(BaseSession[Call]):
         estimated_tokens: int | None = None,
         dry_run: bool = False,
         follow_approval: bool = False,
+        subagent: str | None = None,
     ) -> Verdict:
         """Requests a verdict and returns it, without raising an exception for DENY or HITL.
 
@@ -222,8 +224,10 @@ class Session(BaseSession[Call]):
             TypeError: `estimate` is not a `str` or `Decimal`.
             ValueError: `id`, `estimate` or `wait` is invalid.
         """
-        fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, dry_run)
-        return self._transport._run(self._ask(id, wait, estimate, params=dict(params), **fields))
+        fields = call_fields(
+            tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
+        )
+        return self._transport._run(self._ask(id, wait, estimate, encode_params(params), **fields))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted.

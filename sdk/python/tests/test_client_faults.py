@@ -50,7 +50,7 @@ def test_internal_client_errors_raise_unavailable(
                 raise AssertionError("the tool ran")
 
 
-@pytest.mark.parametrize("value", [float("nan"), object(), {1}, {(1, 2): 3}])
+@pytest.mark.parametrize("value", [float("nan"), object(), iter([1]), "\udcff"])
 def test_non_json_arguments_are_denied(node: FakeNode, session: Session, value: Any) -> None:
     with pytest.raises(Denied), session.call("a", {"x": value}):
         raise AssertionError("the tool ran")
