@@ -1,22 +1,31 @@
 """The authorization logic that all framework adapters share.
 
-An adapter connects an agent framework to Haltgate. It uses `Authorizer` to request a verdict before
-each tool runs, and to report the outcome afterward. A session is one run of an agent. A session is
-halted when an operator engages the kill switch for it, and its running tools should then stop.
+An adapter connects an agent framework to Haltgate. It names the tool with `tool_name`, validates
+the model's arguments with `Arguments`, and passes both to `Authorizer`. If the call is allowed, it
+receives an `Execution`, runs the tool once with exactly the execution's values, and reports the
+outcome.
+
+A session is one run of an agent. A session is halted when an operator engages the kill switch for
+it, and its running tools should then stop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, nullcontext
-from typing import Any
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterator, Mapping
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
+from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
+from haltgate._params import encode_params
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
-from haltgate.verdict import Denied
+from haltgate.verdict import ApprovalPending, Denied, Unavailable
 
 AnySession = Session | AsyncSession
 """A session of either client. An agent that is run synchronously needs a `Session`."""
@@ -28,6 +37,33 @@ Estimate = Money | Callable[[str, Mapping[str, Any]], Money | None]
 
 # How often a running async tool checks for a halt, in seconds.
 _HALT_POLL_INTERVAL = 0.25
+# How many edits by approvers one call follows. Each needs a human decision, so few are realistic.
+_MAX_EDITS = 4
+# The number of pending or paused calls that a session remembers. A forgotten call still fails
+# closed: it needs a new approval.
+_MAX_REMEMBERED_CALLS = 1_000
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where a call comes from, as far as the framework can tell."""
+
+    subagent: str | None = None
+    """The subagent that makes the call. Loop detection counts each subagent separately."""
+    owner: str | None = None
+    """The agent that the tool belongs to, if two agents can have different tools with one name."""
+    resume_key: Hashable = None
+    """An ID that stays the same when the framework resumes the call. See `Execution.paused`."""
+
+
+_NO_ORIGIN = Origin()
+
+
+class _Request(NamedTuple):
+    """A request that `Authorizer._authorize` needs its caller to send."""
+
+    call: AnyCall
+    is_reconfirmation: bool = False
 
 
 class Authorizer:
@@ -38,74 +74,328 @@ class Authorizer:
     Approvals are matched by tool and arguments instead (`follow_approval`).
 
     Denials are returned and not raised, because adapters pass them to the model as tool results.
+    A call whose arguments have no exact JSON form is denied. If `arguments` is a plain mapping, the
+    tool must receive it without validation.
     """
 
     def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None) -> None:
         self._session, self._estimate, self._wait = session, estimate, wait
+        # Applications often create a new adapter to resume a run, so this state is in the session.
+        self._memory: _Memory = vars(session).setdefault("_adapter_memory", _Memory())
 
-    def begin(self, tool: str, params: Mapping[str, Any]) -> Call | Denied:
-        """Returns an allowed call, which the caller must pass to `finish`, or the denial."""
-        try:
-            call = self._new_call(tool, params)
-            if isinstance(call, AsyncCall):
-                raise TypeError(
-                    f"{tool} did not run: a synchronous agent needs a session from Haltgate, "
-                    "not from AsyncHaltgate"
-                )
-            return call._begin()
-        except Denied as denied:
-            return denied
+    def begin(
+        self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
+    ) -> Execution | Denied:
+        """Returns an allowed execution, which the caller must `finish`, or the denial."""
+        with closing(self._authorize(tool, arguments, origin)) as steps:
+            try:
+                step = next(steps)
+                while not isinstance(step, Execution):
+                    if isinstance(step.call, AsyncCall):
+                        raise TypeError(
+                            f"{tool} did not run: a synchronous agent needs a session from "
+                            "Haltgate, not from AsyncHaltgate"
+                        )
+                    try:
+                        step.call._reconfirm() if step.is_reconfirmation else step.call._begin()
+                    except Denied as denied:
+                        step = steps.throw(denied)
+                    else:
+                        step = next(steps)
+                return step
+            except Denied as denied:
+                return denied
 
-    async def begin_async(self, tool: str, params: Mapping[str, Any]) -> AnyCall | Denied:
-        """Works like `begin` with either kind of session. A `Session` waits on a worker thread."""
-        try:
-            call = self._new_call(tool, params)
-            return await (call._begin() if isinstance(call, AsyncCall) else _begin_in_thread(call))
-        except Denied as denied:
-            return denied
+    async def begin_async(
+        self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
+    ) -> Execution | Denied:
+        """Works like `begin` with either kind of session, without blocking the event loop."""
+        with closing(self._authorize(tool, arguments, origin)) as steps:
+            try:
+                step = next(steps)
+                while not isinstance(step, Execution):
+                    try:
+                        await _send(step)
+                    except Denied as denied:
+                        step = steps.throw(denied)
+                    else:
+                        step = next(steps)
+                return step
+            except Denied as denied:
+                return denied
 
     @contextmanager
-    def call(self, tool: str, params: Mapping[str, Any]) -> Iterator[Call | Denied]:
-        """Yields an allowed call or the denial, and reports an allowed call on exit."""
-        call = self.begin(tool, params)
-        with nullcontext() if isinstance(call, Denied) else _finishing(call):
-            yield call
+    def call(
+        self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
+    ) -> Iterator[Execution | Denied]:
+        """Yields an allowed execution or the denial, and reports an execution on exit."""
+        execution = self.begin(tool, arguments, origin)
+        with nullcontext() if isinstance(execution, Denied) else execution.running():
+            yield execution
 
     @asynccontextmanager
     async def call_async(
-        self, tool: str, params: Mapping[str, Any]
-    ) -> AsyncIterator[AnyCall | Denied]:
+        self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
+    ) -> AsyncIterator[Execution | Denied]:
         """Works like `call`, and also cancels the block if the session is halted."""
-        call = await self.begin_async(tool, params)
-        if isinstance(call, Denied):
-            yield call
+        execution = await self.begin_async(tool, arguments, origin)
+        if isinstance(execution, Denied):
+            yield execution
             return
-        with _finishing(call):
+        with execution.running():
             async with _cancel_on_halt(self._session):
-                yield call
+                yield execution
 
-    def _new_call(self, tool: str, params: Mapping[str, Any]) -> AnyCall:
-        price = self._estimate(tool, params) if callable(self._estimate) else self._estimate
+    def _authorize(
+        self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin
+    ) -> Generator[_Request | Execution, None, None]:
+        """Yields the requests to send and finally the execution, or raises `Denied`.
+
+        The caller throws the denial of a request into this generator.
+        """
+        requested = arguments if isinstance(arguments, Arguments) else Arguments(arguments)
+        key = _CallKey(tool, requested.input_key(), origin.owner)
+        if paused := self._memory.take_paused(key, origin.resume_key):
+            try:
+                yield _Request(paused._call, is_reconfirmation=True)
+                if paused.matches(paused.values):
+                    yield Execution(paused._call, paused.arguments, requested, key, origin, self)
+            except Unavailable:
+                self._memory.keep_paused(paused)
+                raise
+            except Denied:
+                pass
+            # The approved call can no longer run, so it is authorized again like any other call.
+            paused.release()
+
+        # A retry must send the values that the approver saw, including generated ones.
+        pending = self._memory.take_pending(key)
+        is_retry = pending and pending.arguments.values.keys() == requested.values.keys()
+        current = pending.arguments if pending and is_retry else requested
+        for _ in range(_MAX_EDITS):
+            sent = canonical(current.values)
+            self._memory.refuse_if_pending_for_other_owner(key, sent)
+            call = self._new_call(tool, current.values, origin)
+            try:
+                yield _Request(call)
+            except ApprovalPending as denied:
+                approval = None if denied.verdict is None else denied.verdict.approval
+                expires_at = approval.expires_at if approval else None
+                self._memory.keep_pending(_Pending(key, current, sent, expires_at))
+                raise
+            except Unavailable:
+                if pending:
+                    self._memory.keep_pending(pending)
+                raise
+            try:
+                if call._is_edited:
+                    current = _edit(tool, current, call._encoded.values)
+                    is_authorized = current.has_json_form(call._encoded.values)
+                else:
+                    # Other code could have modified the objects while the call was waiting.
+                    is_authorized = canonical(current.values) == sent
+                execution = Execution(call, current, requested, key, origin, self)
+            except BaseException:
+                _report_not_started(call)
+                raise
+            if is_authorized:
+                yield execution
+            # Validation changed the approver's values, so the result needs a verdict of its own.
+            _report_not_started(call)
+        raise refusal(tool, "its arguments changed each time after they were authorized")
+
+    def _new_call(self, tool: str, values: Mapping[str, Any], origin: Origin) -> AnyCall:
+        price = self._estimate(tool, values) if callable(self._estimate) else self._estimate
         return self._session.call(
-            tool, params, estimate=price, wait=self._wait, follow_approval=True
+            tool,
+            values,
+            estimate=price,
+            wait=self._wait,
+            follow_approval=True,
+            subagent=origin.subagent,
         )
 
 
-def finish(call: AnyCall, error: BaseException | None = None) -> None:
-    """Reports the outcome that `call.done` set, or a failure if `error` is given."""
-    call._exit(error)
+class Execution:
+    """The permission to run a tool once, with `values`."""
+
+    def __init__(
+        self,
+        call: AnyCall,
+        arguments: Arguments,
+        requested: Arguments,
+        key: _CallKey,
+        origin: Origin,
+        authorizer: Authorizer,
+    ) -> None:
+        self.arguments = arguments
+        """The authorized arguments, including an approver's edits."""
+        self.params = encode_params(arguments.values).values
+        """The JSON form of `values`, which the cluster allowed."""
+        self.is_replaced = arguments is not requested
+        """Whether `arguments` is a different object from the one that the adapter supplied."""
+        self.done = call.done
+        """Sets the outcome. See `Call.done`."""
+        self._call, self._key, self._origin, self._memory = call, key, origin, authorizer._memory
+        self._allowed = canonical(arguments.values)
+        self._is_paused = self._is_finished = False
+        self._has_started = True
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The objects that the tool must receive, by parameter name. Do not validate them again."""
+        return self.arguments.values
+
+    def matches(self, values: Mapping[str, Any]) -> bool:
+        """Returns whether `values` are exactly the authorized arguments."""
+        try:
+            return canonical(values) == self._allowed
+        except Denied:
+            return False
+
+    def paused(self) -> None:
+        """Records that the tool has paused to ask its user a question, and will be run again.
+
+        A pause is free, and the resumed execution is authorized as a new call. However, the cluster
+        never gives an approval back. A call that used one therefore stays open in this process, and
+        is confirmed again when it is resumed with the same `Origin.resume_key` and arguments.
+        """
+        self._is_paused = True
+
+    def not_started(self) -> None:
+        """Records that the tool did not start, so that the call is not charged."""
+        self._has_started = False
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """Reports the outcome, or a failure if `error` is given. Later calls do nothing."""
+        if self._is_finished:
+            return
+        self._is_finished = True
+        verdict = self._call.verdict
+        was_approved = verdict is not None and verdict.reason.startswith("hitl_transition:")
+        if not self._has_started:
+            _report_not_started(self._call)
+        elif not self._is_paused:
+            self._call._exit(error)
+        elif was_approved and self._origin.resume_key is not None:
+            self._memory.keep_paused(self)
+        else:
+            self.release()
+
+    def release(self) -> None:
+        """Reports a paused call, which ends it."""
+        self._call.paused()
+        self._call._exit(None)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Runs the block in the call's span, and calls `finish` on exit."""
+        try:
+            with self._call._span.current():
+                yield
+        except BaseException as error:
+            self.finish(error)
+            raise
+        self.finish()
 
 
-@contextmanager
-def _finishing(call: AnyCall) -> Iterator[None]:
-    """Runs the block in the call's span, and reports the outcome on exit."""
+def finish(execution: Execution, error: BaseException | None = None) -> None:
+    """Calls `Execution.finish`."""
+    execution.finish(error)
+
+
+def refusal(tool: str, cause: str) -> Denied:
+    """Returns the denial of a call that the adapter itself refuses, for the given cause."""
+    message = f"{tool} did not run, because {cause}."
+    return Denied(message, reason="INVALID_REQUEST", model_message=message)
+
+
+def _edit(tool: str, arguments: Arguments, params: Mapping[str, Any]) -> Arguments:
+    """Applies an approver's edit, or raises `Denied` if the tool would not accept it."""
+    if arguments.has_json_form(params):
+        return arguments
     try:
-        with call._span.current():
-            yield
-    except BaseException as error:
-        finish(call, error)
-        raise
-    finish(call)
+        edited = arguments.with_edit(params)
+    except Exception as error:
+        # The text of a validation error can contain secret values, so the model does not get it.
+        raise refusal(tool, "the arguments that an approver edited are not valid") from error
+    if canonical(edited.values) == canonical(arguments.values):
+        raise refusal(tool, "the tool would ignore the change that an approver made")
+    return edited
+
+
+def _report_not_started(call: AnyCall) -> None:
+    call.not_started()
+    call._exit(None)
+
+
+class _CallKey(NamedTuple):
+    """What stays the same when a call is retried or resumed."""
+
+    tool: str
+    raw_arguments: str
+    owner: str | None
+
+
+class _Pending(NamedTuple):
+    """A call that is waiting for approval."""
+
+    key: _CallKey
+    arguments: Arguments
+    params: str
+    expires_at: str | None
+
+    def is_expired(self) -> bool:
+        # Times in UTC and in this format compare correctly as strings.
+        now = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
+        return self.expires_at is not None and self.expires_at < now
+
+
+class _Memory:
+    """The calls of one session that are expected to return. Each can be taken only once."""
+
+    def __init__(self) -> None:
+        self._pending: list[_Pending] = []
+        self._paused: list[Execution] = []
+        self._lock = threading.Lock()
+
+    def keep_pending(self, pending: _Pending) -> None:
+        with self._lock:
+            self._pending = [*self._pending, pending][-_MAX_REMEMBERED_CALLS:]
+
+    def take_pending(self, key: _CallKey) -> _Pending | None:
+        with self._lock:
+            self._pending = [each for each in self._pending if not each.is_expired()]
+            for index, pending in enumerate(self._pending):
+                if pending.key == key:
+                    return self._pending.pop(index)
+        return None
+
+    def refuse_if_pending_for_other_owner(self, key: _CallKey, params: str) -> None:
+        """Keeps a tool from using the approval of another agent's tool with the same name."""
+        for other in self._pending:
+            if (other.key.tool, other.params) == (
+                key.tool,
+                params,
+            ) and other.key.owner != key.owner:
+                raise refusal(
+                    key.tool,
+                    "another agent has asked for approval of a call with the same name and "
+                    "arguments. Retry after that call has run or its request has expired",
+                )
+
+    def keep_paused(self, execution: Execution) -> None:
+        with self._lock:
+            self._paused.append(execution)
+            if len(self._paused) > _MAX_REMEMBERED_CALLS:
+                self._paused.pop(0).release()
+
+    def take_paused(self, key: _CallKey, resume_key: Hashable) -> Execution | None:
+        with self._lock:
+            for index, execution in enumerate(self._paused):
+                if (execution._key, execution._origin.resume_key) == (key, resume_key):
+                    return self._paused.pop(index)
+        return None
 
 
 @asynccontextmanager
@@ -146,18 +436,26 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
         raise Denied(message, reason=reason, model_message=message) from error
 
 
+async def _send(request: _Request) -> None:
+    call = request.call
+    if isinstance(call, AsyncCall):
+        await (call._reconfirm() if request.is_reconfirmation else call._begin())
+    elif request.is_reconfirmation:
+        await asyncio.to_thread(call._reconfirm)
+    else:
+        await _begin_in_thread(call)
+
+
 async def _begin_in_thread(call: Call) -> Call:
     """Authorizes a synchronous call on a worker thread, so that the event loop is not blocked."""
     future = asyncio.ensure_future(asyncio.to_thread(call._begin))
     try:
         return await asyncio.shield(future)
-    except asyncio.CancelledError as error:
-        # Python unbinds `error` at the end of this block, before the callback runs.
-        cancellation = error
+    except asyncio.CancelledError:
 
         def report_canceled(completed: asyncio.Future[Call]) -> None:
             if not completed.exception():
-                finish(call, cancellation)
+                _report_not_started(call)
 
         # The thread cannot be canceled. If it obtains an ALLOW, that call must still be reported.
         future.add_done_callback(report_canceled)

@@ -34,11 +34,14 @@ RULES = """
 agents = ["*"]
 approval_ttl_seconds = {seconds}
 max_repeat_calls = 0
+pause_scope = "call"
 rules = [
   {{ id = "banned", effect = "deny", tools = ["banned", "*.banned"] }},
-  {{ id = "gated", effect = "ask", tools = ["gated", "*.gated"] }},
+  {{ id = "gated", effect = "ask", tools = ["gated*", "*.gated*"] }},
+  {{ id = "refund", effect = "deny", tools = ["refund", "*.refund"], expr = "{large}" }},
 ]
 """
+LARGE_AMOUNT = "has(args.amount) && args.amount > 100"
 
 
 class FakeCluster:
@@ -53,6 +56,8 @@ class FakeCluster:
         # parameters, "id" is the call's request ID, and "successor" is the edited parameters, if
         # any. "status" is "pending", then the decision, and "consumed" once the call is allowed.
         self._approvals: dict[str, dict[str, Any]] = {}
+        # The IDs of the calls that used an approval. A repeated request gets the same verdict.
+        self._approved_calls: dict[str, ScriptedVerdict] = {}
         self._halted: set[str] = set()
         self._session_count = 0
         self._lock = threading.Lock()
@@ -70,6 +75,8 @@ class FakeCluster:
             if not request.path.endswith("/calls"):
                 return _json_response({"session": "ses", "halted": False, "halt_reason": None})
             verdict = self._evaluate(resource_id, request.id, json.loads(request.body))
+            if verdict["verdict"] == "ALLOW" and verdict["reason"].startswith("hitl_transition:"):
+                self._approved_calls[request.id] = verdict
             return _verdict_response(request.id, resource_id, verdict)
 
     def decide(self, approval: str, decision: str) -> None:
@@ -83,9 +90,13 @@ class FakeCluster:
         """Returns the verdict that a real node with `RULES` would return for a call."""
         if session in self._halted:
             return deny("run_halted:session")
+        if request_id in self._approved_calls:
+            return self._approved_calls[request_id]
         # Remove any prefix from the tool's name, as in `mcp.conformance.gated`.
         tool = body["tool"].rpartition(".")[2]
-        if tool != "gated":
+        if tool == "refund" and body["params"].get("amount", 0) > 100:
+            return deny("policy:refund")
+        if not tool.lower().startswith("gated"):
             return deny("policy:banned") if tool == "banned" else allow()
         call = [session, body["tool"], body["params"]]
         for approval_id, approval in self._approvals.items():
@@ -153,7 +164,7 @@ class RealCluster:
 
     def _put_guard(self, name: str, seconds: int) -> str:
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:
-            file.write(RULES.format(seconds=seconds))
+            file.write(RULES.format(seconds=seconds, large=LARGE_AMOUNT))
             file.flush()
             self._cli("admin", "guard", "put", f"org/acme/guard/{name}", file.name)
         return name
