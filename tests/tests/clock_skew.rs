@@ -311,6 +311,7 @@ async fn agent(mut client: Client) -> SimResult {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             model: None,
             tokens: None,
         });

@@ -92,6 +92,8 @@ pub struct Usage<'f> {
     pub tokens_cached: u64,
     /// The charges to meter periods that ended while the call was running.
     pub closed_periods: Vec<String>,
+    /// How far the tool ran, if it was not completed.
+    pub execution: Option<Execution>,
 }
 
 decision::string_enum! {
@@ -106,6 +108,16 @@ decision::string_enum! {
         2 Held "held",
         /// The hold expired before the agent reported a cost.
         3 Expired "expired",
+    }
+
+    /// How far the tool of an allowed call ran, according to the agent.
+    pub enum Execution {
+        /// The tool ran until it returned a result or failed.
+        0 Completed "completed",
+        /// The tool never started.
+        1 NotStarted "not_started",
+        /// The tool suspended itself and will be called again.
+        2 Paused "paused",
     }
 }
 
@@ -202,6 +214,7 @@ maps! {
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
+        9 execution,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

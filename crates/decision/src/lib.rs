@@ -127,8 +127,8 @@ pub use session_labels::Labels;
 pub use value::calendar_period::Period;
 pub use value::digest::{Digest, hex, unhex};
 pub use value::id::{
-    AgentId, ApprovalId, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName, OrganizationId,
-    RequestId, RuleId, SessionId, SessionKey, ToolName,
+    AgentId, ApprovalId, AttemptToken, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName,
+    OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
 pub use value::money::{Limit, NanoUsd, PerBillion};
 pub use value::time::{DurationNs, Timestamp};

@@ -12,7 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use wire::validate::{PAIR_KEY_BYTES_MAX, PAIR_VALUE_BYTES_MAX, PAIRS_MAX};
 
-use crate::routes::{approvals, calls, events, sessions, tickets};
+use crate::routes::{approvals, calls, events, outcomes, sessions, tickets};
 use crate::rpc_client::RpcClient;
 
 #[derive(utoipa::OpenApi)]
@@ -190,8 +190,8 @@ pub fn documented_routes() -> OpenApiRouter<RpcClient> {
     OpenApiRouter::with_openapi(ApiDoc::openapi())
         .routes(routes!(calls::decide_call))
         .routes(routes!(calls::decide_session_call))
-        .routes(routes!(calls::report_outcome))
-        .routes(routes!(calls::report_session_outcome))
+        .routes(routes!(outcomes::report_outcome))
+        .routes(routes!(outcomes::report_session_outcome))
         .routes(routes!(sessions::open_session))
         .routes(routes!(sessions::get_session))
         .routes(routes!(sessions::heartbeat))

@@ -15,6 +15,7 @@ use tonic::client::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::util::BoxCloneSyncService;
+use wire::proto::shackle::v1::PostExecNotification;
 use wire::rpc::{ServerStreaming, Unary};
 use wire::{RpcError, ValidationError};
 
@@ -81,10 +82,21 @@ impl CallerClient {
     /// # Errors
     /// Returns the RPC's error.
     pub async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
+        into_message(self.unary(message).await)
+    }
+
+    /// Reports the outcome of a call, and returns the warnings about its fields.
+    pub(crate) async fn report(&self, report: PostExecNotification) -> Result<Vec<String>, RpcError> {
+        let response = self.unary(report).await;
+        let response = response.map_err(|status| RpcError::from_status(&status))?;
+        Ok(wire::agent::report::warnings(response.metadata()))
+    }
+
+    async fn unary<M: Unary>(&self, message: M) -> Result<tonic::Response<M::Reply>, Status> {
         let mut grpc = self.ready().await;
         let path = PathAndQuery::from_static(M::RPC.route());
         let codec = ProstCodec::<M, M::Reply>::default();
-        into_message(grpc.unary(self.request(message), path, codec).await)
+        grpc.unary(self.request(message), path, codec).await
     }
 
     /// Calls a server-streaming RPC.

@@ -14,7 +14,7 @@ use decision::{
     decide,
 };
 
-use crate::command::{Params, PostExec, PreExec, Principal};
+use crate::command::{Execution, Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
 use crate::step::counters_and_breaker::{
     count_allowed_call, record_loop_denial, record_outcome, warnings_exhausted,
@@ -71,6 +71,7 @@ impl<'g> BreakerSimulator<'g> {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             model: None,
             tokens: None,
         };
@@ -108,6 +109,8 @@ impl<'g> BreakerSimulator<'g> {
             call: None,
             labels: None,
             usage: None,
+            execution: Execution::Completed,
+            attempt: None,
         };
         record_outcome(&mut self.session, &report);
     }

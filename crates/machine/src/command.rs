@@ -22,13 +22,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use audit::Seal;
+pub use audit::facts::Execution;
 use audit::facts::Software;
 use audit::guard_bundle::Bundle;
 use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
-    AgentId, ApprovalId, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName, NanoUsd, Number,
-    OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
+    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName,
+    NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
 };
 pub use decision::{HaltMode, Limit};
 use minicbor::bytes::ByteArray;
@@ -255,6 +256,8 @@ decision::stored! {
         11 numbers: Vec<Number>,
         /// The results of evaluating policy rules against the parameters, if any guard has rules.
         12 rules: Option<RuleFacts>,
+        /// The caller's token for this attempt to execute the call.
+        13 attempt: Option<AttemptToken>,
         /// Whether to use an approval that this session already has for the same tool and
         /// parameters. This is for callers that cannot remember an approval ID.
         15 follow_approval: bool,
@@ -347,6 +350,10 @@ decision::stored! {
         13 labels: Option<BTreeSet<Keyword>>,
         /// Further usage details for meters and the audit log.
         14 usage: Option<Usage>,
+        /// How far the tool ran. `success` has a meaning only if it was completed.
+        15 execution: Execution,
+        /// The token of the attempt that this report describes.
+        16 attempt: Option<AttemptToken>,
     }
 
     /// Usage details of a call, apart from its cost.

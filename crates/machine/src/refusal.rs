@@ -202,8 +202,6 @@ decision::stored! {
         4 TooManyEntries(String, usize),
         #[error("a partial cost report requires a request_id, so that a retry is not charged twice")]
         5 PartialWithoutRequestId,
-        #[error("label {0} is not defined by any guard of this session")]
-        6 UnknownLabel(Keyword),
         #[error("cannot approve the call with modified parameters: the nonce given for the modified call (the field successor.nonce) was already used in this session; choose a new nonce, or omit the field")]
         7 SuccessorNonceUsed,
         #[error("failed to generate a unique session ID; retry the registration")]
@@ -216,8 +214,6 @@ decision::stored! {
         11 AdjustmentOutOfRange(AccountId),
         #[error("granting this amount would make the account's budget limit too large")]
         12 GrantOverflow,
-        #[error("the reported cost would make the spend of one of the call's budget accounts negative or too large")]
-        13 SettlementOutOfRange,
         #[error("cannot allocate budget from {0}, because that account is not the organization or an ancestor of the guard {1}")]
         14 SourceNotAncestor(AccountId, GuardId),
         #[error("meter.{} {}", .0.field(), .0)]
@@ -303,6 +299,8 @@ decision::stored! {
         5 Halt(Scope),
         #[error("identity {0} is not revoked")]
         6 Revocation(String),
+        #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
+        90 Call,
     }
 
     /// The part of the current state that prevents a command.
@@ -337,8 +335,6 @@ decision::stored! {
         12 UnknownCallRequest(RequestId),
         #[error("cannot report the cost of call {0}, because no call with that number was allowed in this session")]
         13 CallNotAllowed(u64),
-        #[error("cannot accept a partial cost report for call {0}, because its budget reservation has expired; send the final report")]
-        14 HoldExpired(u64),
         #[error("call {0} has reached the limit of {1} partial cost reports; send the final report")]
         15 TooManyPartials(u64, usize),
         #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]

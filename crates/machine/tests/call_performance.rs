@@ -165,6 +165,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     })

@@ -156,6 +156,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     })

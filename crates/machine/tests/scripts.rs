@@ -23,13 +23,13 @@ use approvals::console_command;
 use audit::chain::follows;
 use audit::{ChainHead, Entry, seal};
 use decision::{
-    AgentId, ApprovalId, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId, SessionId,
-    SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, AttemptToken, CredentialId, Digest, GuardId, Number, OrganizationId, RequestId,
+    SessionId, SessionKey, Timestamp, ToolName,
 };
 use goldenscript::{ArgumentConsumer, Command as Line, Context};
 use machine::command::{
-    AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Init, IssueCredential, Params,
-    PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
+    AdvanceChannelCursor, AgentPattern, ControlSession, EndSession, Engage, Execution, Init, IssueCredential,
+    Params, PostExec, PreExec, Principal, PutGuard, RecordAuthFailure, RecordHeartbeats, Redeem, Register,
     RegisterKey, Release, Request, ResetLatch, RetireKey, RevokeCredential, SessionAction, SetRevocation,
     Usage,
 };
@@ -336,6 +336,7 @@ impl Script {
                 .transpose()?,
             session,
             follow_approval: flag(args, "follow")?,
+            attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
         })
@@ -366,6 +367,9 @@ impl Script {
                 tokens_cached: number(args, "cached", 0)?,
             }),
             labels: None,
+            execution: Execution::from_name(args.take_key("execution").unwrap_or("completed"))
+                .ok_or("unknown `execution` value")?,
+            attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
         })
     }
 
@@ -590,6 +594,7 @@ impl Script {
                 numbers: Vec::new(),
                 rules: None,
                 follow_approval: false,
+                attempt: None,
                 model: None,
                 tokens: None,
             });
@@ -608,6 +613,8 @@ impl Script {
                 result: None,
                 call: None,
                 usage: None,
+                execution: Execution::Completed,
+                attempt: None,
                 labels: None,
             });
             let commands = if settle { vec![call, report] } else { vec![call] };

@@ -232,6 +232,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     };
@@ -481,6 +482,8 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         approval: Some(approval_id.clone()),
         ticket: None,
         labels_added: false,
+        attempt: None,
+        allowed_under: None,
     };
     rows.insert(Key::Call(session_id(), 1), Row::Call(Box::new(stored)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

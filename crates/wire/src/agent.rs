@@ -13,19 +13,19 @@
 //! match.
 
 pub mod labels;
+pub mod report;
 pub mod session;
 pub mod ticket;
 
 use std::collections::HashMap;
 
 use audit::facts::Software;
-use decision::breaker::session_limits::has_error_signal;
 use decision::params::json::Value;
 use decision::{
-    AgentId, ApprovalId, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason, RequestId,
+    AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason,
     SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
-use machine::command::{AgentPattern, EndSession, Params, PostExec, PreExec, Principal, Register, Usage};
+use machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
 use machine::reply::{Registered, VerdictReply};
 use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
@@ -37,16 +37,11 @@ use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::protocol_version::{Version, negotiate};
 use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
-use crate::validate::{
-    ValidationError, bounded, bounded_pairs, id, is_visible, optional, reject, visible_name,
-};
+use crate::validate::{ValidationError, bounded_pairs, id, is_visible, optional, reject, visible_name};
 
 /// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
 /// digest.
 pub const PARAMS_BYTES_MAX: usize = 64 * 1024;
-/// The maximum length of a reported `error_message`, in bytes. The message is searched for known
-/// error patterns and then discarded.
-pub const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -216,6 +211,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
+        attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
@@ -288,121 +284,6 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
         numbers: inspected.numbers(),
         value: inspected.value,
     })
-}
-
-/// Parses a PostExec report, in which an agent reports the outcome and cost of a call. The error
-/// message is searched for known error patterns and then discarded.
-///
-/// # Errors
-/// Fails if a field is invalid, or if a partial report has no request ID.
-pub fn post_exec(
-    message: &proto::PostExecNotification,
-    caller: Principal,
-) -> Result<PostExec, ValidationError> {
-    let session = session_id(&message.session_id)?;
-    // A report identifies its call either by the call's request ID or by its number.
-    let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
-    if call.is_none() {
-        above_zero("call_number", message.call_number)?;
-    } else if message.call_number > 0 {
-        return reject("call_request_id", "must be empty if call_number is set");
-    }
-    let reported = money::amount(
-        "actual_cost_usd",
-        message.actual_cost_usd,
-        "actual_cost_nanos",
-        message.actual_cost_nanos,
-    )?;
-    // `cost_known` is a Haltgate extension, because SP/1.0 cannot distinguish an unknown cost from
-    // zero. If it is absent and no cost is reported, the state machine computes the cost from the
-    // token counts and the model's prices. Without token counts, it charges the amount that was
-    // reserved.
-    // `model` is the model whose prices to use, so it is set only if `cost_known` is absent.
-    let (actual, model) = match message.cost_known {
-        Some(false) => (None, None),
-        Some(true) => (Some(reported.unwrap_or(NanoUsd::ZERO)), None),
-        None => (reported, Some(message.model_used.clone())),
-    };
-    let error_message = &message.error_message;
-    bounded("error_message", error_message, 0, ERROR_MESSAGE_BYTES_MAX)?;
-    let usage = usage(message)?;
-    let result = Digest::from_slice(&message.result_hash);
-    if result.is_none() && !message.result_hash.is_empty() {
-        return reject("result_hash", "must be a SHA-256 digest of 32 bytes, or empty");
-    }
-    let error_signal = has_error_signal(error_message);
-    let request = optional_request(&message.request_id, || {
-        report_fingerprint(message, actual, error_signal, call.as_ref())
-    })?;
-    if message.partial && request.is_none() {
-        return reject(
-            "request_id",
-            "is required for a partial cost report, so that a retry is not charged twice",
-        );
-    }
-    Ok(PostExec {
-        by: caller,
-        session,
-        call_number: message.call_number,
-        actual,
-        success: message.success,
-        error_signal,
-        partial: message.partial,
-        request,
-        tokens_in: message.tokens_in,
-        tokens_out: message.tokens_out,
-        model,
-        result,
-        call,
-        labels: Some(labels::parse_labels(&message.labels)?).filter(|labels| !labels.is_empty()),
-        usage,
-    })
-}
-
-fn usage(message: &proto::PostExecNotification) -> Result<Option<Usage>, ValidationError> {
-    if message.tokens_cached > message.tokens_in {
-        return reject("tokens_cached", "must not exceed tokens_in");
-    }
-    let usage = Usage {
-        tokens_cached: message.tokens_cached,
-        model: optional_name("model_used", &message.model_used)?.unwrap_or_default(),
-        duration_ms: u64::try_from(message.duration_ms)
-            .map_err(|_| ValidationError::new("duration_ms", "must be 0 or more"))?,
-    };
-    Ok((usage != Usage::default()).then_some(usage))
-}
-
-/// Computes the fingerprint that a retry of a report must match.
-fn report_fingerprint(
-    message: &proto::PostExecNotification,
-    actual: Option<NanoUsd>,
-    error_signal: bool,
-    call: Option<&RequestId>,
-) -> Fingerprint {
-    let mut fingerprint = Fingerprint::new("post_exec")
-        .number(message.call_number)
-        .amount(actual)
-        .flag(message.success)
-        .flag(error_signal)
-        .flag(message.partial)
-        .number(message.tokens_in)
-        .number(message.tokens_out)
-        .text(&message.model_used)
-        .bytes(&message.result_hash)
-        .optional_text("labels", &message.labels.join(" "));
-    if message.tokens_cached > 0 {
-        fingerprint = fingerprint.text("tokens_cached").number(message.tokens_cached);
-    }
-    // `actual` is `None` in two cases: the cost must be computed from the token counts, or the
-    // agent declared the cost unknown. The two are charged differently, so their fingerprints must
-    // differ.
-    if message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0) {
-        fingerprint = fingerprint.text("unpriced");
-    }
-    match call {
-        Some(call) => fingerprint.text(call.as_str()),
-        None => fingerprint,
-    }
 }
 
 /// A validated heartbeat.

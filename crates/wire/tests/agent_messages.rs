@@ -174,7 +174,7 @@ fn estimate_is_read_from_either_unit() {
 }
 
 #[test]
-fn invalid_doubles_are_rejected_in_every_field() {
+fn invalid_doubles_are_rejected_in_estimates_and_heartbeats() {
     for usd in INVALID_AMOUNTS {
         let request = proto::PreExecRequest {
             estimated_cost_usd: usd,
@@ -183,25 +183,6 @@ fn invalid_doubles_are_rejected_in_every_field() {
         assert_eq!(
             agent::pre_exec(&request, bot()).unwrap_err().field,
             "estimated_cost_usd",
-            "{usd:e}"
-        );
-
-        let reported = proto::PostExecNotification {
-            actual_cost_usd: usd,
-            ..report()
-        };
-        assert_eq!(
-            agent::post_exec(&reported, bot()).unwrap_err().field,
-            "actual_cost_usd",
-            "{usd:e}"
-        );
-        let unknown_cost = proto::PostExecNotification {
-            cost_known: Some(false),
-            ..reported
-        };
-        assert_eq!(
-            agent::post_exec(&unknown_cost, bot()).unwrap_err().field,
-            "actual_cost_usd",
             "{usd:e}"
         );
 
@@ -373,7 +354,7 @@ fn reported_cost_depends_on_cost_known() {
             tokens_in,
             ..report()
         };
-        let parsed = agent::post_exec(&message, bot()).unwrap();
+        let parsed = agent::report::parse(&message, bot()).unwrap().report;
         assert_eq!(
             parsed.actual,
             expected.map(NanoUsd::new),
@@ -386,26 +367,24 @@ fn reported_cost_depends_on_cost_known() {
 
 #[test]
 fn malformed_post_exec_reports_invalid_field() {
-    let rows: [(&str, Change<proto::PostExecNotification>); 10] = [
+    let rows: [(&str, Change<proto::PostExecNotification>); 5] = [
         ("session_id", |report| report.session_id = String::new()),
         ("call_number", |report| report.call_number = 0),
-        ("actual_cost_nanos", |report| report.actual_cost_nanos = Some(-1)),
-        ("actual_cost_nanos", |report| {
-            report.actual_cost_usd = 0.1;
-            report.actual_cost_nanos = Some(0);
+        ("attempt", |report| {
+            report.set_execution(proto::Execution::NotStarted);
+            report.attempt = "a b".to_owned();
         }),
-        ("error_message", |report| report.error_message = "e".repeat(4_097)),
-        ("model_used", |report| report.model_used = "m".repeat(257)),
-        ("duration_ms", |report| report.duration_ms = -1),
-        ("result_hash", |report| report.result_hash = vec![0; 31]),
-        ("request_id", |report| report.request_id = "a b".to_owned()),
+        ("request_id", |report| {
+            report.partial = true;
+            report.request_id = "a b".to_owned();
+        }),
         // A partial report needs a request ID.
         ("request_id", |report| report.partial = true),
     ];
     for (field, change) in rows {
         let mut message = report();
         change(&mut message);
-        let invalid = agent::post_exec(&message, bot()).unwrap_err();
+        let invalid = agent::report::parse(&message, bot()).unwrap_err();
         assert_eq!(invalid.field, field, "{invalid}");
     }
     let partial = proto::PostExecNotification {
@@ -413,12 +392,72 @@ fn malformed_post_exec_reports_invalid_field() {
         request_id: "r".into(),
         ..report()
     };
-    assert!(agent::post_exec(&partial, bot()).unwrap().partial);
+    assert!(agent::report::parse(&partial, bot()).unwrap().report.partial);
     let failed = proto::PostExecNotification {
         error_message: "HTTP 503 from upstream".into(),
         ..report()
     };
-    assert!(agent::post_exec(&failed, bot()).unwrap().error_signal);
+    assert!(agent::report::parse(&failed, bot()).unwrap().report.error_signal);
+}
+
+#[test]
+fn invalid_report_field_gives_a_warning_and_keeps_the_cost() {
+    let rows: [(&str, Change<proto::PostExecNotification>); 12] = [
+        ("actual_cost_usd", |report| report.actual_cost_usd = f64::NAN),
+        ("actual_cost_nanos", |report| report.actual_cost_usd = 0.1),
+        ("tokens_cached", |report| report.tokens_cached = 12_000),
+        ("model_used", |report| report.model_used = "é".repeat(300)),
+        ("model_used", |report| report.model_used = "a\nb".to_owned()),
+        ("duration_ms", |report| report.duration_ms = -1),
+        ("result_hash", |report| report.result_hash = vec![0; 31]),
+        ("request_id", |report| report.request_id = "a b".to_owned()),
+        ("attempt", |report| report.attempt = "a b".to_owned()),
+        ("execution", |report| report.execution = 9),
+        ("call_number", |report| report.call_request_id = "c".to_owned()),
+        ("labels", |report| {
+            report.labels.insert(0, "Not a label".to_owned())
+        }),
+    ];
+    for (field, change) in rows {
+        let mut message = proto::PostExecNotification {
+            actual_cost_nanos: Some(5_000_000_000),
+            labels: vec!["untrusted".to_owned()],
+            error_message: "é".repeat(5_000),
+            ..report()
+        };
+        change(&mut message);
+        let parsed = agent::report::parse(&message, bot()).unwrap();
+        let fields: Vec<_> = parsed.warnings.iter().map(|warning| &*warning.field).collect();
+        assert_eq!(fields, [field]);
+        assert_eq!(parsed.report.actual, Some(NanoUsd::new(5_000_000_000)), "{field}");
+        assert!(parsed.report.labels.unwrap().contains("untrusted"), "{field}");
+    }
+}
+
+#[test]
+fn invalid_reported_cost_is_never_read_as_zero() {
+    for (usd, nanos, expected) in [
+        (f64::NAN, None, None),
+        (f64::INFINITY, None, None),
+        (-1.0, None, None),
+        (0.0, Some(-1), None),
+        (1e-12, None, Some(1)),
+        (1e300, None, Some(i64::MAX)),
+    ] {
+        let message = proto::PostExecNotification {
+            actual_cost_usd: usd,
+            actual_cost_nanos: nanos,
+            cost_known: Some(true),
+            ..report()
+        };
+        let parsed = agent::report::parse(&message, bot()).unwrap();
+        assert_eq!(
+            parsed.report.actual,
+            expected.map(NanoUsd::new),
+            "{usd} {nanos:?}"
+        );
+        assert_eq!(parsed.warnings.len(), 1, "{usd} {nanos:?}");
+    }
 }
 
 #[test]

@@ -226,6 +226,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.estimated_tokens = 1
             }),
             ("model", Changed, |message| message.model = text("large")),
+            ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );
 
@@ -236,7 +237,13 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
         ..Default::default()
     };
-    let request = |message: &_| agent::post_exec(message, caller()).unwrap().request.unwrap();
+    let request = |message: &_| {
+        agent::report::parse(message, caller())
+            .unwrap()
+            .report
+            .request
+            .unwrap()
+    };
     check_fields(
         unchecked,
         "PostExecNotification",
@@ -251,6 +258,10 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.actual_cost_usd = 1.0
             }),
             ("success", Changed, |message| message.success = true),
+            ("attempt", Changed, |message| message.attempt = text("a")),
+            ("execution", Changed, |message| {
+                message.set_execution(proto::Execution::Paused)
+            }),
             // Only the presence of a known error pattern, such as "timeout", affects the
             // fingerprint.
             ("error_message", Unchanged, |message| {

@@ -234,6 +234,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     })
@@ -274,6 +275,8 @@ async fn settle(client: &mut Client, by: &Principal, session: &SessionId, number
         result: None,
         call: None,
         usage: None,
+        execution: machine::command::Execution::Completed,
+        attempt: None,
         labels: None,
     });
     client.send_with_retry(&report, FAULT_PHASE).await;

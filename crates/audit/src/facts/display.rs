@@ -10,7 +10,7 @@ use decision::{
     RuleSet, Signals, Status, Terminal, Transition,
 };
 
-use super::CostSource;
+use super::{CostSource, Execution};
 
 /// Formats a fact's value for display to a user.
 pub(super) trait Describe {
@@ -43,7 +43,7 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
-    CostSource => |value| value;
+    CostSource, Execution => |value| value;
     // The policy rules that matched, and those that could not be evaluated.
     Hits => |value| match value.unevaluable {
         0 => indexes(value.matching),

@@ -95,7 +95,8 @@ macro_rules! method {
                 let to_status = |failure| self.0.cluster.status(failure);
                 let (ctx, permit) = self.admit(&request, Rpc::$rpc, $streams).map_err(to_status)?;
                 let response = service::$file::$function(&self.0, &ctx, request.into_inner()).await;
-                let mut response = Response::new(response.map_err(to_status)?);
+                // A handler returns either the message, or a response that also has metadata.
+                let mut response = Response::<$response>::from(response.map_err(to_status)?);
                 // The middleware moves the permit into the response body.
                 response.extensions_mut().insert(permit);
                 Ok(response)

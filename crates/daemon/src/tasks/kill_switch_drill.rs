@@ -246,6 +246,7 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     })

@@ -103,7 +103,7 @@ impl OfflineSession {
                 success: true,
                 ..Default::default()
             };
-            self.apply(agent::post_exec(&report, self.by.clone())?)?;
+            self.apply(agent::report::parse(&report, self.by.clone())?.report)?;
         }
         Ok((agent::pre_exec_response(&reply), signals))
     }

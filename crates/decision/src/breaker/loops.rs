@@ -310,6 +310,20 @@ impl LoopState {
         (self.consecutive_repeats, self.unreported, self.failures) = (0, 0, 0);
     }
 
+    /// Removes the call with this number from the history, because its tool paused or never
+    /// started.
+    pub fn forget_call(&mut self, number: u64) {
+        self.unreported = 0;
+        if let Some(index) = self.history.iter().position(|past| past.number == number) {
+            // The count covers the latest calls, so it includes this one only if it is among them.
+            let later_calls = self.history.len().saturating_sub(index.saturating_add(1));
+            if u32::try_from(later_calls).is_ok_and(|later| later < self.consecutive_repeats) {
+                self.consecutive_repeats = self.consecutive_repeats.saturating_sub(1);
+            }
+            self.history.remove(index);
+        }
+    }
+
     /// Records the final outcome of the call with this number.
     pub fn record_outcome(&mut self, number: u64, failed: bool, result: Option<Digest>) {
         self.unreported = 0;

@@ -117,6 +117,11 @@ id!(
     RequestId, "request_id", 64, "1 to 64 visible ASCII characters", is_visible
 );
 id!(
+    /// Identifies one attempt of a client to execute a call. The client repeats it on its own
+    /// retries, so the cluster can tell them from those of another process.
+    AttemptToken, "attempt", 64, "1 to 64 visible ASCII characters", is_visible
+);
+id!(
     /// A name that an agent chooses for one of its runs. Registering with the same key returns the
     /// same session.
     SessionKey, "session_key", 128, "1 to 128 visible ASCII characters", is_visible

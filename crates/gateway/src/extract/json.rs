@@ -1,11 +1,15 @@
-//! Strict parsing of JSON request bodies, and middleware that rejects encoded bodies.
+//! Parsing of JSON request bodies, and middleware that rejects encoded bodies.
+
+use std::collections::BTreeMap;
+use std::fmt;
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use serde::de::DeserializeOwned;
+use serde::de::{self, DeserializeOwned, Deserializer as _, Visitor};
+use serde_json::value::RawValue;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::problem_details::Problem;
@@ -18,13 +22,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        let body = Bytes::from_request(request, state).await;
-        let bytes = body.map_err(|rejection| match rejection.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => {
-                RpcError::new(Code::MessageTooLarge, "the request body is too large")
-            }
-            _ => RpcError::new(Code::InvalidRequest, rejection.body_text()),
-        })?;
+        let bytes = read_body(request, state).await?;
         // Serde would otherwise accept an array and assign its items to the struct's fields by
         // position.
         if bytes.trim_ascii_start().first().is_some_and(|byte| *byte != b'{') {
@@ -35,6 +33,52 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let parsed = serde_json::from_slice(text).map(Self);
         parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
+}
+
+/// Extracts the members of a JSON object without interpreting their values, so that one invalid
+/// value does not fail the request. Invalid UTF-8 is replaced.
+#[derive(Debug)]
+pub struct LenientBody(pub BTreeMap<String, Box<RawValue>>);
+
+impl<S: Send + Sync> FromRequest<S> for LenientBody {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+        let bytes = read_body(request, state).await?;
+        let parsed = serde_json::from_str(&String::from_utf8_lossy(&bytes)).map(Self);
+        parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
+    }
+}
+
+/// Decodes a JSON string, or returns `None` for any other value. An unpaired surrogate is replaced,
+/// because clients produce one when they truncate text in the middle of a character.
+pub fn lossy_string(raw: &RawValue) -> Option<String> {
+    struct LossyVisitor;
+
+    impl Visitor<'_> for LossyVisitor {
+        type Value = String;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a string")
+        }
+
+        fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<String, E> {
+            Ok(String::from_utf8_lossy(bytes).into_owned())
+        }
+    }
+
+    let mut deserializer = serde_json::Deserializer::from_str(raw.get());
+    deserializer.deserialize_bytes(LossyVisitor).ok()
+}
+
+async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, RpcError> {
+    let body = Bytes::from_request(request, state).await;
+    body.map_err(|rejection| match rejection.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => {
+            RpcError::new(Code::MessageTooLarge, "the request body is too large")
+        }
+        _ => RpcError::new(Code::InvalidRequest, rejection.body_text()),
+    })
 }
 
 /// Middleware that rejects unsupported content and transfer encodings.

@@ -1,4 +1,4 @@
-//! Decides tool calls and records their outcomes, by forwarding to the PreExec and PostExec RPCs.
+//! Decides tool calls, by forwarding to the PreExec RPC.
 //!
 //! The verdict for a call is ALLOW, DENY or HITL, which means that an approver must decide. If the
 //! approver edits the arguments, the edited call is the *successor*. An ALLOW reserves part of the
@@ -43,7 +43,7 @@ pub struct Call {
     /// bytes that are sent.
     #[schema(value_type = serde_json::Value)]
     params: Box<RawValue>,
-    /// The estimated cost of the call.
+    /// The estimated cost of the call. It cannot lower a price that a guard lists for the tool.
     estimate: Option<Price>,
     #[serde(default)]
     estimated_tokens: Count,
@@ -63,6 +63,11 @@ pub struct Call {
     /// can be used once.
     #[serde(default)]
     follow_approval: bool,
+    /// A random token (1 to 64 visible ASCII characters) for this attempt to execute the call.
+    /// Repeat it on your own retries, and use a new one after a restart. It determines `replayed`
+    /// in the response.
+    #[serde(default)]
+    attempt: String,
     /// The call's number within the session. If it is omitted, the cluster assigns the next number.
     #[serde(default)]
     call_number: Count,
@@ -117,13 +122,14 @@ impl Call {
             estimated_tokens: self.estimated_tokens.0,
             model: self.model,
             follow_approval: self.follow_approval,
+            attempt: self.attempt,
             ..proto::PreExecRequest::default()
         }
     }
 }
 
-/// The decision about a tool call. Run the tool only if `verdict` is exactly `ALLOW` and
-/// `request_id` matches the `Idempotency-Key` that you sent.
+/// The decision about a tool call. Run the tool only if `verdict` is exactly `ALLOW`, `replayed` is
+/// false, and `request_id` matches the `Idempotency-Key` that you sent.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Decision {
     /// `ALLOW`, `DENY`, or `HITL` (human approval is required).
@@ -141,7 +147,9 @@ pub struct Decision {
     /// The `Idempotency-Key` of the request.
     pub request_id: String,
     /// Whether this is the stored response to an earlier request with the same `Idempotency-Key`.
-    replayed: bool,
+    /// On an `ALLOW`, it is false if that request had the same `attempt`. If it is true, another
+    /// attempt may already have run the tool.
+    pub replayed: bool,
     pub approval: Option<Pending>,
     successor: Option<Successor>,
     /// The remaining budget, or null if it is unlimited.
@@ -172,68 +180,6 @@ pub struct Budget {
     remaining: Amount,
     #[schema(value_type = String)]
     remaining_nanos: String,
-}
-
-/// The outcome of an allowed call.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Outcome {
-    /// Whether the tool succeeded.
-    ok: bool,
-    /// The error message, with at most 4,096 bytes.
-    #[serde(default)]
-    #[schema(max_length = 4096)]
-    error: String,
-    /// The actual cost. If it is omitted, the amount of the hold is charged.
-    cost: Option<Price>,
-    #[serde(default)]
-    tokens_in: Count,
-    #[serde(default)]
-    tokens_out: Count,
-    /// How many of `tokens_in` were read from a cache.
-    #[serde(default)]
-    tokens_cached: Count,
-    #[serde(default)]
-    model: String,
-    #[serde(default)]
-    duration_ms: Count,
-    /// The SHA-256 digest of the tool's result, as 64 hexadecimal digits.
-    #[serde(default)]
-    result_hash: String,
-    /// Labels that describe the result. They are added to the session, and each must be named in
-    /// one of its guards.
-    #[serde(default)]
-    labels: Vec<String>,
-    /// Whether this is a partial outcome that further reports will follow.
-    #[serde(default)]
-    partial: bool,
-    /// The `session_key` that the call was made with.
-    #[serde(default)]
-    session_key: String,
-    #[serde(default)]
-    agent: String,
-    /// The `request_id` of the call.
-    #[serde(default)]
-    call: String,
-}
-
-impl Outcome {
-    /// Moves the fields that identify the session out of the outcome.
-    fn take_session_fields(&mut self) -> Run {
-        Run {
-            session_key: take(&mut self.session_key),
-            agent: take(&mut self.agent),
-            ..Run::default()
-        }
-    }
-}
-
-/// Confirms that an outcome was recorded.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct OutcomeResponse {
-    session: String,
-    /// The call's `request_id`.
-    call: String,
 }
 
 /// Decide a tool call
@@ -416,80 +362,6 @@ fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalRe
         halt_epoch: Uint64String(response.halt_epoch),
         audit_sequence: Uint64String(response.audit_sequence),
     }
-}
-
-/// Report the outcome of a call
-///
-/// Settles an allowed call in the session that `session_key` identifies.
-#[utoipa::path(
-    post, path = "/v1/calls/outcome", request_body = Outcome,
-    params(("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
-    responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
-)]
-pub async fn report_outcome(
-    client: CallerClient,
-    Body(mut outcome): Body<Outcome>,
-) -> Result<Json<OutcomeResponse>, Problem> {
-    if outcome.call.is_empty() {
-        return Err(ValidationError::new("call", "must be the request_id of the call").into());
-    }
-    let session = sessions::find_or_open(&client, outcome.take_session_fields()).await?;
-    settle(&client, session, outcome).await
-}
-
-/// Report the outcome of a call in an existing session
-#[utoipa::path(
-    post, path = "/v1/sessions/{session}/calls/{call}/outcome", request_body = Outcome,
-    params(("session" = String, Path), ("call" = String, Path, description = "The call's request_id"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
-    responses((status = OK, body = OutcomeResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
-)]
-pub async fn report_session_outcome(
-    Path((session, call)): Path<(String, String)>,
-    client: CallerClient,
-    Body(mut outcome): Body<Outcome>,
-) -> Result<Json<OutcomeResponse>, Problem> {
-    reject_session_fields(&outcome.take_session_fields())?;
-    // Store the call's ID from the path in the outcome. The body must not have had one.
-    if !std::mem::replace(&mut outcome.call, call).is_empty() {
-        let reason = "must be omitted because the path identifies the call";
-        return Err(ValidationError::new("call", reason).into());
-    }
-    settle(&client, session, outcome).await
-}
-
-/// Reports the outcome with the PostExec RPC, which settles the call's cost.
-async fn settle(
-    client: &CallerClient,
-    session: String,
-    outcome: Outcome,
-) -> Result<Json<OutcomeResponse>, Problem> {
-    let result_hash = match outcome.result_hash.as_str() {
-        "" => Vec::new(),
-        digits => decision::unhex(digits)
-            .ok_or_else(|| ValidationError::new("result_hash", "must be 64 hexadecimal digits"))?,
-    };
-    let call = outcome.call;
-    let report = proto::PostExecNotification {
-        session_id: session.clone(),
-        success: outcome.ok,
-        error_message: outcome.error,
-        duration_ms: i64::try_from(outcome.duration_ms.0)
-            .map_err(|_| ValidationError::new("duration_ms", "must be less than 2^63"))?,
-        tokens_in: outcome.tokens_in.0,
-        tokens_out: outcome.tokens_out.0,
-        tokens_cached: outcome.tokens_cached.0,
-        model_used: outcome.model,
-        actual_cost_nanos: outcome.cost.map(|amount| amount.0.nanos()),
-        result_hash,
-        partial: outcome.partial,
-        labels: outcome.labels,
-        request_id: client.request_id()?,
-        call_request_id: call.clone(),
-        ..proto::PostExecNotification::default()
-    };
-    client.call(report).await?;
-    Ok(Json(OutcomeResponse { session, call }))
 }
 
 /// Rejects session fields in the body when the path identifies the session, instead of silently

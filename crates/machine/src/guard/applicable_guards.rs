@@ -147,16 +147,30 @@ impl GuardPath {
         self.guards.iter().any(|(_, guard)| guard.requires_inspection())
     }
 
-    /// Returns the expected cost of a call: the caller's estimate, or else the highest listed price
-    /// of the tool, or else the default cost.
+    /// Returns the expected cost of a call. The highest listed price of the tool is a minimum,
+    /// which the caller's estimate can only raise. For an unlisted tool, the estimate replaces the
+    /// default cost, unless the guard requires that a call costs at least its hold.
     pub(crate) fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
-        let listed = || {
-            self.guards
-                .iter()
-                .filter_map(|(_, guard)| guard.prices.tool_cost(tool))
-                .max()
-        };
-        estimate.or_else(listed).unwrap_or(self.effective.default_cost)
+        let prices = self.guards.iter().map(|(_, guard)| &guard.prices);
+        match prices.filter_map(|prices| prices.tool_cost(tool)).max() {
+            Some(listed) => listed.max(estimate.unwrap_or_default()),
+            None => self.estimate_or_default(estimate, self.effective.default_cost),
+        }
+    }
+
+    /// Returns the number of tokens that a call is expected to use.
+    pub(crate) fn expected_tokens(&self, estimate: Option<u64>) -> u64 {
+        self.estimate_or_default(estimate, self.effective.default_tokens.unwrap_or(0))
+    }
+
+    /// Chooses between the caller's estimate and the guard's default. `settle_at_least_hold` is for
+    /// agents that are not trusted, and would have no effect if they could choose a hold of zero.
+    fn estimate_or_default<T: Ord>(&self, estimate: Option<T>, default: T) -> T {
+        match estimate {
+            Some(estimate) if self.effective.settle_at_least_hold => estimate.max(default),
+            Some(estimate) => estimate,
+            None => default,
+        }
     }
 
     /// Iterates over the named guards on the path, outermost first.

@@ -7,7 +7,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, GrantBudget, SetBudget};
 use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
 use crate::row::Account;
-use crate::step::accounts::{AccountCommand, account_command};
+use crate::step::accounts::{AccountCommand, account_command, fits};
 
 /// Sets an account's limit, and creates the account if necessary.
 pub(crate) fn set(ctx: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
@@ -47,7 +47,7 @@ pub(crate) fn adjust_spend(ctx: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> 
     command.update(ctx, |account| {
         let account = account.ok_or_else(|| NotFoundError::Account(adjust.account.clone()))?;
         let spent = account.spent.checked_add(adjust.amount);
-        match spent.filter(|spent| !spent.is_negative()) {
+        match spent.filter(|spent| !spent.is_negative() && fits(&account, adjust.amount)) {
             Some(spent) if adjust.amount != NanoUsd::ZERO => Ok(Account { spent, ..account }),
             Some(_) => Err(InvalidError::ZeroAdjustment.into()),
             None => Err(InvalidError::AdjustmentOutOfRange(adjust.account.clone()).into()),

@@ -9,24 +9,32 @@
 //! charges the other $7. If a late final report says $2, the $7 is replaced by $2, so that report
 //! charges -$5 and the call has cost $5 in total.
 //!
+//! A report states what has already happened, so it is refused only if it cannot be matched to an
+//! unsettled call. Any other problem results in a warning, and the cost is still recorded.
+//!
 //! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
 //! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
 //! is a mark on a session that policy rules can test, for example that it has read untrusted data.
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
-use decision::{Digest, NanoUsd};
+use decision::session_labels::LABELS_MAX;
+use decision::{Digest, Keyword, NanoUsd};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::PostExec;
+use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{ConflictError, InvalidError, PreconditionError};
+use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, not_negative_or_unset};
-use crate::row::reply::{Reply, Settled};
-use crate::row::{Call, Guard, Hold, PARTIALS_MAX, Phase, Record, Requester, Session, price};
+use crate::row::reply::{Reply, ReportWarning, Settled};
+use crate::row::{
+    Call, Fault, Guard, Hold, IdempotencyRecord, PARTIALS_MAX, Phase, Record, Requester, Session, price,
+};
 use crate::step::accounts::{Settle, own_available, settle};
-use crate::step::counters_and_breaker::{record_activity, record_outcome, trip_if_over_limit};
+use crate::step::counters_and_breaker::{
+    forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
+};
 use crate::step::dedup::{close_call, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::{labels, meters};
@@ -38,65 +46,125 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
         return Err(InvalidError::PartialWithoutRequestId.into());
     }
     let requester = Requester::Session(report.session.clone());
-    ctx.idempotent(requester, report.request.as_ref(), |ctx| {
-        // A report identifies its call either by number or by the request ID of its PreExec.
-        let Some(request_id) = &report.call else {
-            return settle_call(ctx, report, session);
+    let (mut report, mut warnings) = (report.clone(), Vec::new());
+    // A final report does not depend on its request ID, because a call is settled only once.
+    if !report.partial && has_reused_request_id(ctx, &requester, &report)? {
+        report.request = None;
+        warnings.push(ReportWarning::RequestIdReused);
+    }
+    let request = report.request.clone();
+    ctx.idempotent(requester, request.as_ref(), |ctx| {
+        let call = find_call(ctx, &report)?;
+        // A call's ID is the pair of its session ID and its number.
+        report.call_number = call.id.1;
+        let path = GuardPath::for_session(&*ctx.rows, &session)?;
+        let mut settled = match check_phase(&report, &call)? {
+            Some(unchanged) => Settled {
+                remaining: own_available(ctx, &path, &session)?,
+                position: ctx.position(0),
+                ..unchanged
+            },
+            None => settle_call(ctx, &report, session, call, &path)?,
         };
-        let call = find_call_by_request(ctx, &report.session, request_id)?;
-        let call = call.ok_or_else(|| PreconditionError::UnknownCallRequest(request_id.clone()))?;
-        let numbered = PostExec {
-            // A call's ID is the pair of its session ID and its number.
-            call_number: call.id.1,
-            ..report.clone()
-        };
-        settle_call(ctx, &numbered, session)
+        settled.warnings.append(&mut warnings);
+        Ok(Reply::Settled(settled))
     })
 }
 
-/// Applies a report to its call. This checks the call's phase, charges the accounts and meters,
-/// updates the session, which can trip its circuit breaker, and writes the audit entry.
-fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Record<Session>) -> ApplyResult {
+/// Returns whether the report's request ID belongs to a different request.
+fn has_reused_request_id(
+    ctx: &ApplyContext<'_>,
+    requester: &Requester,
+    report: &PostExec,
+) -> Result<bool, Fault> {
+    let Some(request) = &report.request else {
+        return Ok(false);
+    };
+    let recorded = ctx.find::<IdempotencyRecord>(&(requester.clone(), request.id.clone()))?;
+    Ok(recorded.is_some_and(|recorded| recorded.payload != request.payload))
+}
+
+/// Finds the report's call, either by its number or by the request ID of its PreExec.
+fn find_call(ctx: &ApplyContext<'_>, report: &PostExec) -> ApplyResult<Record<Call>> {
+    let call = match &report.call {
+        Some(request_id) => find_call_by_request(ctx, &report.session, request_id)?,
+        None => ctx.find::<Call>(&(report.session.clone(), report.call_number))?,
+    };
+    call.ok_or_else(|| match &report.call {
+        // A client that is canceled while it waits for a verdict can overtake its own call.
+        _ if report.execution == Execution::NotStarted => NotFoundError::Call.into(),
+        Some(request_id) => PreconditionError::UnknownCallRequest(request_id.clone()).into(),
+        None => PreconditionError::CallNotAllowed(report.call_number).into(),
+    })
+}
+
+/// Checks that the call can take the report. Returns the reply if the report changes nothing, and
+/// `None` if it must be applied. The caller fills in the reply's balance and position.
+fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     let number = report.call_number;
-    let id = (report.session.clone(), number);
-    let call = ctx.find::<Call>(&id)?;
-    let call = call.ok_or(PreconditionError::CallNotAllowed(number))?;
-    let path = GuardPath::for_session(&*ctx.rows, &session)?;
-    let guard = path.effective();
-    let available_before = own_available(ctx, &path, &session)?;
-    let (is_late, charged_at_expiry) = match call.phase {
-        Phase::Allowed => (false, NanoUsd::ZERO),
-        Phase::Expired(charged) => (true, charged),
+    let unchanged = Settled::default();
+    match call.phase {
+        // Nothing is held for a call that was never allowed, so there is nothing to release.
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
-            return Err(PreconditionError::CallNotAllowed(number).into());
+            match report.execution {
+                Execution::NotStarted => Ok(Some(unchanged)),
+                Execution::Completed | Execution::Paused => {
+                    Err(PreconditionError::CallNotAllowed(number).into())
+                }
+            }
         }
+        _ if is_from_other_attempt(report, call) => Ok(Some(Settled {
+            warnings: vec![ReportWarning::OtherAttempt],
+            ..unchanged
+        })),
         // The call was already settled by an identical report.
         Phase::Settled { charged, .. } if !report.partial && call.phase == settled_phase(report, charged) => {
-            return Ok(reply(ctx, charged, available_before, 0).into_replayed());
+            Ok(Some(Settled {
+                charged,
+                replayed: true,
+                ..unchanged
+            }))
         }
-        Phase::Settled { charged, .. } => {
-            return Err(ConflictError::AlreadySettled(number, charged).into());
+        Phase::Settled { charged, .. } => Err(ConflictError::AlreadySettled(number, charged).into()),
+        Phase::Allowed | Phase::Expired(_) if report.partial && call.reports.len() >= PARTIALS_MAX => {
+            Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX).into())
         }
-    };
-    if report.partial && is_late {
-        return Err(PreconditionError::HoldExpired(number).into());
+        Phase::Allowed | Phase::Expired(_) => Ok(None),
     }
-    if report.partial && call.reports.len() >= PARTIALS_MAX {
-        return Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX).into());
-    }
-    check_labels(report, &path)?;
+}
 
-    let mut hold = ctx.require::<Hold>(&id)?;
-    let (charge, cost_source) = charge(report, &path, &hold, charged_at_expiry);
-    // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
-    // `uncharged`.
-    let amount = charge.min(max_charge(guard, &hold));
-    let usage = charge_accounts_and_meters(ctx, report, &mut hold, amount, charged_at_expiry, cost_source)?;
-    let remaining = own_available(ctx, &path, &session)?;
-    update_session(ctx, report, &mut session, amount);
-    labels::add_to_session(ctx, &mut session, &path, report.labels.iter().flatten())?;
+/// Returns whether the report comes from another attempt than the one that received the ALLOW. Such
+/// an attempt must not release the hold of a tool that is running elsewhere.
+fn is_from_other_attempt(report: &PostExec, call: &Call) -> bool {
+    match (&report.attempt, &call.attempt) {
+        (None, _) => false,
+        (Some(reported), Some(allowed)) => reported != allowed,
+        // The call had no token to compare with. A cost is still recorded, but nothing is released.
+        (Some(_), None) => report.execution != Execution::Completed,
+    }
+}
+
+/// Applies a report to its call. This charges the accounts and meters, updates the session, which
+/// can trip its circuit breaker, and writes the audit entry.
+fn settle_call(
+    ctx: &mut ApplyContext<'_>,
+    report: &PostExec,
+    mut session: Record<Session>,
+    mut call: Record<Call>,
+    path: &GuardPath,
+) -> ApplyResult<Settled> {
+    let number = report.call_number;
+    let available_before = own_available(ctx, path, &session)?;
+    let mut hold = ctx.require::<Hold>(&call.id)?;
+    let charge = Charge::new(report, path, &call, &hold);
+    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path.effective(), &mut hold, &charge)?;
+    let remaining = own_available(ctx, path, &session)?;
+    update_session(ctx, report, &mut session, &call, amount);
+    let (known_labels, unknown_labels) = partition_labels(report, path);
+    labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
+    usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
     trip_if_over_limit(ctx, &mut session, path.guard_for_trips(), number)?;
-    let uncharged = charge.saturating_sub(amount);
+    let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
     let detail = Detail::Settled {
         held: hold.amount,
         charged: hold.charged,
@@ -104,10 +172,11 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
         uncharged,
         overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
     };
-    let kind = match (report.partial, is_late) {
-        (true, _) => "partial",
-        (false, true) => "late",
-        (false, false) => "settled",
+    let kind = match (report.partial, charge.is_late, report.execution) {
+        (true, _, _) => "partial",
+        (false, true, _) => "late",
+        (false, false, Execution::Completed) => "settled",
+        (false, false, execution) => execution.as_str(),
     };
     let request = report.request.as_ref();
     let sequence = ctx.record(Entry {
@@ -122,51 +191,79 @@ fn settle_call(ctx: &mut ApplyContext<'_>, report: &PostExec, mut session: Recor
         ..ctx.session_entry(Kind::Settlement, &session)
     });
     ctx.emit(Event::Settled { uncharged });
-    let reply = reply(ctx, hold.charged, remaining, sequence);
+    let settled = Settled {
+        charged: hold.charged,
+        remaining,
+        replayed: false,
+        position: ctx.position(sequence),
+        warnings: warnings(&unknown_labels, charge.amount, amount),
+    };
+    if let Phase::Expired(charged_at_expiry) = &mut call.phase {
+        *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
+    }
     save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
-    Ok(reply)
+    Ok(settled)
 }
 
-/// Charges the accounts and meters, and returns the usage facts for the audit entry. `amount` is
-/// added to what was charged when the hold expired.
+fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) -> Vec<ReportWarning> {
+    let mut warnings = Vec::new();
+    if let Some(first) = unknown_labels.first() {
+        warnings.push(ReportWarning::UnknownLabels(first.clone(), unknown_labels.len()));
+    }
+    if requested > charged {
+        warnings.push(ReportWarning::Uncharged(requested.saturating_sub(charged)));
+    } else if requested < charged {
+        warnings.push(ReportWarning::NotRefunded(charged.saturating_sub(requested)));
+    }
+    warnings
+}
+
+/// Charges the accounts and meters. Returns the amount that was charged, and the usage facts for
+/// the audit entry.
 fn charge_accounts_and_meters<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
+    guard: &Guard,
     hold: &mut Hold,
-    amount: NanoUsd,
-    charged_at_expiry: NanoUsd,
-    cost_source: CostSource,
-) -> ApplyResult<Usage<'r>> {
+    charge: &Charge,
+) -> ApplyResult<(NanoUsd, Usage<'r>)> {
+    // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
+    // `uncharged`.
+    let amount = charge.amount.min(max_charge(guard, hold));
+    let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let (account_settlement, meter_settlement) = match report.partial {
+        // The meters keep what they were charged at expiry until the final report replaces it.
+        true if charge.is_late => (Settle::Part(amount), meters::Settlement::Expired),
         true => (Settle::Part(amount), meters::Settlement::Partial),
-        false if !report.success && report.actual == Some(NanoUsd::ZERO) => {
-            (Settle::Close(amount), meters::Settlement::FailedWithoutCost)
+        false if charge.is_released || failed_without_cost => {
+            (Settle::Close(amount), meters::Settlement::WithoutUsage)
         }
         false => (Settle::Close(amount), meters::Settlement::Final),
     };
     // Accounts track how much of their spend is only an estimate. A reported cost is exact, so it
-    // removes the estimate that was charged at expiry.
-    let estimated = match cost_source {
-        CostSource::Reported => NanoUsd::ZERO.saturating_sub(charged_at_expiry),
+    // removes the estimate that it replaces.
+    let estimated = match charge.source {
+        CostSource::Reported => NanoUsd::ZERO.saturating_sub(charge.replaced),
         CostSource::Priced | CostSource::Held | CostSource::Expired => amount,
     };
-    if !settle(ctx, hold, account_settlement, estimated)? {
-        return Err(InvalidError::SettlementOutOfRange.into());
-    }
+    let amount = settle(ctx, hold, account_settlement, estimated)?;
     let usage = report.usage.as_ref();
     let model = usage.map_or("", |usage| &usage.model);
-    Ok(Usage {
-        basis: Some(cost_source),
-        labels: report.labels.iter().flatten().cloned().collect(),
-        success: (!report.partial).then_some(report.success),
+    let is_completed = report.execution == Execution::Completed;
+    let usage = Usage {
+        basis: Some(charge.source),
+        labels: Vec::new(),
+        success: (is_completed && !report.partial).then_some(report.success),
         model,
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
         duration_ms: usage.map_or(0, |usage| usage.duration_ms),
         tokens_cached: cached_tokens(report),
         closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
-    })
+        execution: (!is_completed).then_some(report.execution),
+    };
+    Ok((amount, usage))
 }
 
 /// Returns the phase of a call that this final report has settled.
@@ -197,63 +294,92 @@ fn save_call_and_hold(
     cancel_timer(ctx, &hold);
     ctx.remove::<Hold>(&hold.id);
     call.phase = settled_phase(report, hold.charged);
+    call.allowed_under = None;
     close_call(ctx, session, call);
 }
 
 /// Updates the session's counters.
-fn update_session(ctx: &ApplyContext<'_>, report: &PostExec, session: &mut Session, amount: NanoUsd) {
+fn update_session(
+    ctx: &ApplyContext<'_>,
+    report: &PostExec,
+    session: &mut Session,
+    call: &Record<Call>,
+    amount: NanoUsd,
+) {
     record_activity(session, ctx.now());
     session.cost = session.cost.saturating_add(amount);
     session.tokens = session.tokens.saturating_add(tokens(report));
-    // A partial report does not tell whether the call succeeded.
-    if !report.partial {
-        record_outcome(session, report);
+    match report.execution {
+        // A partial report does not tell whether the call succeeded.
+        _ if report.partial => {}
+        Execution::Completed => record_outcome(session, report),
+        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, call),
     }
 }
 
-/// Checks that each reported label is defined by a guard. Agents cannot invent labels.
-fn check_labels(report: &PostExec, path: &GuardPath) -> Result<(), InvalidError> {
+/// Splits the reported labels into those that a guard defines and the others. Agents cannot invent
+/// labels.
+fn partition_labels(report: &PostExec, path: &GuardPath) -> (Vec<Keyword>, Vec<Keyword>) {
     let defined = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
-    for label in report.labels.iter().flatten() {
-        if !defined().any(|defined| defined == label) {
-            return Err(InvalidError::UnknownLabel(label.clone()));
+    let reported = report.labels.iter().flatten().cloned();
+    reported.partition(|label| defined().any(|defined| defined == label))
+}
+
+/// What a report adds to the charges of its call.
+struct Charge {
+    /// The amount to add. It is negative if a late report is lower than the charge at expiry.
+    amount: NanoUsd,
+    source: CostSource,
+    /// The part of the charge at expiry that the report replaces.
+    replaced: NanoUsd,
+    /// Whether the hold had already expired.
+    is_late: bool,
+    /// Whether the hold is released because the tool paused or never started.
+    is_released: bool,
+}
+
+impl Charge {
+    /// Computes the charge of a report.
+    ///
+    /// A final report adds to the partial ones and replaces what was charged at expiry. The rest of
+    /// the hold is charged instead if the final cost is unknown, or if it is lower and the guard
+    /// requires that a call costs at least its hold (`at_least`).
+    fn new(report: &PostExec, path: &GuardPath, call: &Call, hold: &Hold) -> Self {
+        let (is_late, charged_at_expiry) = match call.phase {
+            Phase::Expired(charged) => (true, charged),
+            _ => (false, NanoUsd::ZERO),
+        };
+        // A redeemed ticket shows that the tool started, whatever the agent says.
+        let is_redeemed = call
+            .ticket
+            .as_ref()
+            .is_some_and(|ticket| ticket.redeemed_by.is_some());
+        let is_completed = report.execution == Execution::Completed;
+        let at_least = hold.at_least || (is_redeemed && !is_completed);
+        let is_released = !is_completed && !at_least;
+        let reported = report.actual.map(|actual| (actual, CostSource::Reported));
+        let known = reported.or_else(|| Some((token_cost(path, report)?, CostSource::Priced)));
+        let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
+        let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
+        let (cost, source) = match known {
+            Some(known) if report.partial || !at_least || known.0 >= rest_of_hold => known,
+            None if report.partial => (NanoUsd::ZERO, CostSource::Held),
+            None if is_released => (NanoUsd::ZERO, CostSource::Reported),
+            Some(_) | None => (rest_of_hold, CostSource::Held),
+        };
+        // A late partial report replaces only as much as it reports, because more cost may follow.
+        let replaced = match report.partial {
+            true => charged_at_expiry.min(cost),
+            false => charged_at_expiry,
+        };
+        Self {
+            amount: cost.saturating_sub(replaced),
+            source,
+            replaced,
+            is_late,
+            is_released,
         }
     }
-    Ok(())
-}
-
-fn reply(ctx: &ApplyContext<'_>, charged: NanoUsd, remaining: Option<NanoUsd>, sequence: u64) -> Reply {
-    Reply::Settled(Settled {
-        charged,
-        remaining,
-        replayed: false,
-        position: ctx.position(sequence),
-    })
-}
-
-/// Returns the amount that this report adds to the call's charges, and how it was determined. The
-/// amount is negative if a late report is lower than the charge at expiry.
-///
-/// A final report adds to the partial ones and replaces what was charged at expiry. The rest of the
-/// hold is charged instead if the final cost is unknown, or if it is lower and the guard requires
-/// that a call costs at least its hold (`at_least`).
-fn charge(
-    report: &PostExec,
-    path: &GuardPath,
-    hold: &Hold,
-    charged_at_expiry: NanoUsd,
-) -> (NanoUsd, CostSource) {
-    let reported = report.actual.map(|actual| (actual, CostSource::Reported));
-    let known = reported.or_else(|| Some((token_cost(path, report)?, CostSource::Priced)));
-    if report.partial {
-        return known.unwrap_or((NanoUsd::ZERO, CostSource::Held));
-    }
-    let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
-    let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
-    let (total, cost_source) = known
-        .filter(|(actual, _)| !hold.at_least || *actual >= rest_of_hold)
-        .unwrap_or((rest_of_hold, CostSource::Held));
-    (total.saturating_sub(charged_at_expiry), cost_source)
 }
 
 fn tokens(report: &PostExec) -> u64 {
@@ -272,6 +398,9 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
     }
     if let Some(model) = &report.model {
         text = format!("{text} {model}");
+    }
+    if report.execution != Execution::Completed {
+        text = format!("{text}\t{}", report.execution);
     }
     text.extend(report.labels.iter().flatten().map(|label| format!("\n{label}")));
     let digest = Digest::sha256(text.as_bytes());

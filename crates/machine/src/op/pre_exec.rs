@@ -250,6 +250,8 @@ impl UnappliedDecision<'_> {
                 },
                 ticket: outcome.ticket,
                 labels_added,
+                attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
+                allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
             };
             if is_number_free {
                 store_call(ctx, call, row);

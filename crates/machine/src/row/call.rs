@@ -7,7 +7,7 @@
 //! single-use authorization to run an allowed call. A label is a mark on a session that policy
 //! rules can test, for example that it has read untrusted data.
 
-use decision::{ApprovalId, Digest, NanoUsd, RequestId, ToolName};
+use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
@@ -45,6 +45,11 @@ decision::stored! {
         /// Whether the labels of its matching rules have been added, so that evaluating the call
         /// again does not count them twice.
         9 labels_added: bool,
+        /// The token of the attempt that received the ALLOW, if it sent one.
+        10 attempt: Option<AttemptToken>,
+        /// The digest of the guards that allowed the call. A retry is checked against the policy
+        /// rules again if the guards have changed. It is set only while the hold is open.
+        11 allowed_under: Option<Digest>,
     }
 
     /// The stage of a call's life cycle.

@@ -10,7 +10,7 @@ use decision::{NanoUsd, Pattern, ToolName, ToolPattern};
 decision::stored! {
     /// The price tables of a guard.
     pub struct Prices {
-        /// The amounts to hold for calls without an estimate. The highest matching price applies.
+        /// The minimum amounts to hold for calls. The highest matching price applies.
         0 tools: Vec<ToolPrice>,
         /// The token prices of models. The highest matching price applies.
         1 models: Vec<ModelPrice>,
@@ -28,7 +28,7 @@ decision::stored! {
 
     /// The token price of a model.
     pub struct ModelPrice {
-        /// The models that the price applies to.
+        /// The models that the price applies to, ignoring ASCII case.
         0 model: Pattern,
         /// The price per million tokens.
         1 price: TokenPrice,
@@ -87,7 +87,10 @@ impl Prices {
 
     /// Returns the cost of the tokens at the highest price that matches the model.
     fn token_cost(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
-        let matching = self.models.iter().filter(|row| row.model.matches(model));
+        let matching = self
+            .models
+            .iter()
+            .filter(|row| row.model.matches_ignore_case(model));
         matching.map(|row| row.price.cost(tokens)).max()
     }
 }

@@ -11,7 +11,8 @@
 
 use decision::session_labels::Findings;
 use decision::{
-    ApprovalId, CredentialId, Digest, DurationNs, HaltMode, NanoUsd, Reason, SessionId, Timestamp, Verdict,
+    ApprovalId, CredentialId, Digest, DurationNs, HaltMode, Keyword, NanoUsd, Reason, SessionId, Timestamp,
+    Verdict,
 };
 
 use crate::refusal::Refusal;
@@ -172,6 +173,7 @@ decision::string_enum! {
 
 decision::stored! {
     /// The result of a report.
+    #[derive(Default)]
     pub struct Settled {
         /// The total that has been charged for this call.
         0 charged: NanoUsd,
@@ -181,6 +183,24 @@ decision::stored! {
         2 replayed: bool,
         /// Where the command was applied.
         3 position: CommitPosition,
+        /// The parts of the report that were not applied as they were sent.
+        4 warnings: Vec<ReportWarning>,
+    }
+
+    /// A part of a report that was not applied as it was sent.
+    #[derive(thiserror::Error)]
+    #[expect(missing_docs, reason = "the message describes each variant")]
+    pub enum ReportWarning {
+        #[error("labels: ignored {1} that no guard of this session defines, such as {0}")]
+        0 UnknownLabels(Keyword, usize),
+        #[error("attempt: another attempt received the ALLOW for this call, so the report was ignored")]
+        1 OtherAttempt,
+        #[error("request_id: ignored, because it was already used for a different request")]
+        2 RequestIdReused,
+        #[error("cost: {0} USD was not charged, because it exceeds the guard's max_overdraft or the largest amount that an account can store")]
+        3 Uncharged(NanoUsd),
+        #[error("cost: {0} USD was not refunded, because an adjustment has already lowered the spend of an account")]
+        4 NotRefunded(NanoUsd),
     }
 
     /// The state of a halt after a command.

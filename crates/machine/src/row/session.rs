@@ -42,6 +42,9 @@ pub const REJECTED_MAX: usize = 16;
 /// The maximum number of tools for which a session counts calls in a time window at once. A call to
 /// any further tool is denied, so inventing tool names does not evade the limit.
 pub const WINDOW_TOOLS_MAX: usize = 256;
+/// The number of consecutive paused or unstarted calls that do not count as repeats. Further ones
+/// do count, so that an agent cannot hide a loop by reporting every call as paused.
+pub const INCOMPLETE_CALLS_MAX: u32 = 100;
 
 decision::stored! {
     /// One run of an agent.
@@ -106,6 +109,9 @@ decision::stored! {
         25 paused_by_cluster_operator: Option<String>,
         /// The state of loop detection, if a guard enables it.
         26 loop_state: Option<LoopState>,
+        /// The number of calls that were reported as paused or not started since the last completed
+        /// call. See [`INCOMPLETE_CALLS_MAX`].
+        27 incomplete_calls: u32,
         /// The session key. It is cleared when the agent ends the session or the session times out.
         28 key: Option<SessionKey>,
         /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
@@ -154,6 +160,7 @@ impl Session {
             tickets_void_to: 0,
             paused_by_cluster_operator: None,
             loop_state: None,
+            incomplete_calls: 0,
             key: None,
             rejected: None,
             shared_session: false,

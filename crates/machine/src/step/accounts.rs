@@ -31,7 +31,7 @@ use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::Reply;
-use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer};
+use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
 
@@ -71,7 +71,7 @@ impl Accounts {
         hold: NanoUsd,
     ) -> Result<Self, Fault> {
         let own_id = own_account(path.effective(), session);
-        let tokens = call.tokens.or(path.effective().default_tokens).unwrap_or(0);
+        let tokens = path.expected_tokens(call.tokens);
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
             own_index: None,
@@ -276,12 +276,11 @@ impl Accounts {
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
-        // `unsettled` determines whether an expired hold is charged or released. If the ceiling
-        // (the cluster operator's guard) requires that calls cost at least their hold, a tenant
-        // must not avoid that by letting holds expire, so the stricter of the two settings applies.
-        let unsettled = match path.ceiling() {
-            Some(ceiling) if ceiling.settle_at_least_hold => guard.unsettled.min(ceiling.unsettled),
-            _ => guard.unsettled,
+        // `unsettled` determines whether an expired hold is charged or released. If calls must cost
+        // at least their hold, an agent must not avoid that by letting holds expire.
+        let unsettled = match guard.settle_at_least_hold {
+            true => Unsettled::Charge,
+            false => guard.unsettled,
         };
         for account in &mut self.accounts {
             account.held = account.held.saturating_add(self.hold);
@@ -387,8 +386,17 @@ fn without_holds(account: &Account) -> Account {
 /// Returns whether the account's sums can take the hold without overflowing. If not, the call is
 /// denied regardless of the limit.
 pub(crate) fn fits(account: &Account, hold: NanoUsd) -> bool {
-    let used = account.spent.checked_add(account.held);
-    used.and_then(|used| used.checked_add(hold)).is_some()
+    hold <= room(account)
+}
+
+/// Returns how much the sum of an account's spend and holds can still grow.
+///
+/// INVARIANT: that sum never exceeds [`NanoUsd::MAX`], so the available amount is always exact.
+/// Audit verification depends on this, because it recomputes balances.
+fn room(account: &Account) -> NanoUsd {
+    NanoUsd::MAX
+        .saturating_sub(account.spent)
+        .saturating_sub(account.held)
 }
 
 /// A charge against a hold.
@@ -400,42 +408,33 @@ pub(crate) enum Settle {
     Close(NanoUsd),
 }
 
-/// Applies a settlement to all accounts of a hold. `estimated` is added to the part of their spend
-/// that is only an estimate. Returns `true` on success. Returns `false`, and changes nothing, if a
-/// sum would be out of range.
+/// Applies a settlement to all accounts of a hold, and returns the amount that was charged.
+/// `estimated` is added to the part of their spend that is only an estimate.
+///
+/// A settlement never fails, because the report would be lost. Instead, a charge is limited to what
+/// every account can store, and a refund to what every account has spent. A late report can refund
+/// the charge made at expiry, which an adjustment may already have done.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settle: Settle,
     estimated: NanoUsd,
-) -> Result<bool, Fault> {
-    let (charge, released) = match settle {
-        Settle::Part(charge) => (charge, charge.min(hold.open)),
+) -> Result<NanoUsd, Fault> {
+    let (requested, released) = match settle {
+        Settle::Part(charge) => (charge, charge.min(hold.open).max(NanoUsd::ZERO)),
         Settle::Close(charge) => (charge, hold.open),
     };
-    let mut updated = Vec::with_capacity(hold.accounts.len());
-    for id in &hold.accounts {
-        let mut account = ctx.require::<Account>(id)?;
-        // If the account was an allocation that has since been returned, its source has taken over
-        // the hold.
-        if let Some(source) = hold.returned_to(id, &account) {
-            account = ctx.require(source)?;
-        }
-        // The account became an allocation after this hold was taken. Its source is charged
-        // directly, and would be charged again when the allocation is returned.
-        if let Some(allocation) = &account.allocation
-            && !hold.has_allocation(allocation)
-        {
-            continue;
-        }
+    let accounts = settled_accounts(ctx, hold)?;
+    let mut charge = requested;
+    for account in &accounts {
+        let source = account.source().map(|source| ctx.require::<Account>(source));
+        let source_room = source.transpose()?.map_or(NanoUsd::MAX, |source| room(&source));
+        let max = room(account).min(source_room).saturating_add(released);
+        charge = charge.min(max).max(NanoUsd::ZERO.saturating_sub(account.spent));
+    }
+    for mut account in accounts {
         let overdraft = account.overdraft();
-        // A late report can refund the charge made at expiry, but must not make the spend negative
-        // if an adjustment has already refunded it.
-        let spent = account.spent.checked_add(charge);
-        let Some(spent) = spent.filter(|spent| !spent.is_negative()) else {
-            return Ok(false);
-        };
-        account.spent = spent;
+        account.spent = account.spent.saturating_add(charge);
         account.add_estimated(estimated);
         account.held = account.held.saturating_sub(released);
         if let Some(source) = account.source().filter(|_| account.overdraft() != overdraft) {
@@ -443,22 +442,34 @@ pub(crate) fn settle(
             // because the source is otherwise charged only when the allocation is returned, which
             // may never happen.
             let mut source = ctx.require::<Account>(source)?;
-            let added_overdraft = account.overdraft().saturating_sub(overdraft);
-            if source.held.checked_add(added_overdraft).is_none() {
-                return Ok(false);
-            }
-            source.add_allocated(added_overdraft);
-            updated.push(source);
+            source.add_allocated(account.overdraft().saturating_sub(overdraft));
+            ctx.save(source);
         }
-        updated.push(account);
+        ctx.save(account);
     }
-    let Some(charged) = hold.charged.checked_add(charge) else {
-        return Ok(false);
-    };
-    hold.charged = charged;
+    hold.charged = hold.charged.saturating_add(charge);
     hold.open = hold.open.saturating_sub(released);
-    updated.into_iter().for_each(|account| ctx.save(account));
-    Ok(true)
+    Ok(charge)
+}
+
+/// Loads the accounts that the settlement of a hold changes.
+fn settled_accounts(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<Record<Account>>, Fault> {
+    let mut accounts = Vec::with_capacity(hold.accounts.len());
+    for id in &hold.accounts {
+        let mut account = ctx.require::<Account>(id)?;
+        // If the account was an allocation that has since been returned, its source has taken over
+        // the hold.
+        if let Some(source) = hold.returned_to(id, &account) {
+            account = ctx.require(source)?;
+        }
+        // If the account became an allocation after this hold was taken, its source is charged
+        // directly, and would be charged again when the allocation is returned.
+        let allocation = account.allocation.as_ref();
+        if allocation.is_none_or(|allocation| hold.has_allocation(allocation)) {
+            accounts.push(account);
+        }
+    }
+    Ok(accounts)
 }
 
 /// Creates an account with a guard's budget, unless there is no budget or the account exists.

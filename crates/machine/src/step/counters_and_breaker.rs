@@ -21,8 +21,9 @@ use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
 use crate::event::Event;
 use crate::row::reply::Warning;
+use crate::row::session::INCOMPLETE_CALLS_MAX;
 use crate::row::{
-    Account, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
+    Account, Call, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
 };
 use crate::scope::AccountId;
 
@@ -193,6 +194,7 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
         Outcome::Succeeded
     };
     session.outcomes = session.outcomes.with(outcome);
+    session.incomplete_calls = 0;
     let number = report.call_number;
     if let Some(loops) = &mut session.loop_state {
         loops.record_outcome(number, failed, report.result);
@@ -205,6 +207,27 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
     let last = session.last_call.as_mut();
     if let Some(last) = last.filter(|last| last.call_number == number) {
         last.failed |= failed;
+    }
+}
+
+/// Removes a call that paused or never started from the state of the repeat and loop detectors.
+/// The call still counts toward the limits on the number and rate of calls.
+pub(crate) fn forget_incomplete_call(session: &mut Session, call: &Record<Call>) {
+    if session.incomplete_calls >= INCOMPLETE_CALLS_MAX {
+        return;
+    }
+    session.incomplete_calls = session.incomplete_calls.saturating_add(1);
+    let number = call.id.1;
+    if let Some(loops) = &mut session.loop_state {
+        loops.forget_call(number);
+    }
+    if let Some(index) = session.recent_numbers.iter().position(|recent| *recent == number) {
+        session.recent.remove(index);
+        session.recent_numbers.remove(index);
+    }
+    let last = session.last_call.as_mut();
+    if let Some(last) = last.filter(|last| last.tool == call.tool && last.digest == call.digest) {
+        last.repeats = last.repeats.saturating_sub(1);
     }
 }
 

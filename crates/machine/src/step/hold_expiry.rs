@@ -41,11 +41,7 @@ pub(crate) fn expire_hold(
         Unsettled::Charge => hold.open,
         Unsettled::Release => NanoUsd::ZERO,
     };
-    if !settle(ctx, &mut hold, Settle::Close(charge), charge)? {
-        // The charge would overflow an account. Release the hold instead; the audit entry shows
-        // what was charged.
-        settle(ctx, &mut hold, Settle::Close(NanoUsd::ZERO), NanoUsd::ZERO)?;
-    }
+    settle(ctx, &mut hold, Settle::Close(charge), charge)?;
     let after = own_available(ctx, &path, &session)?;
     let usage = Usage {
         basis: Some(CostSource::Expired),
@@ -75,6 +71,7 @@ pub(crate) fn expire_hold(
     session.cost = session.cost.saturating_add(charged);
     trip_if_over_limit(ctx, &mut session, path.guard_for_trips(), number)?;
     call.phase = Phase::Expired(charged);
+    call.allowed_under = None;
     // The hold stays for a late report, and is deleted with its call.
     ctx.save(hold);
     close_call(ctx, &session, call);

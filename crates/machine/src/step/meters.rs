@@ -134,8 +134,9 @@ pub(crate) enum Settlement {
     Partial,
     /// A final report.
     Final,
-    /// A final report of a call that failed and cost nothing.
-    FailedWithoutCost,
+    /// A final report of a call that probably used no tokens, because it paused, never started, or
+    /// failed and cost nothing.
+    WithoutUsage,
     /// The expiry of the hold.
     Expired,
 }
@@ -162,11 +163,9 @@ pub(crate) fn settle(
     // requires that a call costs at least its hold (`at_least`), or if expired holds are charged.
     let tokens = match settlement {
         Settlement::Final if reported == 0 || hold.at_least => held.max(reported),
-        Settlement::FailedWithoutCost if hold.at_least => held.max(reported),
+        Settlement::WithoutUsage if hold.at_least => held.max(reported),
         Settlement::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
-        Settlement::Partial | Settlement::Final | Settlement::FailedWithoutCost | Settlement::Expired => {
-            reported
-        }
+        Settlement::Partial | Settlement::Final | Settlement::WithoutUsage | Settlement::Expired => reported,
     };
     metered.update_each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
         // `charged` is the call's total so far, and `added` is the part that is new.

@@ -44,7 +44,15 @@ pub(crate) fn answer_retry(
     let (decision, facts) = decide_on(&inputs, call);
     // If the verdict is unchanged, return the stored reply without a new audit entry.
     match (earlier.phase, decision.verdict) {
-        (Phase::Allowed, Verdict::Allow) => return Ok(replay(earlier.row.reply)),
+        (Phase::Allowed, Verdict::Allow) => {
+            // The attempt that received the ALLOW is retrying because it lost the response, so it
+            // may run the tool. Any other attempt must assume that the tool has already run.
+            let is_same_attempt = call.attempt.is_some() && call.attempt == earlier.attempt;
+            return Ok(Reply::Verdict(VerdictReply {
+                replayed: !is_same_attempt,
+                ..earlier.row.reply
+            }));
+        }
         (Phase::AwaitingApproval, Verdict::Hitl) => {
             let reply = VerdictReply {
                 reason: decision.reason,
@@ -124,6 +132,15 @@ fn facts(
         // now require approval. The pause is therefore treated as a halt.
         Phase::Allowed => Facts {
             halt: halts.blocking_scope().cloned(),
+            // An operator's pause stops the call too. A pause for another call's approval does not,
+            // because this call was allowed first.
+            status: match session.status {
+                SessionStatus::Paused if session.paused_by_operator => Status::Paused {
+                    is_pending_call: false,
+                    decided: false,
+                },
+                _ => facts.status,
+            },
             ..facts
         },
         // The call is over. Reporting its nonce as used makes `decide` deny the retry.

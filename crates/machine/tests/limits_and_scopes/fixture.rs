@@ -77,6 +77,7 @@ impl World {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             model: None,
             tokens: None,
         }
@@ -100,6 +101,8 @@ impl World {
             result: None,
             call: None,
             usage: None,
+            execution: machine::command::Execution::Completed,
+            attempt: None,
             labels: None,
         })
     }

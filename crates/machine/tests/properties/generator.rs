@@ -357,6 +357,7 @@ impl Generator {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
@@ -395,6 +396,7 @@ impl Generator {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             model: None,
             tokens: None,
         };
@@ -440,6 +442,8 @@ impl Generator {
             }),
             tokens_in: *tokens,
             tokens_out: 0,
+            execution: machine::command::Execution::Completed,
+            attempt: None,
             // Only reports with ten or more tokens name a model, so that both cases occur.
             model: (*tokens > 9).then(|| "model-1".to_owned()),
             result: (*tokens > 0).then(|| Digest::sha256(&tokens.to_be_bytes())),

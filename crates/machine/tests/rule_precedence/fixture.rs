@@ -111,6 +111,7 @@ impl World {
             numbers: Vec::new(),
             rules: None,
             follow_approval: false,
+            attempt: None,
             model: None,
             tokens: None,
         }
@@ -216,6 +217,8 @@ impl World {
             result: None,
             call: None,
             usage: None,
+            execution: machine::command::Execution::Completed,
+            attempt: None,
             labels: None,
         }));
         self.put_guard(lenient_guard());

@@ -19,10 +19,11 @@ pub fn format_reply(reply: &Reply) -> String {
         ),
         Reply::Verdict(reply) => verdict(reply),
         Reply::Settled(settled) => format!(
-            "settled charged {} remaining {}{}",
+            "settled charged {} remaining {}{}{}",
             settled.charged,
             amount(settled.remaining),
-            if settled.replayed { " replayed" } else { "" }
+            if settled.replayed { " replayed" } else { "" },
+            String::from_iter(settled.warnings.iter().map(|warning| format!(" | {warning}")))
         ),
         Reply::Account(account, _) | Reply::Allocated(account, ..) | Reply::Returned(_, account, _) => {
             balance(account)

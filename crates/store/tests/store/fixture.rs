@@ -235,6 +235,7 @@ fn pre_exec(index: u64) -> Command {
         numbers: Vec::new(),
         rules: None,
         follow_approval: false,
+        attempt: None,
         model: None,
         tokens: None,
     })
@@ -259,6 +260,8 @@ fn post_exec(index: u64) -> Command {
         result: None,
         call: None,
         usage: None,
+        execution: machine::command::Execution::Completed,
+        attempt: None,
         labels: None,
     })
 }

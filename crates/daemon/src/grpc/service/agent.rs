@@ -15,6 +15,7 @@ use machine::row::{HaltMode, Read as _};
 use machine::{Refusal, query};
 use store::StateView;
 use wire::RpcError;
+use wire::agent::report::{self, ParsedReport};
 use wire::agent::session::DetailLevel;
 use wire::proto::shackle::v1 as proto;
 
@@ -79,10 +80,13 @@ pub async fn post_exec(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::PostExecNotification,
-) -> Result<(), RpcError> {
-    let report = wire::agent::post_exec(&message, ctx.principal())?;
+) -> Result<tonic::Response<()>, RpcError> {
+    let ParsedReport { report, warnings } = report::parse(&message, ctx.principal())?;
     state.check_session_owner(ctx, &report.session).await?;
-    state.propose(ctx, report).await.map(drop)
+    let settled = state.propose(ctx, report).await?;
+    let field_warnings = warnings.iter().map(ToString::to_string);
+    let settlement_warnings = settled.warnings.iter().map(ToString::to_string);
+    Ok(report::response(field_warnings.chain(settlement_warnings)))
 }
 
 /// Handles a heartbeat from the local state, without a log entry. The node reports buffered

@@ -1,0 +1,287 @@
+//! Conversion of PostExec reports, in which an agent states the outcome and cost of a call.
+//!
+//! Other requests are rejected if a field is invalid. A report is different, because the tool has
+//! already run: rejecting the report would only lose its cost. An invalid field is therefore
+//! corrected or ignored, and the caller receives a warning. The exceptions are the fields without
+//! which the report cannot be applied to the right call exactly once.
+
+use std::collections::BTreeSet;
+
+use decision::breaker::session_limits::has_error_signal;
+use decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
+use machine::command::{Execution, PostExec, Principal, Usage};
+use tonic::metadata::MetadataMap;
+
+use super::{LABEL_BYTES_MAX, above_zero, session_id};
+use crate::money;
+use crate::proto::shackle::v1 as proto;
+use crate::request_fingerprint::{Fingerprint, optional_request};
+use crate::validate::{ValidationError, is_visible, optional, parse_enum, reject};
+
+/// The number of bytes of a reported `error_message` that are searched for known error patterns.
+/// The message is then discarded.
+pub const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
+/// The maximum number of distinct labels that are taken from one report. It is well above what a
+/// session can store, so that labels which no guard defines do not displace the others.
+pub const REPORT_LABELS_MAX: usize = 256;
+/// The key of the response metadata that contains the warnings, because SP/1.0 defines the response
+/// message of PostExec as empty.
+const WARNING_KEY: &str = "haltgate-warning";
+
+/// A report, and a warning for each field that was corrected or ignored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ParsedReport {
+    /// The command for the state machine.
+    pub report: PostExec,
+    /// The invalid fields, each with what was done about it.
+    pub warnings: Vec<ValidationError>,
+}
+
+/// Parses a PostExec report.
+///
+/// # Errors
+/// Fails if the report does not identify its session and call, if a partial report has no valid
+/// request ID, or if a report that would release the hold has a malformed attempt token.
+pub fn parse(
+    message: &proto::PostExecNotification,
+    caller: Principal,
+) -> Result<ParsedReport, ValidationError> {
+    let mut warnings = Warnings::default();
+    let session = session_id(&message.session_id)?;
+    // A report identifies its call either by the call's request ID or by its number.
+    let call = optional("call_request_id", &message.call_request_id, RequestId::parse)?;
+    if call.is_none() {
+        above_zero("call_number", message.call_number)?;
+    } else if message.call_number > 0 {
+        warnings.add(
+            "call_number",
+            "ignored, because call_request_id identifies the call",
+        );
+    }
+    let execution = execution(message, &mut warnings);
+    let attempt = match optional("attempt", &message.attempt, AttemptToken::parse) {
+        parsed if execution == Execution::Completed => warnings.ignore_invalid(parsed).flatten(),
+        parsed => parsed?,
+    };
+    let usage = usage(message, &mut warnings);
+    let (actual, is_priced) = cost(message, &mut warnings);
+    let error_end = message.error_message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX);
+    let mut report = PostExec {
+        by: caller,
+        session,
+        call_number: if call.is_some() { 0 } else { message.call_number },
+        actual,
+        success: message.success,
+        error_signal: has_error_signal(message.error_message.get(..error_end).unwrap_or_default()),
+        partial: message.partial,
+        request: None,
+        tokens_in: input_tokens(message, &mut warnings),
+        tokens_out: message.tokens_out,
+        model: is_priced.then(|| usage.model.clone()),
+        result: result_hash(message, &mut warnings),
+        call,
+        labels: Some(labels(message, &mut warnings)).filter(|labels| !labels.is_empty()),
+        usage: (usage != Usage::default()).then_some(usage),
+        execution,
+        attempt,
+    };
+    let request = optional_request(&message.request_id, || fingerprint(message, &report));
+    report.request = match request {
+        Ok(None) if message.partial => {
+            let reason = "is required for a partial cost report, so that a retry is not charged twice";
+            return reject("request_id", reason);
+        }
+        request if message.partial => request?,
+        request => warnings.ignore_invalid(request).flatten(),
+    };
+    Ok(ParsedReport {
+        report,
+        warnings: warnings.0,
+    })
+}
+
+/// Builds the response to a report.
+pub fn response(warnings: impl IntoIterator<Item = String>) -> tonic::Response<()> {
+    let mut response = tonic::Response::new(());
+    for warning in warnings.into_iter().filter_map(|warning| warning.parse().ok()) {
+        response.metadata_mut().append(WARNING_KEY, warning);
+    }
+    response
+}
+
+/// Reads the warnings from the metadata of the response to a report.
+pub fn warnings(metadata: &MetadataMap) -> Vec<String> {
+    let values = metadata.get_all(WARNING_KEY).iter();
+    values
+        .filter_map(|value| Some(value.to_str().ok()?.to_owned()))
+        .collect()
+}
+
+#[derive(Default)]
+struct Warnings(Vec<ValidationError>);
+
+impl Warnings {
+    fn add(&mut self, field: &'static str, reason: impl Into<String>) {
+        self.0.push(ValidationError::new(field, reason));
+    }
+
+    /// Returns a valid value, or adds a warning and returns `None`.
+    fn ignore_invalid<T>(&mut self, parsed: Result<T, ValidationError>) -> Option<T> {
+        let warn = |invalid: ValidationError| {
+            self.0.push(ValidationError {
+                reason: format!("ignored, because it {}", invalid.reason),
+                field: invalid.field,
+            });
+        };
+        parsed.map_err(warn).ok()
+    }
+}
+
+fn execution(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Execution {
+    match warnings.ignore_invalid(parse_enum("execution", message.execution)) {
+        None | Some(proto::Execution::Completed) => Execution::Completed,
+        Some(_) if message.partial => {
+            warnings.add(
+                "execution",
+                "ignored, because a partial report leaves the call open",
+            );
+            Execution::Completed
+        }
+        Some(proto::Execution::NotStarted) => Execution::NotStarted,
+        Some(proto::Execution::Paused) => Execution::Paused,
+    }
+}
+
+/// Returns the reported cost, and whether the tokens are to be priced if there is none.
+///
+/// `cost_known` is a Haltgate extension, because SP/1.0 cannot distinguish an unknown cost from
+/// zero. If it is absent and no cost is reported, the state machine computes the cost from the
+/// token counts and the model's prices. Without token counts, it charges the amount that was
+/// reserved. An invalid cost is unknown, and never zero.
+fn cost(message: &proto::PostExecNotification, warnings: &mut Warnings) -> (Option<NanoUsd>, bool) {
+    let warnings_before = warnings.0.len();
+    let usd = message.actual_cost_usd;
+    let rounded = match money::dollars("actual_cost_usd", usd) {
+        Ok(amount) => Some(amount).filter(|amount| *amount != NanoUsd::ZERO),
+        Err(_) if usd.is_finite() && usd > 1.0 => {
+            warnings.add(
+                "actual_cost_usd",
+                "lowered to the largest amount that can be stored",
+            );
+            Some(NanoUsd::MAX)
+        }
+        Err(_) if usd.is_finite() && usd > 0.0 => {
+            warnings.add("actual_cost_usd", "rounded up to 0.000000001 USD");
+            Some(NanoUsd::new(1))
+        }
+        invalid => warnings.ignore_invalid(invalid),
+    };
+    let mut exact = message.actual_cost_nanos.map(NanoUsd::new);
+    if exact.take_if(|amount| amount.is_negative()).is_some() {
+        warnings.add("actual_cost_nanos", "ignored, because it is negative");
+    }
+    if rounded
+        .zip(exact)
+        .is_some_and(|(rounded, exact)| rounded != exact)
+    {
+        let reason = "differs from actual_cost_usd, so the higher amount was used";
+        warnings.add("actual_cost_nanos", reason);
+    }
+    match (message.cost_known, rounded.max(exact)) {
+        (Some(false), _) => (None, false),
+        (Some(true), None) if warnings.0.len() > warnings_before => (None, true),
+        (Some(true), reported) => (Some(reported.unwrap_or(NanoUsd::ZERO)), false),
+        (None, reported) => (reported, true),
+    }
+}
+
+/// Returns the number of input tokens, including the cached ones. Some model providers count the
+/// two separately, which is evident if there are more cached tokens than input tokens.
+fn input_tokens(message: &proto::PostExecNotification, warnings: &mut Warnings) -> u64 {
+    if message.tokens_cached <= message.tokens_in {
+        return message.tokens_in;
+    }
+    let reason = "added to tokens_in, because it exceeds tokens_in, which should include it";
+    warnings.add("tokens_cached", reason);
+    message.tokens_in.saturating_add(message.tokens_cached)
+}
+
+fn usage(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Usage {
+    let visible = message.model_used.chars().filter(|c| is_visible(*c));
+    let mut model: String = visible.take(LABEL_BYTES_MAX).collect();
+    model.truncate(model.floor_char_boundary(LABEL_BYTES_MAX));
+    if model != message.model_used {
+        let reason = format!("shortened to its visible characters and to at most {LABEL_BYTES_MAX} bytes");
+        warnings.add("model_used", reason);
+    }
+    let duration_ms = u64::try_from(message.duration_ms);
+    let duration_ms = duration_ms.map_err(|_| ValidationError::new("duration_ms", "is negative"));
+    Usage {
+        model,
+        duration_ms: warnings.ignore_invalid(duration_ms).unwrap_or(0),
+        tokens_cached: message.tokens_cached,
+    }
+}
+
+fn result_hash(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Option<Digest> {
+    let result = Digest::from_slice(&message.result_hash);
+    if result.is_none() && !message.result_hash.is_empty() {
+        warnings.add(
+            "result_hash",
+            "ignored, because it is not a SHA-256 digest of 32 bytes",
+        );
+    }
+    result
+}
+
+/// Returns the well-formed labels. A malformed label does not affect the others.
+fn labels(message: &proto::PostExecNotification, warnings: &mut Warnings) -> BTreeSet<Keyword> {
+    let (mut labels, mut malformed, mut has_excess) = (BTreeSet::new(), None, false);
+    for text in &message.labels {
+        match Keyword::parse(text) {
+            Ok(label) if labels.len() < REPORT_LABELS_MAX => {
+                labels.insert(label);
+            }
+            Ok(label) => has_excess |= !labels.contains(&label),
+            Err(error) => malformed = Some(error.rule),
+        }
+    }
+    if let Some(rule) = malformed {
+        warnings.add("labels", format!("ignored those that are not {rule}"));
+    }
+    if has_excess {
+        warnings.add("labels", format!("ignored all but the first {REPORT_LABELS_MAX}"));
+    }
+    labels
+}
+
+/// Computes the fingerprint that a retry of a report must match.
+fn fingerprint(message: &proto::PostExecNotification, report: &PostExec) -> Fingerprint {
+    let mut fingerprint = Fingerprint::new("post_exec")
+        .number(message.call_number)
+        .amount(report.actual)
+        .flag(message.success)
+        .flag(report.error_signal)
+        .flag(message.partial)
+        .number(message.tokens_in)
+        .number(message.tokens_out)
+        .text(&message.model_used)
+        .bytes(&message.result_hash)
+        .optional_text("labels", &message.labels.join(" "))
+        .optional_text("attempt", &message.attempt);
+    if message.tokens_cached > 0 {
+        fingerprint = fingerprint.text("tokens_cached").number(message.tokens_cached);
+    }
+    if report.execution != Execution::Completed {
+        fingerprint = fingerprint.text("execution").text(report.execution.as_str());
+    }
+    // The cost is `None` in two cases: it must be computed from the token counts, or the agent
+    // declared it unknown. The two are charged differently, so their fingerprints must differ.
+    if message.cost_known == Some(false) && (message.tokens_in, message.tokens_out) != (0, 0) {
+        fingerprint = fingerprint.text("unpriced");
+    }
+    match &report.call {
+        Some(call) => fingerprint.text(call.as_str()),
+        None => fingerprint,
+    }
+}
