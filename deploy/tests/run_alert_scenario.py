@@ -327,7 +327,7 @@ def looping_sessions() -> None:
     """Trips the circuit breakers of 25 sessions by repeating the same call in each of them."""
     for index in range(25):
         session = post("sessions", f"loop-{index}")["session"]
-        for number in range(4):
+        for number in range(5):
             post(f"sessions/{session}/calls", f"loop-{index}-{number}", tool="web", params={})
     # The runbook's commands will use this session in place of their example ID.
     examples["ses_0123"] = session

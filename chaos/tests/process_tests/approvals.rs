@@ -35,6 +35,7 @@ fn cluster_with_guard(guard: sp::GuardConfig) -> (Cluster, tokio::runtime::Runti
 fn always_require_approval() -> sp::GuardConfig {
     sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),
+        pause_scope: sp::PauseScope::Session.into(),
         ..sp::GuardConfig::default()
     }
 }
@@ -136,6 +137,7 @@ fn retried_turn_runs_each_call_once() {
     };
     let (cluster, runtime) = cluster_with_guard(sp::GuardConfig {
         rules: vec![rule],
+        pause_scope: sp::PauseScope::Session.into(),
         ..sp::GuardConfig::default()
     });
     runtime.block_on(async {

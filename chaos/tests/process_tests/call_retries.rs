@@ -151,8 +151,8 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
 
     // After a loop trips the circuit breaker, the retry is denied.
     let (earlier, _) = agent.allowed("{\"to\":4}").await;
-    for attempt in 0..4 {
-        // The fourth identical call trips the breaker. Use a new tool name, because the earlier
+    for attempt in 0..5 {
+        // The fifth identical call trips the breaker. Use a new tool name, because the earlier
         // `transfer` calls would otherwise trip the detector for repeated calls of one tool first.
         let request = sp::PreExecRequest {
             tool_name: "poll".to_owned(),
@@ -161,7 +161,7 @@ async fn retry_after_failover_returns_allow_only_while_valid() {
         let response = agent.send(&request).await;
         assert_eq!(
             response.verdict() == sp::Verdict::Allow,
-            attempt < 3,
+            attempt < 4,
             "attempt {attempt}: {response:?}"
         );
     }

@@ -176,6 +176,7 @@ fn cases() -> Vec<Case> {
             "session_paused",
             sp::GuardConfig {
                 hitl_mode: sp::HitlMode::HitlAlways.into(),
+                pause_scope: sp::PauseScope::Session.into(),
                 ..guard()
             },
             vec![read_a, read_b],

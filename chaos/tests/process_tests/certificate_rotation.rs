@@ -65,7 +65,7 @@ async fn renewed_certificate_is_reloaded_and_invalid_one_is_ignored() {
 /// every node a certificate from the new CA.
 #[test]
 fn replace_ca_runbook_works() {
-    let mut cluster = Cluster::launch(3, "");
+    let mut cluster = Cluster::launch(3, "[cluster]\nrequire_signed_commands = true\n");
     run_runbook(&mut cluster, "docs/runbooks/replace-ca.md", |cluster, line| {
         if !line.contains("remove the old CA") {
             return;

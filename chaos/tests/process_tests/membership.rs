@@ -243,9 +243,7 @@ fn duplicate_node_does_not_replace_running_member() {
 async fn interrupted_membership_change_is_completed() {
     // With one follower dead, removing the other follower would leave no quorum.
     for leader_dies in [false, true] {
-        // Signing is disabled because the request is sent with the generated client, which neither
-        // signs nor retries.
-        let mut cluster = Cluster::launch(3, "[cluster]\nrequire_signed_commands = false\n");
+        let mut cluster = Cluster::launch(3, "");
         cluster.set_budget("org/acme", "5.00");
         let leader = cluster.wait_for_leader();
         let (dead, removed) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -1,8 +1,8 @@
 //! Tests an attacker that has stolen a follower's certificate and key, and forwards forged commands
 //! to the leader.
 //!
-//! Administrative commands that loosen a restriction must be signed with the user's own key, so a
-//! node's key is not enough to forge them.
+//! With `require_signed_commands`, administrative commands that loosen a restriction must be signed
+//! with the user's own key, so a node's key is not enough to forge them.
 //!
 //! A halt is an engaged kill switch. A guard is a set of limits and policy rules. The trust store
 //! lists the CAs whose users may sign commands.
@@ -158,7 +158,7 @@ fn forgeries(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stolen_node_key_cannot_forge_signed_commands() {
-    let cluster = Cluster::launch(3, "");
+    let cluster = Cluster::launch(3, "[cluster]\nrequire_signed_commands = true\n");
     cluster.set_budget("org/acme", "5.00");
     let guard = sp::GuardConfig {
         hitl_mode: sp::HitlMode::HitlAlways.into(),

@@ -200,9 +200,9 @@ section! { "cluster" ClusterSection
     /// than on the bill.
     allow_unbudgeted_organizations: bool = false;
     /// Whether admin commands that loosen a restriction must be signed by their user. It is read
-    /// only at bootstrap. It is on by default so that a compromised node cannot issue such commands
-    /// in a user's name.
-    require_signed_commands: bool = true;
+    /// only at bootstrap. It is off by default because plain gRPC clients, single sign-on and Slack
+    /// cannot sign. If it is on, a compromised node cannot issue such commands in a user's name.
+    require_signed_commands: bool = false;
     /// The users who cannot sign commands and for whom authentication by a node is sufficient. It
     /// is read only at bootstrap.
     signing_exempt: Vec<String> = Vec::new();

@@ -70,7 +70,9 @@ impl Rule {
     /// trip policy. For P3, the policy rule that matched decides this instead.
     pub const fn trips_by_default(self) -> bool {
         match self {
-            Rule::P1 | Rule::P2 | Rule::R5 | Rule::Q3 | Rule::Q5 | Rule::R6 | Rule::Q6 => true,
+            Rule::P1 | Rule::R5 | Rule::Q3 | Rule::Q5 | Rule::R6 | Rule::Q6 => true,
+            // A model often tries a tool that it may not use, and then continues with another one.
+            Rule::P2 => false,
             Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 => false,
             Rule::P3 | Rule::R5b | Rule::Q1 | Rule::Q2 | Rule::Q4Rate | Rule::Q4Window => false,
             Rule::R7 | Rule::R8 | Rule::R9 | Rule::X | Rule::R10 => false,

@@ -24,7 +24,12 @@ fn loop_detectors_match_the_table() {
     let mut failures = Vec::new();
     for case in cases {
         let text = |name: &str| case.field(name).and_then(Value::as_str).unwrap();
-        let guard = guard(text("from"), case.field("set").unwrap());
+        let base = match text("from") {
+            "standard" => standard(&table),
+            "off" => without_detectors(),
+            other => panic!("unknown base settings: {other}"),
+        };
+        let guard = with_settings(base, case.field("set").unwrap());
         let actual = run(&guard, text("steps"));
         if actual != text("expect") {
             failures.push(format!(
@@ -43,32 +48,49 @@ fn loop_detectors_match_the_table() {
     );
 }
 
+/// The default guard differs from the table's `standard` settings in two values. It allows one more
+/// repeat, and does not count calls without a reported outcome.
 #[test]
-fn default_guard_matches_the_table_settings() {
+fn default_guard_is_more_lenient_than_the_standard_settings() {
     let text = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/loop_detection.json")).unwrap();
     let table = Value::parse(&text, 16).unwrap();
-    let from_table = guard("off", table.field("default").unwrap());
-    let default_guard = Guard::default();
-    assert_eq!(from_table.breakers, default_guard.breakers);
-    assert_eq!(from_table.max_repeat_calls, default_guard.max_repeat_calls);
-    assert_eq!(from_table.error_amplification, default_guard.error_amplification);
+    let changes = br#"{"max_repeat_calls": 4, "unreported_streak_threshold": 0}"#;
+    let expected = with_settings(standard(&table), &Value::parse(changes, 1).unwrap());
+    assert_eq!(Guard::default(), expected);
 }
 
-/// Builds a case's guard by applying `overrides` to the settings that `base` names.
-fn guard(base: &str, overrides: &Value<'_>) -> Guard {
-    let mut guard = match base {
-        "default" => Guard::default(),
-        "off" => Guard {
-            max_repeat_calls: None,
-            error_amplification: false,
-            breakers: Breakers {
-                result_aware: true,
-                ..Breakers::off()
-            },
-            ..Guard::default()
+#[test]
+fn default_guard_lets_an_agent_recover_from_three_identical_failures() {
+    let guard = Guard::default();
+    assert_eq!(run(&guard, "edit/a~1 edit/a~1 edit/a~1 edit/b+2"), ",,,");
+    assert_eq!(run(&guard, "edit/a~1 edit/a~1 edit/a~1 edit/a~1"), ",,,repeat!");
+    assert_eq!(run(&guard, "s/a+1 s/a+1 s/a+1 s/a+1 s/a+1"), ",,,,repeat!");
+}
+
+#[test]
+fn default_guard_allows_an_agent_with_one_tool_that_reports_no_outcomes() {
+    let steps = Vec::from_iter((0..200).map(|command| format!("bash/{command}")));
+    assert_eq!(run(&Guard::default(), &steps.join(" ")), ",".repeat(199));
+}
+
+fn standard(table: &Value<'_>) -> Guard {
+    with_settings(without_detectors(), table.field("standard").unwrap())
+}
+
+fn without_detectors() -> Guard {
+    Guard {
+        max_repeat_calls: None,
+        error_amplification: false,
+        breakers: Breakers {
+            result_aware: true,
+            ..Breakers::off()
         },
-        other => panic!("unknown base settings: {other}"),
-    };
+        ..Guard::default()
+    }
+}
+
+/// Applies a case's `overrides` to a guard.
+fn with_settings(mut guard: Guard, overrides: &Value<'_>) -> Guard {
     let Value::Object(fields) = overrides else {
         panic!("{overrides:?}")
     };

@@ -41,6 +41,7 @@ PAGES = [
         "docs/cookbook.md",
         "docs/how-to/*.md",
         "docs/auditing/*.md",
+        "docs/operations/hardening.md",
     )
     for page in sorted(ROOT.glob(pattern))
     if "```console" in page.read_text()

@@ -279,13 +279,6 @@ def test_kill_switch_denies_calls_and_notifies_sessions(real_node: Node, client:
     assert reasons == ["run_halted:organization"]
 
 
-@pytest.fixture
-def no_unreported_call_limit(real_node: Node) -> None:
-    """Disables the breaker for unreported calls, which many concurrent calls would trip."""
-    put_guard(real_node, "default", "breakers = { unreported_streak_threshold = 0 }")
-
-
-@pytest.mark.usefixtures("no_unreported_call_limit")
 def test_fifty_threads_share_a_session(real_node: Node, client: Haltgate) -> None:
     before, allowed = spent(real_node), set()
     session = client.session()
@@ -304,7 +297,6 @@ def test_fifty_threads_share_a_session(real_node: Node, client: Haltgate) -> Non
     assert spent(real_node) - before == Decimal("0.02")
 
 
-@pytest.mark.usefixtures("no_unreported_call_limit")
 def test_two_hundred_tasks_share_a_session(real_node: Node) -> None:
     before = spent(real_node)
 

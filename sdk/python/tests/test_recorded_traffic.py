@@ -23,6 +23,7 @@ from haltgate.testing import Node
 pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
 RULES = """
+default_cost_usd = 0.01
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked"] },

@@ -159,7 +159,7 @@ pub enum CommandSigning {
     /// Settings that you do not specify keep their values. Your own certificate must be valid under
     /// both the current and the new CAs.
     #[command(after_help = examples![
-        "haltgate command-signing set --justification 'require signatures'",
+        "haltgate command-signing set --require-signed-commands true --justification hardening",
         "haltgate command-signing set --signing-exempt 'org/acme/approver/*' --justification Slack",
     ])]
     Set(SetCommandSigning),
@@ -173,7 +173,7 @@ pub struct SetCommandSigning {
     /// first use, the default is the file given by `--ca`.
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
-    /// Whether to reject unsigned commands. On first use, the default is `true`.
+    /// Whether to reject unsigned commands. A new cluster accepts them.
     #[arg(long, value_name = "BOOL")]
     pub require_signed_commands: Option<bool>,
     /// Comma-separated identities that need not sign, such as approvers who use Slack. Replaces the

@@ -143,8 +143,6 @@ static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 
 impl TestNode {
     /// Starts a node with `settings` appended to its configuration, and waits until it is ready.
-    ///
-    /// Signed commands are not required, because the generated gRPC clients do not sign requests.
     pub async fn start(settings: &str) -> Result<Self, BoxError> {
         let number = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("haltgate-node-{}-{number}", std::process::id()));
@@ -158,7 +156,7 @@ impl TestNode {
         let text = format!(
             "[node]\nid = 1\ndata_dir = \"data\"\n[listen]\ngrpc = \"{any_port}\"\npeer = \"{any_port}\"\nhttp = \"{any_port}\"\nhttps = \"{any_port}\"\n\
              [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\ncrl = \"revoked.pem\"\n\
-             [cluster]\nrequire_signed_commands = false\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any_port}\", grpc = \"{any_port}\" }}]\n\
+             [cluster]\nbootstrap = true\nmembers = [{{ id = 1, peer = \"{any_port}\", grpc = \"{any_port}\" }}]\n\
              [timing]\nheartbeat_ms = 50\nelection_min_ms = 200\nelection_max_ms = 250\n\
              [log]\nlevel = \"off\"\n{settings}"
         );

@@ -324,20 +324,12 @@ async fn empty_tool_list_allows_none_and_absent_list_allows_all() {
     let mut fixture = Fixture::start().await;
     let mut agent = fixture.node.agent().await.unwrap();
     let session = fixture.node.fund_and_register(&mut agent).await.unwrap();
+    // The rows share one session, which shows that these denials do not trip its circuit breaker.
     let rows = [
-        ("trip_policy = \"never\"", "within_thresholds"),
-        (
-            "trip_policy = \"never\"\nallowed_tools = []",
-            "escalation:tool_not_allowed",
-        ),
-        (
-            "trip_policy = \"never\"\nallowed_tools = [\"to*\"]",
-            "within_thresholds",
-        ),
-        (
-            "trip_policy = \"never\"\nallowed_tools = [\"other\"]",
-            "escalation:tool_not_allowed",
-        ),
+        ("max_total_calls = 100", "within_thresholds"),
+        ("allowed_tools = []", "escalation:tool_not_allowed"),
+        ("allowed_tools = [\"to*\"]", "within_thresholds"),
+        ("allowed_tools = [\"other\"]", "escalation:tool_not_allowed"),
         (
             "mode = \"observe\"\nallowed_tools = []",
             "observe:escalation:tool_not_allowed",
@@ -555,12 +547,12 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         ..Default::default()
     };
     let checked = fixture.check(by_agent.clone()).await;
-    // Without an estimate, the call reserves the default cost of 0.01 USD.
+    // Without an estimate, the call reserves nothing.
     assert_eq!(
         (checked.reason.as_str(), checked.hold_nanos),
-        ("within_thresholds", 10_000_000)
+        ("within_thresholds", 0)
     );
-    assert_eq!(checked.effective.unwrap().max_repeat_calls, 3);
+    assert_eq!(checked.effective.unwrap().max_repeat_calls, 4);
     let by_session = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId(session)),
         ..by_agent.clone()

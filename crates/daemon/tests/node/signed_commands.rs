@@ -16,6 +16,8 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use wire::proto::haltgate::audit::v1 as audit;
+use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 
 use crate::console::{Browser, get, post};
 use crate::fixture::{CertifiedKey, TestNode};
@@ -199,5 +201,59 @@ async fn console_release_requires_a_signed_login_link() {
         .await;
         assert_eq!(page_text.contains("Could not release"), !is_signed, "{page_text}");
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unsigned_commands_are_accepted_by_default_and_valid_signatures_are_recorded() {
+    let node = TestNode::start("").await.unwrap();
+    let root = node.authority.issue(ROOT).unwrap();
+    let channel = node.connect_with(Some(&root)).await.unwrap();
+    let request = admin::IdentitiesGetAuthoritiesRequest {};
+    let settings = IdentitiesClient::new(channel.clone())
+        .get_authorities(request)
+        .await;
+    let cluster = settings.unwrap().into_inner().cluster_id;
+    let mut halts = HaltsClient::new(channel.clone());
+    // The first release has no signature, and the second has the signature of another command.
+    for (id, signed_id) in [
+        ("unsigned", None),
+        ("invalid", Some("other")),
+        ("valid", Some("valid")),
+    ] {
+        let engage = admin::HaltsEngageRequest {
+            request_id: format!("engage-{id}"),
+            scope: "org/acme".to_owned(),
+            reason: "test".to_owned(),
+            ..Default::default()
+        };
+        halts.engage(engage).await.unwrap();
+        let release = admin::HaltsReleaseRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme".to_owned(),
+            justification: "over".to_owned(),
+            incident_id: String::new(),
+        };
+        let request = match signed_id {
+            None => Request::new(release),
+            Some(id) => {
+                let command = format!("command release\nrequest {id}\nreason over\nscope org/acme\n");
+                signed(release, &root, &cluster, &command)
+            }
+        };
+        halts.release(request).await.unwrap();
+    }
+    let entries = AuditClient::new(channel)
+        .stream(audit::AuditStreamRequest::default())
+        .await;
+    let (mut entries, mut has_signature) = (entries.unwrap().into_inner(), Vec::new());
+    while let Some(message) = entries.message().await.unwrap() {
+        if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item
+            && entry.kind == "halt_released"
+        {
+            has_signature.push(!entry.signed_command.is_empty());
+        }
+    }
+    assert_eq!(has_signature, [false, false, true]);
     node.stop().await;
 }

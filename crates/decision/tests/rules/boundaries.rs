@@ -552,15 +552,7 @@ fn each_rule_matches_at_its_boundary() {
 
 #[test]
 fn default_trip_policy_matches_the_specification() {
-    let tripping = [
-        Rule::P1,
-        Rule::P2,
-        Rule::R5,
-        Rule::Q3,
-        Rule::Q5,
-        Rule::R6,
-        Rule::Q6,
-    ];
+    let tripping = [Rule::P1, Rule::R5, Rule::Q3, Rule::Q5, Rule::R6, Rule::Q6];
     let non_tripping = [
         Rule::K1,
         Rule::K2,
@@ -569,6 +561,7 @@ fn default_trip_policy_matches_the_specification() {
         Rule::R3,
         Rule::R4,
         Rule::P3,
+        Rule::P2,
         Rule::R5b,
         Rule::Q1,
         Rule::Q2,

@@ -316,7 +316,8 @@ fn model_message(
             if response.reason.starts_with("policy:") { format!(" {explanation}") } else { String::new() }
         ),
         _ if response.reason == "session_paused" => {
-            "Haltgate is waiting for an approver to decide on another call. You can retry this call after that.".to_owned()
+            "Haltgate has paused this session, either at an operator's request or until an approver decides on \
+             another call. Tell the user. You can retry this call after the session resumes.".to_owned()
         }
         _ if response.reason.starts_with("run_halted") => format!(
             "Haltgate has stopped this run: {explanation} Stop working and tell the user. You can retry the same call after the user \

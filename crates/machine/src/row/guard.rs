@@ -70,8 +70,7 @@ macro_rules! guard {
         }
 
         impl Default for Guard {
-            /// Returns the default guard. It stops loops, charges a default cost for unpriced
-            /// calls, and leaves everything else to budgets.
+            /// Returns the default guard. It stops loops and leaves everything else to budgets.
             fn default() -> Self {
                 Self { $($setting: $default,)* }
             }
@@ -124,7 +123,7 @@ guard! {
     /// The account that `budget` applies to.
     2 budget_scope: BudgetScope = BudgetScope::Session, not_merged;
     /// The number of identical consecutive calls that may run.
-    3 max_repeat_calls: Option<u32> = Some(3), min_limit;
+    3 max_repeat_calls: Option<u32> = Some(4), min_limit;
     /// Whether repeating a call that just failed counts as a loop.
     4 error_amplification: bool = true, either;
     /// The maximum log time since the session's first call.
@@ -144,9 +143,9 @@ guard! {
     11 unsettled: Unsettled = Unsettled::Charge, smaller;
     /// Which denials trip the circuit breaker.
     12 trip_policy: TripPolicy = TripPolicy::Behavior, stricter_trip_policy;
-    /// The cost of a call without an estimate or a listed price. The default is one cent, about the
-    /// cost of a model call, so that missing prices use up a budget instead of going unnoticed.
-    13 default_cost: NanoUsd = NanoUsd::new(10_000_000), larger, not_negative;
+    /// The cost of a call without an estimate or a listed price. The default is zero, because most
+    /// tools, such as reading a file, cost nothing.
+    13 default_cost: NanoUsd = NanoUsd::ZERO, larger, not_negative;
     /// Whether a call is charged at least its hold, even if it reports less.
     14 settle_at_least_hold: bool = false, either;
     /// Whether a call must include its parameters rather than only their digest.
@@ -154,7 +153,7 @@ guard! {
     /// The time after which an approval expires.
     16 approval_ttl: DurationNs = DurationNs::from_secs(300), smaller;
     /// Whether a pending call blocks its whole session.
-    17 pause_scope: PauseScope = PauseScope::Session, smaller;
+    17 pause_scope: PauseScope = PauseScope::Call, smaller;
     /// The parent guard. For a named guard, this is its position in the tree. For an agent's or
     /// organization's guard, it is the tree in which the sessions run.
     18 parent: Option<GuardId> = None, not_merged;

@@ -26,9 +26,9 @@ fn guard_digests_are_stable() {
     assert_eq!(
         digests,
         [
-            "1c5c9a4257e41660bbd3728e9db36840251090d6af22862d0ace1de37b0e6bee",
-            "ece359d3ffaaf7612a1400ce53671c218b1ad10a232767041f6def03654c40e0",
-            "14312c6401320204120d5df2f63ecec686934deb296c8eb5882b508d518d29d3"
+            "5728f70b67a7d373a7fb3b12cf1ec9a2a430b5f0a66b4f0c9396d9026e3d1b9f",
+            "cd44f6492c14775bb8b9a2afb6425863ae763f9a2b6c4aae7248bcd8f58d746e",
+            "2efe2862be80b8eb04b1d8ebf25be11b13e9dcc664c6886c8195a3bf878d0d8f"
         ]
     );
 }

@@ -138,6 +138,8 @@ pub fn guards(index: usize) -> Guard {
     let guard = Guard {
         default_cost: NanoUsd::new(2),
         hold_ttl: DurationNs::from_secs(60),
+        max_repeat_calls: Some(3),
+        pause_scope: PauseScope::Session,
         ..Guard::default()
     };
     let budget = |nanos| Some(NanoUsd::new(nanos));

@@ -179,8 +179,7 @@ def test_halt_without_quorum_is_reported_as_unconfirmed(signed_in: OpenPage) -> 
 
 
 def test_old_sign_in_can_halt_but_cannot_approve_or_release(signed_in: OpenPage) -> None:
-    # Command signing is disabled because this test advances the nodes' clocks but not the signer's.
-    with Cluster("[cluster]\nrequire_signed_commands = false") as cluster:
+    with Cluster() as cluster:
         approver, admin = (
             signed_in(user, script=False, on_cluster=cluster) for user in ["approver", "admin"]
         )

@@ -59,9 +59,6 @@ def oidc_cluster() -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as environment:
         for name, value in settings.items():
             environment.setenv(f"HALTGATE_CONSOLE_OIDC_{name}", value)
-        environment.setenv(
-            "HALTGATE_CLUSTER_SIGNING_EXEMPT", '["org/acme/approver/*", "org/acme/operator/*"]'
-        )
         # The nodes can start first, because they contact the provider only at the first sign-in.
         cluster = Cluster()
     callbacks = [f"https://{address}/console/oidc/callback" for address in cluster.https]

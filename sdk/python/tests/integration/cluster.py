@@ -25,11 +25,11 @@ from haltgate.testing import Node
 
 BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate") or ""
 DEFAULT_HOLD, ZERO = Decimal("0.01"), Decimal()
-"""`DEFAULT_HOLD` is the default budget hold for a call without an estimate."""
+"""`DEFAULT_HOLD` is the cost that a `DevNode` charges for a call without an estimate."""
 NO_LOOP_DETECTION = (
     "max_repeat_calls = 0\n"
     "breakers = { loop_repeats = 0, max_repeats_same_result = 0, max_repeats_any_result = 0, "
-    "max_polling_repeats = 0, unreported_streak_threshold = 0 }\n"
+    "max_polling_repeats = 0 }\n"
 )
 """A guard that disables loop detection, for agents that repeat the same call."""
 T = TypeVar("T")
@@ -88,6 +88,11 @@ class DevNode(Node, ClusterAdmin):
         super().__init__(BINARY, Path(tempfile.mkdtemp(prefix="haltgate-")))
         self.endpoints = self.info["grpc"]
         self.tls = ssl.create_default_context(cafile=self.ca)
+        self.put_guard("")
+
+    def put_guard(self, text: str, scope: str = "org/acme") -> None:
+        """Stores a guard that also prices every call, so that the balance shows what has run."""
+        super().put_guard(f"default_cost_usd = {DEFAULT_HOLD}\n{text}", scope)
 
     def stop(self) -> None:
         super().stop()

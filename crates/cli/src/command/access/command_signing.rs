@@ -36,10 +36,7 @@ async fn set(args: SetCommandSigning) -> Result<Option<admin::Authorities>, CliE
     let current = get(&remote).await?;
     // On first use, the CAs default to those that this client uses to verify the nodes.
     let default_ca_file = current.is_none().then_some(&args.remote.ca);
-    let mut settings = current.unwrap_or_else(|| admin::Authorities {
-        require_signed_commands: true,
-        ..Default::default()
-    });
+    let mut settings = current.unwrap_or_default();
     if let Some(path) = args.from.as_ref().or(default_ca_file) {
         let text = std::fs::read(path).map_err(file_error(path))?;
         let blocks = Pem::iter_from_buffer(&text).collect::<Result<Vec<_>, _>>();

@@ -505,11 +505,11 @@ mod tests {
                 ("fix", None),
                 ("crawl", None),
                 ("edit and test", None),
-                ("the same error", Some(3)),
+                ("the same error", Some(4)),
                 ("cycle of three tools", Some(8)),
                 ("cycle of five tools", Some(13)),
                 ("the result is a counter", Some(21)),
-                ("no outcomes reported", Some(36)),
+                ("no outcomes reported", None),
                 ("a file, paged, wrapped and paged again", Some(28)),
             ];
             assert_eq!(first.collect::<Vec<_>>(), expected, "{naming}");
@@ -544,11 +544,12 @@ mod tests {
                 let rates = Rates::measure(&sessions, &Guard::default(), reporting).unwrap();
                 for (group, count) in [("solved", rates.solved), ("never repeating", rates.non_repeating)] {
                     assert!(
-                        // At most 5% (one in 20) of the productive sessions may be stopped.
-                        count.stopped * 20 <= count.all,
+                        // At most 1% of the productive sessions may be stopped.
+                        count.stopped * 100 <= count.all,
                         "{naming}, {label}: {group} {count}"
                     );
                 }
+                assert!(rates.loops > 0 && rates.solved.all > 0, "{naming}, {label}");
                 assert_eq!(rates.caught, rates.loops, "{naming}, {label}");
                 let row = format!("| {naming} | {label} | {} |", rates.cells());
                 assert!(
@@ -573,7 +574,6 @@ mod tests {
                 r#"["loop_repeats"]"#,
                 r#"["max_repeats_same_result"]"#,
                 r#"["max_repeats_any_result"]"#,
-                r#"["unreported_streak_threshold"]"#,
                 r#"["max_repeats_same_result"]"#,
             ]
         );

@@ -97,7 +97,7 @@ impl Decider for Connection {
                 "duplicate_nonce"
             } else if session.spent + COST > LIMIT {
                 "budget_exhausted"
-            } else if repeats > 3 {
+            } else if repeats > 4 {
                 "max_repeat_exceeded"
             } else {
                 "within_thresholds"

@@ -3,7 +3,7 @@
 //!
 //! A session is one run of an agent. The script denies a call if the session's circuit breaker has
 //! tripped, the call reuses a nonce (a single-use number), a budget is exhausted, or the same
-//! parameters occur more than three times in a row. Any denial trips the circuit breaker.
+//! parameters occur more than four times in a row. Any denial trips the circuit breaker.
 
 use decision::Digest;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -26,7 +26,7 @@ local reason = 'within_thresholds'
 if s[1] == '1' then reason = 'circuit_open'
 elseif redis.call('SISMEMBER', KEYS[2], ARGV[1]) == 1 then reason = 'duplicate_nonce'
 elseif spent + cost > tonumber(s[3]) or tonumber(o[1]) + cost > tonumber(o[2]) then reason = 'budget_exhausted'
-elseif repeats > 3 then reason = 'max_repeat_exceeded' end
+elseif repeats > 4 then reason = 'max_repeat_exceeded' end
 if reason == 'within_thresholds' then
   redis.call('HSET', KEYS[1], 'spent', spent + cost, 'last', ARGV[2], 'repeats', repeats)
   redis.call('HINCRBY', KEYS[5], 'spent', cost)

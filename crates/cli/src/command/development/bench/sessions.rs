@@ -155,9 +155,9 @@ async fn open_one(client: &Client, admin: &Remote, pool: Pool, number: u64) -> R
             };
             client.post_exec(&report).await?;
         }
-        // The fourth identical call trips the circuit breaker.
+        // The fifth identical call trips the circuit breaker.
         Pool::Tripped => {
-            for number in 1..=4 {
+            for number in 1..=5 {
                 client.pre_exec(call(number, 0.001, nonce())).await?;
             }
         }
