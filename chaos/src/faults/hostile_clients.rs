@@ -53,8 +53,8 @@ pub fn malformed(ctx: &mut Injection<'_>) {
 /// Sends calls that exceed the parameter size limit or the message size limit.
 pub fn oversized(ctx: &mut Injection<'_>) {
     let session = ctx.testbed.register_session();
-    // The parameters have 70 KiB, 1 MiB and 8 MiB.
-    let bodies = [70 << 10, 1 << 20, 8 << 20].map(|bytes| {
+    // The parameters have slightly more than 1 MiB, 2 MiB and 8 MiB.
+    let bodies = [1 << 20, 2 << 20, 8 << 20].map(|bytes| {
         let request = sp::PreExecRequest {
             params_json: format!("{{\"pad\":\"{}\"}}", "x".repeat(bytes)).into_bytes(),
             ..call(&session, 1)

@@ -243,8 +243,10 @@ impl ChannelConfig {
         let is_in_scope = self.organization.as_ref().is_none_or(matches_organization);
         let passes_filters = match is_about_call {
             true => self.tools.as_ref().is_none_or(|tools| {
-                let mut tools = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
-                tools.any(|tool| tool.matches(&entry.tool_name))
+                let mut patterns = tools.iter().filter_map(|tool| Pattern::parse(tool).ok());
+                decision::ToolName::parse(&entry.tool_name).is_ok_and(|tool| {
+                    patterns.any(|pattern| tool.any_spelling(|spelling| pattern.matches(spelling)))
+                })
             }),
             false if entry.kind == Kind::BudgetAlert => self.budget_alert,
             // Kill switch drills do not affect real agents, so they are not reported.

@@ -10,7 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use audit::{Entry, Kind};
 use cluster::Node;
-use decision::{ApprovalId, Timestamp, hex, params};
+use decision::params::secret::MarkedParams;
+use decision::{ApprovalId, Timestamp, hex};
 use machine::row::Approval;
 use serde_json::{Value, json};
 use store::ParamsKind;
@@ -32,8 +33,10 @@ pub struct Message {
     pub summary: String,
     /// A link to the relevant console page.
     pub url: Option<String>,
-    /// The call's arguments, if the channel has `show_params` enabled.
+    /// The call's arguments, if the channel has `show_params` enabled. Secret values are masked.
     pub params: Option<String>,
+    /// Whether `params` contains masked values.
+    pub has_secrets: bool,
     /// The ID and the `info_digest` of the approval request, if it is still open. The digest covers
     /// the details that the approver sees, and a decision must include it.
     pub open_request: Option<(String, String)>,
@@ -96,8 +99,12 @@ impl Message {
         entry: &Entry,
         approval: &Approval,
         console: Option<&str>,
-        params: Option<String>,
+        params: Option<MarkedParams>,
     ) -> Self {
+        let secrets = params
+            .as_ref()
+            .map_or_else(Vec::new, |params| params.secrets.clone());
+        let params = params.and_then(|params| String::from_utf8(params.masked()).ok());
         let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
         let (agent, tool) = (&approval.agent, &approval.tool);
         let call = format!("{tool} by {agent} ({})", approval.organization);
@@ -142,6 +149,11 @@ impl Message {
         });
         if let (Some(params), Some(data)) = (&params, data.as_object_mut()) {
             data.insert("params_json".to_owned(), params.as_str().into());
+            if !secrets.is_empty() {
+                data.insert("secret_params".to_owned(), secrets.clone().into());
+                // With the digest and the other arguments, a receiver could guess a short secret.
+                data.insert("params_sha256".to_owned(), Value::Null);
+            }
         }
         if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {
             data.insert("decision".to_owned(), entry.reason.as_str().into());
@@ -152,6 +164,7 @@ impl Message {
             open_request: is_open_request
                 .then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
             params,
+            has_secrets: !secrets.is_empty(),
             ..Self::new(entry, kind, summary, url, data)
         }
     }
@@ -209,6 +222,7 @@ impl Message {
             summary: escape_invisible(&summary),
             url,
             params: None,
+            has_secrets: false,
             open_request: None,
             body: json!({ "type": kind, "timestamp": format_time(entry.timestamp), "data": data }),
         }
@@ -237,17 +251,16 @@ fn approval_details(approval: &Approval) -> String {
 
 /// Fetches the call's arguments from any node that has them, and verifies them against the
 /// approval's digest.
-async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<String> {
+async fn fetch_params(node: &Node, id: &ApprovalId, approval: &Approval) -> Option<MarkedParams> {
+    let digest = approval.digest?;
     let age = node.progress().log_time.since(approval.opened_at);
     for delay in PARAMS_FETCH_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(delay)).await;
-        if let Some(bytes) = node
+        let params = node
             .pending_params()
-            .get(&approval.organization, id, ParamsKind::Call)
-            .await
-        {
-            let is_intact = params::inspect(&bytes).digest == approval.digest;
-            return String::from_utf8(bytes).ok().filter(|_| is_intact);
+            .get(&approval.organization, id, ParamsKind::Call, digest);
+        if let Some(params) = params.await {
+            return Some(params);
         }
         // If an older call's arguments are missing, they are lost. Retrying would only delay other
         // notifications.

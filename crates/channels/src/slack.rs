@@ -24,6 +24,9 @@ const CHARS_MAX: usize = 2_900;
 /// The maximum age of a signed request. Slack recommends this window to prevent replay attacks.
 const REPLAY_WINDOW_SECS: u64 = 300;
 
+/// The note below arguments that contain masked values.
+const SECRETS_NOTE: &str = "The agent marked some parameters as secret, so they are masked. Review and approve this call in the console or the CLI.";
+
 /// A button click whose signature has been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ButtonAction {
@@ -104,6 +107,7 @@ impl Slack {
         let blocks = [
             Some(text_block(&message.summary)),
             params,
+            message.has_secrets.then(|| text_block(SECRETS_NOTE)),
             self.buttons(message),
             link,
         ];
@@ -112,12 +116,13 @@ impl Slack {
     }
 
     /// Builds the decision buttons. The approve button appears only if the message displays the
-    /// complete arguments. Returns `None` if the message has no open approval request, or if the
+    /// complete arguments with no masked values. Returns `None` if the message has no open approval request, or if the
     /// channel is not configured to accept decisions.
     fn buttons(&self, message: &Message) -> Option<Value> {
         let (approval, digest) = message.open_request.as_ref().filter(|_| self.decide.is_some())?;
         let params = display_params(message).unwrap_or_default();
-        let shows_all_params = !params.is_empty() && params.chars().count() <= CHARS_MAX;
+        let shows_all_params =
+            !params.is_empty() && !message.has_secrets && params.chars().count() <= CHARS_MAX;
         let button = |decision: &str, label: &str, style: &str| {
             json!({
                 "type": "button", "style": style, "value": format!("{decision} {approval} {digest}"), "action_id": decision,
@@ -273,6 +278,18 @@ mod tests {
         assert_eq!(buttons(None), ["reject apr_1 0101"]);
         assert_eq!(buttons(Some("x".repeat(3_000))), ["reject apr_1 0101"]);
         assert_eq!(buttons(Some("\u{202e}".repeat(500))), ["reject apr_1 0101"]);
+    }
+
+    #[test]
+    fn call_with_masked_values_cannot_be_approved_with_a_button() {
+        let mut message = approval_message(Some(r#"{"to":"[masked: /to]"}"#.to_owned()));
+        message.has_secrets = true;
+        let post = slack().render(&message).to_string();
+        assert!(
+            post.contains(super::SECRETS_NOTE) && post.contains("reject apr_1"),
+            "{post}"
+        );
+        assert!(!post.contains("approve apr_1"), "{post}");
     }
 
     #[test]

@@ -66,6 +66,7 @@ async fn run_heartbeat_loop(client: Arc<Client>, session_id: String) {
 pub struct Call {
     tool: String,
     params: Value,
+    secret_params: Vec<String>,
     estimate: Option<NanoUsd>,
     approval_timeout: Option<Duration>,
 }
@@ -76,9 +77,18 @@ impl Call {
         Self {
             tool: tool.into(),
             params,
+            secret_params: Vec::new(),
             estimate: None,
             approval_timeout: None,
         }
+    }
+
+    /// Marks a parameter as secret, so that approvers and notifications see it masked. `pointer` is
+    /// its JSON Pointer, such as `/auth/token`.
+    #[must_use]
+    pub fn secret(mut self, pointer: impl Into<String>) -> Self {
+        self.secret_params.push(pointer.into());
+        self
     }
 
     /// Waits up to `timeout` for an approver if the verdict is HITL. By default, such a call
@@ -214,6 +224,7 @@ impl GuardedSession {
                 call_number: self.next_number(0),
                 tool_name: call.tool,
                 params_json: call.params.to_string().into_bytes(),
+                secret_params: call.secret_params,
                 estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
                 nonce: nonce(),
                 request_id: request_id(),
@@ -308,6 +319,7 @@ impl GuardedSession {
                 })?;
             prepared.request.call_number = self.next_number(successor.call_number);
             prepared.request.params_json = successor.params_json;
+            prepared.request.secret_params = successor.secret_params;
             prepared.request.nonce = successor.nonce;
             prepared.request.request_id = request_id();
         }

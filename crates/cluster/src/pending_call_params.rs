@@ -2,8 +2,7 @@
 //!
 //! Approvers need to see a call's parameters, but the parameters are never written to the Raft log,
 //! which contains only their digest. They are copied directly to every reachable node instead, and
-//! deleted when they are no longer needed. Code that displays them must first compare them with the
-//! digest.
+//! deleted when they are no longer needed. They are compared with the digest whenever they are read.
 //!
 //! An approver can also edit the parameters. The edited call is called a successor, and its
 //! parameters are replicated in the same way.
@@ -12,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest, OrganizationId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -59,8 +59,9 @@ impl ParamsReplicator {
         organization: OrganizationId,
         approval: ApprovalId,
         kind: ParamsKind,
-        params: Vec<u8>,
+        params: &MarkedParams,
     ) -> bool {
+        let params = params.to_bytes();
         let stored = self.put_local(&organization, &approval, kind, &params);
         if let Err(error) = &stored {
             tracing::warn!(
@@ -94,9 +95,21 @@ impl ParamsReplicator {
         self.store.get(approval, ParamsKind::Call).is_some()
     }
 
-    /// Returns the parameters from this node or from the first peer that has them, or `None` if no
-    /// reachable node does.
+    /// Returns the parameters, or `None` if no reachable node has them or they do not have the
+    /// expected digest.
     pub async fn get(
+        &self,
+        organization: &OrganizationId,
+        approval: &ApprovalId,
+        kind: ParamsKind,
+        digest: Digest,
+    ) -> Option<MarkedParams> {
+        let params = MarkedParams::from_bytes(&self.get_stored(organization, approval, kind).await?)?;
+        (decision::params::inspect(&params.json).digest == Some(digest)).then_some(params)
+    }
+
+    /// Returns the stored form of the parameters from this node or from the first peer that has it.
+    async fn get_stored(
         &self,
         organization: &OrganizationId,
         approval: &ApprovalId,

@@ -39,7 +39,7 @@ use crate::pages::{api_keys, approval_detail, approvals, audit, budgets, cluster
 use crate::pages::{guards, kill_switch, sessions, sign_in};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
-const FORM_BYTES_MAX: usize = 256 << 10;
+const FORM_BYTES_MAX: usize = 4 << 20;
 
 const STYLE: &str = "/console/style.css";
 const SCRIPT: &str = "/console/script.js";

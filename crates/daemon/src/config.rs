@@ -209,11 +209,9 @@ section! { "cluster" ClusterSection
 }
 
 section! { "limits" LimitsSection
-    /// The maximum size of a message in bytes. The default is that of SP/1.0.
+    /// The maximum size of a message in bytes. The default is that of SP/1.0. The services that
+    /// receive the parameters of a call accept an additional 1 MiB for them.
     message_bytes: usize = 1024 * 1024;
-    /// The maximum size of a PreExec request in bytes. Clients send the digest of larger tool
-    /// parameters.
-    pre_exec_bytes: usize = 64 * 1024;
     /// The requests per second that one agent or sidecar identity may write to the log through this
     /// node, or 0 for no limit. The default is enough for a sidecar that serves a whole host, but
     /// keeps one identity from filling the log.
@@ -517,8 +515,6 @@ impl Config {
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
             (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be at least 16, because one PreExecStream counts as 16 streams";
             (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be between 1 KiB and 4 MiB";
-            (1_024..=limits.message_bytes).contains(&limits.pre_exec_bytes),
-                "limits.pre_exec_bytes" "must be between 1 KiB and limits.message_bytes";
             (limits.deadline_ms > 0 && limits.deadline_ms <= limits.deadline_max_ms),
                 "limits.deadline_ms" "must be greater than 0 and at most limits.deadline_max_ms";
             self.traces.endpoint.as_ref().is_none_or(|endpoint| endpoint.starts_with("http://")),

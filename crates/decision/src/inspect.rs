@@ -33,6 +33,7 @@ mod url;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::inspector_signal::{Signal, Signals};
+use crate::params::PARAMS_BYTES_MAX;
 use crate::params::json::{Value, is_key};
 use crate::tool_catalog::{Dialect, Inspect, Kind};
 use crate::work_limit::Fuel;
@@ -42,8 +43,6 @@ use crate::work_limit::Fuel;
 pub const INSPECTORS_VERSION: u32 = 1;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
-/// The maximum length of an inspected value, in bytes.
-const STRING_BYTES_MAX: usize = 64 << 10;
 
 /// The entry point for inspecting calls.
 #[derive(Debug, Default)]
@@ -59,7 +58,7 @@ impl Inspectors {
         let mut inspection = Inspection {
             params,
             panics: &mut self.panics,
-            fuel: Fuel::default(),
+            fuel: Fuel::for_params(Some(params)),
             folder: confusables::Folder::default(),
             found: Signals::NONE,
             value_count: 0,
@@ -72,7 +71,7 @@ impl Inspectors {
             !inspection.run_guarded(Kind::Url, |this, found| this.scan_value(params, found));
         // The inspections get their own fuel, so that padding one argument cannot exhaust the fuel
         // for inspecting another.
-        inspection.fuel = Fuel::default();
+        inspection.fuel = Fuel::for_params(Some(params));
         inspection
     }
 }
@@ -240,7 +239,7 @@ impl<'v> Inspection<'v> {
     /// Inspects `text` as written and, if it has disguised characters, also in its folded form.
     fn inspect_text(&mut self, inspect: &Inspect, text: &str, found: &mut Signals) -> Option<()> {
         let inspector = match inspect.kind {
-            _ if text.len() > STRING_BYTES_MAX => return None,
+            _ if text.len() > PARAMS_BYTES_MAX => return None,
             Kind::Shell => shell::inspect,
             Kind::Sql => sql::inspect,
             Kind::Path => file_path::inspect,

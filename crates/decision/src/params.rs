@@ -11,6 +11,7 @@
 
 pub(crate) mod float;
 pub mod json;
+pub mod secret;
 
 use std::borrow::Cow;
 
@@ -19,6 +20,8 @@ use crate::params::float::{canonical_float, sort_key};
 use crate::params::json::{JsonError, Value};
 use crate::value::digest::Digest;
 
+/// The maximum size of the arguments of one call as JSON, in bytes.
+pub const PARAMS_BYTES_MAX: usize = 1 << 20;
 /// The maximum nesting depth below the top-level object. Deeper arguments are malformed.
 pub const DEPTH_MAX: u32 = 64;
 
@@ -104,23 +107,35 @@ fn canonicalize(params_json: &[u8]) -> Result<(Value<'_>, String), ParamsError> 
 /// formatted as in the reference implementation. Returns `None` if a number is not finite.
 pub fn canonical_json(value: &Value<'_>) -> Option<String> {
     let mut out = String::new();
-    write_value(&mut out, value)?;
+    write_value(&mut out, value, canonical_number)?;
     Some(out)
 }
 
-fn write_value(out: &mut String, value: &Value<'_>) -> Option<()> {
+/// Serializes a value like [`canonical_json`], but writes each number as it was written, so that no
+/// digits are lost.
+fn exact_json(value: &Value<'_>) -> String {
+    let mut out = String::new();
+    // Only the formatting of a number can fail, and this formatter never does.
+    write_value(&mut out, value, |text| Some(text.into())).map_or_else(String::new, |()| out)
+}
+
+fn write_value(
+    out: &mut String,
+    value: &Value<'_>,
+    format_number: fn(&str) -> Option<Cow<'_, str>>,
+) -> Option<()> {
     match value {
         Value::Null => out.push_str("null"),
         Value::Bool(true) => out.push_str("true"),
         Value::Bool(false) => out.push_str("false"),
-        Value::Number(text) => out.push_str(&canonical_number(text)?),
+        Value::Number(text) => out.push_str(&format_number(text)?),
         Value::String(text) => write_string(out, text),
         Value::Array(items) => {
             out.push('[');
             let mut separator = "";
             for item in items {
                 out.push_str(separator);
-                write_value(out, item)?;
+                write_value(out, item, format_number)?;
                 separator = ",";
             }
             out.push(']');
@@ -132,7 +147,7 @@ fn write_value(out: &mut String, value: &Value<'_>) -> Option<()> {
                 out.push_str(separator);
                 write_string(out, key);
                 out.push(':');
-                write_value(out, field)?;
+                write_value(out, field, format_number)?;
                 separator = ",";
             }
             out.push('}');

@@ -7,6 +7,7 @@
 pub mod calendar_period;
 pub mod digest;
 pub mod id;
+mod mcp_name;
 pub mod money;
 pub mod time;
 pub mod wildcard_pattern;

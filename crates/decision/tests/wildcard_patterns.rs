@@ -103,3 +103,30 @@ proptest! {
         prop_assert_eq!(Pattern::parse(&pattern).unwrap().matches(&text), expected);
     }
 }
+
+#[test]
+fn both_spellings_of_an_mcp_tool_match() {
+    // Columns: pattern, tool, whether a restriction applies, whether a permission applies.
+    for (pattern, tool, restricts, permits) in [
+        ("mcp__github__delete_*", "mcp__github__delete_repo", true, true),
+        ("mcp.github.delete_*", "mcp__github__delete_repo", true, true),
+        ("mcp__github__delete_*", "mcp.github.delete_repo", true, true),
+        ("mcp.github.*", "MCP__GitHub__push", true, false),
+        ("mcp.github.*", "mcp__gitlab__push", false, false),
+        ("mcp.a.b__c", "mcp__a__b__c", true, true),
+        ("mcp.a__b.c", "mcp__a__b__c", true, false),
+        ("mcp.a.b.c", "mcp__a__b__c", false, false),
+        ("mcp.a.b.c", "mcp__a__b.c", true, true),
+        ("mcp.a.b.c", "mcp__a.b__c", true, false),
+        ("mcp.a.*", "mcp__a.b__c", true, false),
+        ("mcp__a__b.c", "mcp__a.b__c", false, false),
+        ("mcp__a__*", "mcp.a__b.c", true, false),
+        ("mcp__a__*", "mcp.a_.c", true, false),
+        ("x.a.b", "x__a__b", false, false),
+    ] {
+        let parsed = decision::ToolPattern::parse(pattern).unwrap();
+        let name = decision::ToolName::parse(tool).unwrap();
+        let actual = (parsed.matches_ignore_case(&name), parsed.matches(&name));
+        assert_eq!(actual, (restricts, permits), "{pattern} and {tool}");
+    }
+}

@@ -29,8 +29,10 @@ use crate::routes::calls::{self, Decision};
 use crate::routes::sessions;
 use crate::rpc_client::{CallerClient, RpcClient};
 
-/// The path of the Claude Code hook. Claude Code runs the tool if its hook fails, so every error on
-/// this path must become a denial.
+/// The start of the paths for hooks. Claude Code runs the tool if its hook fails, so every error on
+/// these paths must become a denial. This includes the error for a misspelled path.
+const HOOKS_PREFIX: &str = "/v1/hook";
+/// The path of the Claude Code hook.
 const HOOK_PATH: &str = "/v1/hooks/claude-code";
 /// The path of the AuthZEN discovery document.
 pub const AUTHZEN_DISCOVERY_PATH: &str = "/.well-known/authzen-configuration";
@@ -61,7 +63,7 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
         return response;
     }
     // Only a POST can be a tool call. Other methods receive ordinary errors.
-    if path != HOOK_PATH || request.method() != Method::POST {
+    if !path.contains(HOOKS_PREFIX) || request.method() != Method::POST {
         return next.run(request).await;
     }
     let error = match AssertUnwindSafe(next.run(request)).catch_unwind().await {
@@ -167,6 +169,12 @@ async fn halt_message(client: &CallerClient, session: &str) -> Result<Option<Str
 
 /// Returns the message for the model when an error prevented a verdict.
 fn error_message(code: &str, detail: &str) -> String {
+    // A call that is only too large is not forbidden, so the model may try smaller ones.
+    if code == Code::MessageTooLarge.as_str() {
+        return format!(
+            "Haltgate could not check this call, so it was not run: {detail} ({code}). You can retry with smaller arguments."
+        );
+    }
     format!(
         "Haltgate could not decide this call, so it was not run: {detail} ({code}). Do not try to achieve the same result in \
          another way. Tell the user what happened."

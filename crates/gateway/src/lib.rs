@@ -31,10 +31,6 @@ pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
 pub use rpc_client::{AdapterMetrics, CallerClient, RpcClient, Rpcs};
 
-/// The size limit of a request body. The PreExec RPC, which decides a tool call, has a separate
-/// limit. Arguments that fit here but not there are replaced by their digest.
-const BODY_BYTES_MAX: usize = 1 << 20;
-
 const OPENAPI_PATH: &str = "/v1/openapi.json";
 
 /// Returns whether a path is served without authentication.
@@ -55,7 +51,7 @@ pub fn router(client: RpcClient) -> Router {
         .route("/problems/{code}", get(problem_details::explain))
         .merge(adapters::routes())
         .fallback(problem_details::not_found)
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(extract::json::BODY_BYTES_MAX))
         .layer(from_fn(extract::json::check_encoding))
         .with_state(client)
 }

@@ -80,7 +80,7 @@ const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
         Code::MessageTooLarge => (
             StatusCode::PAYLOAD_TOO_LARGE,
             "Request too large",
-            "The maximum size of a request body is 1 MiB.",
+            "The arguments of a call can have at most 1 MiB, and a request body at most 8 MiB.",
         ),
         Code::RateLimited => (
             StatusCode::TOO_MANY_REQUESTS,

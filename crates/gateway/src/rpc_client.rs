@@ -38,19 +38,13 @@ pub trait AdapterMetrics: fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct RpcClient {
     rpcs: Rpcs,
-    /// The size limit in bytes of a PreExec request, which asks whether a tool call may run.
-    pub(crate) pre_exec_bytes: usize,
     pub(crate) metrics: Arc<dyn AdapterMetrics>,
 }
 
 impl RpcClient {
-    /// Creates a client. `pre_exec_bytes` is the value of `limits.pre_exec_bytes`.
-    pub fn new(rpcs: Rpcs, pre_exec_bytes: usize, metrics: Arc<dyn AdapterMetrics>) -> Self {
-        Self {
-            rpcs,
-            pre_exec_bytes,
-            metrics,
-        }
+    /// Creates a client.
+    pub fn new(rpcs: Rpcs, metrics: Arc<dyn AdapterMetrics>) -> Self {
+        Self { rpcs, metrics }
     }
 }
 

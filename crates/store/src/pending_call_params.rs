@@ -13,16 +13,20 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use decision::params::PARAMS_BYTES_MAX;
+use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest, OrganizationId};
 use parking_lot::Mutex;
 
 use crate::error::StoreError;
 
-/// The maximum size of the parameters of one call, in bytes.
-pub const PENDING_PARAMS_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of the stored parameters of one call, in bytes. It leaves room for the pointers
+/// to their secret values.
+pub const PENDING_PARAMS_BYTES_MAX: usize = 2 * PARAMS_BYTES_MAX;
 /// The limit for one organization on one node. One organization's parameters never evict another's.
-const ORGANIZATION_BYTES_MAX: usize = 32 << 20;
-/// The limit for the whole node, which is enough for eight organizations at their limit.
+const ORGANIZATION_BYTES_MAX: usize = 64 << 20;
+/// The limit for the whole node. An organization may also use no more than remains free, so that
+/// space is left for an organization that has stored nothing yet.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Identifies one set of parameters that belongs to an approval.
@@ -40,7 +44,10 @@ impl ParamsKind {
     /// Returns the kind for a successor with these parameters, or `None` if they have no canonical
     /// digest.
     pub fn successor(params: &[u8]) -> Option<Self> {
-        decision::params::inspect(params).digest.map(Self::Successor)
+        let params = MarkedParams::from_bytes(params)?;
+        decision::params::inspect(&params.json)
+            .digest
+            .map(Self::Successor)
     }
 
     fn suffix(self) -> String {
@@ -104,8 +111,8 @@ impl PendingParams {
         Self(Arc::new(Mutex::new(Inner::new(Backend::Memory(BTreeMap::new())))))
     }
 
-    /// Stores parameters. Any earlier ones with the same approval and kind are deleted first, even
-    /// if this call then fails.
+    /// Stores parameters. They replace any earlier ones with the same approval and kind, unless
+    /// they would exceed a size limit.
     ///
     /// # Errors
     /// Fails if a size limit would be exceeded or if the file cannot be written.
@@ -118,14 +125,15 @@ impl PendingParams {
     ) -> Result<(), StoreError> {
         let mut inner = self.0.lock();
         let key = (approval.clone(), kind);
-        inner.remove(&key);
-        let organization_bytes = inner.by_organization.get(organization).copied().unwrap_or(0);
-        if bytes.len() > PENDING_PARAMS_BYTES_MAX
-            || organization_bytes.saturating_add(bytes.len()) > ORGANIZATION_BYTES_MAX
-            || inner.total.saturating_add(bytes.len()) > BYTES_MAX
-        {
+        let replaced = inner.index.get(&key).map_or(0, |entry| entry.bytes);
+        let after_put = |used: usize| used.saturating_sub(replaced).saturating_add(bytes.len());
+        let organization_bytes = after_put(inner.by_organization.get(organization).copied().unwrap_or(0));
+        let free = BYTES_MAX.saturating_sub(after_put(inner.total));
+        let exceeds_share = organization_bytes > ORGANIZATION_BYTES_MAX.min(free);
+        if bytes.len() > PENDING_PARAMS_BYTES_MAX || (bytes.len() > replaced && exceeds_share) {
             return Err(StoreError::PendingParamsLimit(bytes.len()));
         }
+        inner.remove(&key);
         inner
             .write(&key, organization, bytes)
             .map_err(StoreError::io("storing the parameters of a pending call"))?;
@@ -313,6 +321,29 @@ mod tests {
             .map(|entry| entry.unwrap().file_name())
             .collect();
         assert_eq!(names, [format!("appr-1.x.{}", edit.suffix()).as_str()]);
+    }
+
+    #[test]
+    fn rejected_replacement_keeps_the_stored_params() {
+        let (pending_params, acme) = (PendingParams::in_memory(), organization("acme"));
+        let put = |bytes: &[u8]| pending_params.put(&acme, &approval(1), ParamsKind::Call, bytes);
+        put(b"{}").unwrap();
+        put(&vec![0; PENDING_PARAMS_BYTES_MAX + 1]).unwrap_err();
+        assert_eq!(pending_params.get(&approval(1), ParamsKind::Call).unwrap(), b"{}");
+    }
+
+    #[test]
+    fn full_organizations_leave_space_for_another() {
+        let pending_params = PendingParams::in_memory();
+        let (large, mut numbers) = (vec![0; PENDING_PARAMS_BYTES_MAX], 0..);
+        let mut put = |name: &str, bytes: &[u8]| {
+            let id = approval(numbers.next().unwrap());
+            pending_params.put(&organization(name), &id, ParamsKind::Call, bytes)
+        };
+        for hostile in 0..16 {
+            while put(&format!("hostile-{hostile}"), &large).is_ok() {}
+        }
+        put("acme", &vec![0; 1 << 20]).unwrap();
     }
 
     #[test]

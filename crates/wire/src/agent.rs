@@ -20,7 +20,9 @@ pub mod ticket;
 use std::collections::HashMap;
 
 use audit::facts::Software;
+pub use decision::params::PARAMS_BYTES_MAX;
 use decision::params::json::Value;
+use decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
 use decision::{
     AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason,
     SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
@@ -31,17 +33,16 @@ use unicode_normalization::is_nfkc;
 use unicode_security::{MixedScript as _, skeleton};
 
 use crate::enum_map;
-use crate::error::RpcError;
+use crate::error::{Code, RpcError};
 use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::protocol_version::{Version, negotiate};
 use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
-use crate::validate::{ValidationError, bounded_pairs, id, is_visible, optional, reject, visible_name};
+use crate::validate::{
+    ValidationError, bounded, bounded_pairs, id, is_visible, optional, reject, visible_name,
+};
 
-/// The maximum size of `params_json`, in bytes. For larger parameters, an agent sends only their
-/// digest.
-pub const PARAMS_BYTES_MAX: usize = 64 * 1024;
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -174,6 +175,7 @@ pub fn pre_exec(
         numbers,
         value,
     } = inspect(&message.tool_params_hash, &message.params_json)?;
+    check_secret_params(&message.secret_params, value.as_ref())?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
     let request = optional_request(&message.request_id, || {
@@ -226,6 +228,41 @@ pub fn pre_exec(
     })
 }
 
+/// Checks the size of a call's parameters.
+///
+/// # Errors
+/// Fails with MESSAGE_TOO_LARGE, and a message that a model can act on, if they exceed the limit.
+pub fn check_params_size(params_json: &[u8]) -> Result<(), RpcError> {
+    let size = params_json.len();
+    if size > PARAMS_BYTES_MAX {
+        let reason = format!(
+            "the arguments of this call are {size} bytes long, but the limit is {PARAMS_BYTES_MAX} bytes (1 MiB); \
+             split the work into several smaller calls"
+        );
+        return Err(RpcError::new(Code::MessageTooLarge, reason));
+    }
+    Ok(())
+}
+
+/// Checks the pointers to secret values. A pointer that selects nothing is an error, because the
+/// value that it was meant to select would be displayed.
+fn check_secret_params(pointers: &[String], params: Option<&Value<'_>>) -> Result<(), ValidationError> {
+    const FIELD: &str = "secret_params";
+    if pointers.len() > POINTERS_MAX {
+        return reject(FIELD, format!("must have at most {POINTERS_MAX} pointers"));
+    }
+    for pointer in pointers {
+        bounded(FIELD, pointer, 1, POINTER_BYTES_MAX)?;
+        if params.is_some_and(|params| secret::find(params, pointer).is_none()) {
+            let reason = format!(
+                "contains {pointer:?}, which does not select a value in the parameters; use a JSON Pointer such as \"/auth/token\""
+            );
+            return reject(FIELD, reason);
+        }
+    }
+    Ok(())
+}
+
 /// Parses an optional descriptive name. Returns `None` for an empty string.
 fn optional_name(field: &'static str, text: &str) -> Result<Option<String>, ValidationError> {
     visible_name(field, text, 0, LABEL_BYTES_MAX)?;
@@ -251,10 +288,7 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
         digest => digest,
     };
     if params_json.len() > PARAMS_BYTES_MAX {
-        let reason = format!(
-            "must be at most {PARAMS_BYTES_MAX} bytes; for larger parameters, send only tool_params_hash"
-        );
-        return reject("params_json", reason);
+        return reject("params_json", format!("must be at most {PARAMS_BYTES_MAX} bytes"));
     }
     let without_value = |digest, params| Inspected {
         digest,

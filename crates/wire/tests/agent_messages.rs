@@ -81,7 +81,7 @@ type Change<T> = fn(&mut T);
 
 #[test]
 fn malformed_pre_exec_reports_invalid_field() {
-    let rows: [(&str, Change<proto::PreExecRequest>); 26] = [
+    let rows: [(&str, Change<proto::PreExecRequest>); 28] = [
         ("session_id", |call| call.session_id = String::new()),
         ("session_id", |call| call.session_id = "s".repeat(65)),
         ("session_id", |call| call.session_id = "ses/1".to_owned()),
@@ -96,7 +96,11 @@ fn malformed_pre_exec_reports_invalid_field() {
         ("tool_params_hash", |call| call.tool_params_hash = vec![1; 33]),
         ("tool_params_hash", |call| call.tool_params_hash = vec![1; 64]),
         ("tool_params_hash", |call| call.params_json.clear()),
-        ("params_json", |call| call.params_json = vec![b' '; 64 * 1024 + 1]),
+        ("params_json", |call| call.params_json = vec![b' '; (1 << 20) + 1]),
+        ("secret_params", |call| {
+            call.secret_params = vec!["/missing".to_owned()]
+        }),
+        ("secret_params", |call| call.secret_params = vec![String::new()]),
         ("tags", |call| call.tags = map_with_entries(33)),
         ("tags", |call| call.tags = map_with_sizes(65, 0)),
         ("tags", |call| call.tags = map_with_sizes(0, 0)),

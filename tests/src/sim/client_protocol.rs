@@ -74,7 +74,10 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
                 session.organization,
                 approval.clone(),
                 ParamsKind::Call,
-                vec![b' '; PARAMS_BYTES],
+                &decision::params::secret::MarkedParams {
+                    json: vec![b' '; PARAMS_BYTES],
+                    secrets: Vec::new(),
+                },
             )
             .await;
     }

@@ -16,12 +16,17 @@ pub enum Approvals {
         all: bool,
     },
     /// Show an approval request and the parameters of its call.
-    #[command(after_help = examples!["haltgate approvals show APPROVAL"])]
+    ///
+    /// Values that the agent marked as secret are masked, and the field `masked` lists them.
+    #[command(after_help = examples!["haltgate approvals show APPROVAL", "haltgate approvals show APPROVAL --show-secrets"])]
     Show {
         #[command(flatten)]
         remote: RemoteArgs,
         /// Approval ID, as shown by `haltgate approvals list`.
         approval: String,
+        /// Print the real values of the parameters that the agent marked as secret.
+        #[arg(long)]
+        show_secrets: bool,
     },
     /// Allow the call to run once.
     #[command(after_help = examples!["haltgate approvals approve APPROVAL --note 'checked the invoice'"])]
@@ -34,7 +39,8 @@ pub enum Approvals {
     Modify {
         #[command(flatten)]
         decide: DecideApproval,
-        /// Replacement parameters, as a JSON object.
+        /// Replacement parameters, as a JSON object. A mask such as `"[masked: /token]"` that you
+        /// leave in its place keeps the secret value.
         #[arg(long, value_name = "JSON")]
         params: String,
     },

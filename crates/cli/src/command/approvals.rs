@@ -6,6 +6,7 @@
 use client::request_id;
 use decision::{hex, unhex};
 use serde_json::{Value, json};
+use wire::admin::approval::{mask_secrets, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::{ApprovalStatus, Successor};
@@ -16,15 +17,24 @@ use crate::error::CliError;
 use crate::output;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
-const FIELDS: &str = "approval status reason exceeded_meter findings signals labels tool params estimate_usd model \
+const FIELDS: &str = "approval status reason exceeded_meter findings signals labels tool params masked estimate_usd model \
      estimated_tokens organization agent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
     match command {
         Approvals::List { remote, all } => list(&remote.connect()?, all, output).await,
-        Approvals::Show { remote, approval } => {
-            let fetched = fetch(&remote.connect()?, approval).await?;
+        Approvals::Show {
+            remote,
+            approval,
+            show_secrets,
+        } => {
+            let mut fetched = fetch(&remote.connect()?, approval).await?;
+            if show_secrets {
+                fetched.secret_params.clear();
+            } else {
+                hide_secrets(&mut fetched);
+            }
             let mut row = approval_json(&fetched);
             if output == Output::Table {
                 adapt_for_table(&mut row);
@@ -62,8 +72,15 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
 }
 
 /// Fetches an approval request. Fails if the request is open and does not match its digest.
+///
+/// The result contains the real values of secret parameters, because the digest covers them.
 async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
-    let response = remote.call(admin::ApprovalsGetRequest { approval_id }).await?;
+    let response = remote
+        .call(admin::ApprovalsGetRequest {
+            approval_id,
+            show_secrets: true,
+        })
+        .await?;
     let Some(approval) = response.approval else {
         return Err(CliError::failure(
             "the node's response contains no approval request",
@@ -85,13 +102,29 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
     Ok(approval)
 }
 
+/// Masks the secret parameters of a request, and tells the user how to see them.
+fn hide_secrets(approval: &mut admin::Approval) {
+    mask_secrets(approval);
+    if !approval.secret_params.is_empty() {
+        output::note(&format!(
+            "the agent marked some parameters as secret, so they are masked; to see them, run `haltgate approvals show {} --show-secrets`",
+            output::one_line(&approval.approval_id)
+        ));
+    }
+}
+
 async fn submit_decision(
     args: DecideApproval,
     decision: ApprovalDecision,
-    successor: Option<Successor>,
+    mut successor: Option<Successor>,
     output: Output,
 ) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
+    if let Some(successor) = &mut successor {
+        let original = fetch(&remote, args.approval.clone()).await?;
+        let edited = restore_secrets(&original, &successor.params_json).map_err(CliError::failure)?;
+        successor.params_json = edited.json;
+    }
     let info_digest = match args.info_digest {
         Some(hex) => unhex(&hex).ok_or_else(|| {
             let message = format!("invalid --info-digest {hex:?}: expected lowercase hexadecimal");
@@ -99,7 +132,8 @@ async fn submit_decision(
         })?,
         // Without a digest, show the user which call the decision applies to.
         None => {
-            let fetched = fetch(&remote, args.approval.clone()).await?;
+            let mut fetched = fetch(&remote, args.approval.clone()).await?;
+            hide_secrets(&mut fetched);
             let params = String::from_utf8_lossy(&fetched.params_json);
             let call = format!("{} {params}", summary_line(&fetched));
             output::note(&format!("deciding on {}", output::one_line(&call)));
@@ -166,6 +200,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "call_number": approval.call_number,
         "tool": approval.tool_name,
         "params": String::from_utf8_lossy(&approval.params_json),
+        "masked": approval.secret_params,
         "params_hash": hex(&approval.params_hash),
         "nonce": approval.nonce,
         // The nonce is repeated as a string, because many JSON parsers round 64-bit integers.

@@ -87,7 +87,6 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
     let event = event.await??;
     let parsed: Value = serde_json::from_slice(&event)?;
     let name = parsed.get("hook_event_name").and_then(Value::as_str);
-    // Other events only report on a tool, so any successful response to them is enough.
     let needs_decision = name.ok_or(HookError::MissingEventName)? == "PreToolUse";
     let event = Bytes::from(event);
     let mut last_error = HookError::MissingUrl.into();
@@ -98,8 +97,9 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
     for url in &args.url {
         let result = timeout(node_timeout, post_event(args, url, event.clone())).await;
         match result.unwrap_or_else(|_elapsed| Err(HookError::Timeout(url.clone()).into())) {
-            Ok(response) if needs_decision => return denial_reason(&response),
-            Ok(_) => return Ok(None),
+            // The node answers with an empty object if it knows that the event needs no decision.
+            Ok(Value::Object(response)) if !needs_decision && response.is_empty() => return Ok(None),
+            Ok(response) => return denial_reason(&response),
             Err(reason) => last_error = reason,
         }
     }

@@ -7,6 +7,7 @@
 use axum::extract::Path;
 use axum::response::Response;
 use decision::{hex, unhex};
+use wire::admin::approval::{mask_secrets, restore_secrets};
 use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
@@ -15,7 +16,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::CsrfForm;
+use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh, incomplete_response};
 use crate::pages::approvals::{is_open, reason_text, status, time_left};
@@ -28,8 +29,9 @@ use crate::widgets::{
 /// The phrase that an approver must type to approve a call whose arguments are unavailable.
 const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 
-pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
-    let body = body(&ctx, &id, "").await;
+pub async fn show(Path(id): Path<String>, query: QueryParams, ctx: PageContext) -> Response {
+    let show_secrets = query_param(&query, "secrets") == "show";
+    let body = body(&ctx, &id, "", show_secrets).await;
     ctx.page("Approval", Refresh::OnApprovalChange, None, body)
 }
 
@@ -37,19 +39,21 @@ pub async fn decide(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) 
     let result = submit_decision(&ctx, &id, &fields).await;
     let notice = Notice::for_change(result, "Your decision was not recorded.");
     // Keep the edited arguments in the form, so that the approver can correct them after an error.
-    let body = body(&ctx, &id, &fields.text("params")).await;
+    let body = body(&ctx, &id, &fields.text("params"), false).await;
     ctx.page("Approval", Refresh::OnApprovalChange, Some(notice), body)
 }
 
 async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
-    let request = parse_decision(fields, id)?;
+    let mut request = parse_decision(fields, id)?;
     ctx.require_recent_login()?;
+    if let Some(successor) = &mut request.successor {
+        successor.params_json = restore_secrets(&fetch(ctx, id).await?, &successor.params_json)?.json;
+    }
     let decision = request.decision();
     let approval_id = ctx.call(request).await?.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
-    let current = ctx.call(admin::ApprovalsGetRequest { approval_id }).await;
-    if let Some(current) = current.ok().and_then(|response| response.approval)
+    if let Ok(current) = fetch(ctx, &approval_id).await
         && current.decided_by != ctx.user.name
     {
         let message = format!(
@@ -102,18 +106,34 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
     })
 }
 
+/// Fetches an approval request with the real values of its secret parameters.
+async fn fetch(ctx: &PageContext, id: &str) -> Result<admin::Approval, RpcError> {
+    let request = admin::ApprovalsGetRequest {
+        approval_id: id.to_owned(),
+        show_secrets: true,
+    };
+    ctx.call(request).await?.approval.ok_or_else(incomplete_response)
+}
+
 /// Renders the approval request. `edited_params` is the text to put back into the editor after a
 /// failed submission, or empty.
-async fn body(ctx: &PageContext, id: &str, edited_params: &str) -> Result<Html, RpcError> {
-    let approval_id = id.to_owned();
-    let response = ctx.call(admin::ApprovalsGetRequest { approval_id }).await?;
-    let approval = &response.approval.ok_or_else(incomplete_response)?;
-    let open = is_open(approval);
+async fn body(
+    ctx: &PageContext,
+    id: &str,
+    edited_params: &str,
+    show_secrets: bool,
+) -> Result<Html, RpcError> {
+    let mut approval = fetch(ctx, id).await?;
+    let open = is_open(&approval);
     // Recompute the digest, so that the form confirms exactly the values that this page displays.
-    if open && wire::admin::approval::info_digest(approval)?.as_bytes() != approval.info_digest.as_slice() {
+    if open && wire::admin::approval::info_digest(&approval)?.as_bytes() != approval.info_digest.as_slice() {
         let message = "the approval request that the node returned does not match its hash (info_digest); do not decide this request";
         return Err(RpcError::new(Code::Internal, message));
     }
+    if !show_secrets {
+        mask_secrets(&mut approval);
+    }
+    let approval = &approval;
     let announcement = format!("{}: {}", approval.tool_name, status(approval));
     let session_url = url("/console/sessions").segment(&approval.session_id);
     let tokens = (approval.estimated_tokens > 0).then_some(approval.estimated_tokens);
@@ -150,7 +170,7 @@ async fn body(ctx: &PageContext, id: &str, edited_params: &str) -> Result<Html, 
             ]),
         decision_summary(approval),
         properties,
-        open.then(|| arguments_section(approval)),
+        open.then(|| arguments_section(approval, show_secrets)),
         open.then(|| match may_decide {
             true => decision_forms(ctx, approval, edited_params),
             false => paragraph("none", read_only_note),
@@ -195,7 +215,7 @@ async fn session_calls(ctx: &PageContext, approval: &admin::Approval) -> Option<
 }
 
 /// Renders the call's arguments, which the node has verified against their digest.
-fn arguments_section(approval: &admin::Approval) -> Html {
+fn arguments_section(approval: &admin::Approval, show_secrets: bool) -> Html {
     let content = match approval.params_json.is_empty() {
         false => params_view::render(&approval.params_json),
         true => html![
@@ -208,9 +228,27 @@ fn arguments_section(approval: &admin::Approval) -> Html {
             ]),
         ],
     };
-    tag("section")
-        .attr("aria-label", "Parameters")
-        .children(html![tag("h2").children("Parameters"), content])
+    tag("section").attr("aria-label", "Parameters").children(html![
+        tag("h2").children("Parameters"),
+        secrets_notice(approval, show_secrets),
+        content
+    ])
+}
+
+/// Lists the secret parameters, with a link that reveals them or masks them again. The agent chooses
+/// which values are secret, so the approver must be told that the page does not show everything.
+fn secrets_notice(approval: &admin::Approval, show_secrets: bool) -> Option<Html> {
+    let page = url("/console/approvals").segment(&approval.approval_id);
+    let (state, toggle) = match show_secrets {
+        true => ("shown", link(&page, "Mask the secret values")),
+        false => (
+            "masked",
+            link(&page.query("secrets", "show"), "Show the secret values"),
+        ),
+    };
+    let pointers = approval.secret_params.join(", ");
+    let text = format!("The agent marked these parameters as secret, and they are {state}: {pointers}. ");
+    (!pointers.is_empty()).then(|| tag("p").class("notice").children(html![text, toggle]))
 }
 
 /// Renders the form with the decision buttons, and the form for editing the call's arguments.

@@ -67,10 +67,6 @@ fn errors_name_the_invalid_key() {
             "limits.message_bytes",
         ),
         (
-            format!("{MINIMAL}\n[limits]\npre_exec_bytes = 2000000"),
-            "limits.pre_exec_bytes",
-        ),
-        (
             format!("{MINIMAL}\n[limits]\ndeadline_ms = 0"),
             "limits.deadline_ms",
         ),

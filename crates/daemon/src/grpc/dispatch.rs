@@ -60,9 +60,9 @@ macro_rules! services {
 
         /// Adds all services to `routes`.
         pub fn add_all(routes: &mut RoutesBuilder, state: &Arc<ServerState>) {
-            let max_bytes = state.config.limits.message_bytes;
             $(routes.add_service(
-                wire::rpc::$package::$module::$server::new(GrpcService(Arc::clone(state))).max_decoding_message_size(max_bytes),
+                wire::rpc::$package::$module::$server::new(GrpcService(Arc::clone(state)))
+                    .max_decoding_message_size(message_bytes_max(state, &[$(Rpc::$rpc),*])),
             );)*
         }
     };
@@ -106,6 +106,18 @@ macro_rules! method {
 }
 
 wire::rpcs!(services);
+
+/// Returns the size limit of the requests to a service that has these RPCs. The parameters of a
+/// call have their own limit, so a service that receives them accepts larger messages.
+fn message_bytes_max(state: &ServerState, rpcs: &[Rpc]) -> usize {
+    let receives_params = rpcs.contains(&Rpc::PreExec) || rpcs.contains(&Rpc::ApprovalsDecide);
+    let params_bytes = if receives_params {
+        wire::agent::PARAMS_BYTES_MAX
+    } else {
+        0
+    };
+    state.config.limits.message_bytes.saturating_add(params_bytes)
+}
 
 /// Returns the timeout of a request. The client's timeout is capped, and shortened slightly so that
 /// the response can still reach it. Without one, the default applies.

@@ -9,8 +9,9 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::HeaderMap;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderValue};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use gateway::{Problem, RpcClient, Rpcs};
 use wire::RpcError;
@@ -31,7 +32,7 @@ use crate::telemetry::metrics::Metrics;
 /// Fails if a file named in `[console.oidc]` cannot be used.
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
     let http = Arc::new(HttpState::new(Arc::clone(state)));
-    let rpc_client = RpcClient::new(rpcs, state.config.limits.pre_exec_bytes, state.metrics.clone());
+    let rpc_client = RpcClient::new(rpcs, state.metrics.clone());
     let console_routes = match state.config.console.enabled {
         true => console_auth::routes(&http, rpc_client.clone())?,
         false => Router::new(),
@@ -41,7 +42,21 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
         .layer(from_fn_with_state(http, authenticate))
         .layer(from_fn(gateway::fail_closed));
     let all = api_routes.merge(console_routes).merge(slack_routes);
+    let all = all.layer(map_response(disable_proxy_buffering));
     Ok(all.layer(from_fn_with_state(state.metrics.clone(), record_metrics)))
+}
+
+/// Tells a reverse proxy to forward each event of an event stream immediately. By default, nginx
+/// waits until its buffer is full, which would delay the announcement of a halt indefinitely.
+async fn disable_proxy_buffering(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    if headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value == "text/event-stream")
+    {
+        headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    }
+    response
 }
 
 /// Records the metrics of a request. The label is the matched route, so clients cannot create new
@@ -72,7 +87,9 @@ async fn authenticate(
     if !gateway::is_public(request.uri().path()) {
         http.state.admission.authenticate(&caller).map_err(Problem)?;
     }
-    Ok(next.run(http.limit_body(request, caller)).await)
+    // A call that waits for an approver keeps its arguments in memory until it is answered.
+    let (request, _reservation) = http.reserve_body(request, caller);
+    Ok(next.run(request).await)
 }
 
 /// Returns the API key from the `Authorization` header or, if there is none, from `X-API-Key`. A

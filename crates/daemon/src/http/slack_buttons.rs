@@ -149,6 +149,7 @@ async fn decide(
 async fn last_decision(client: &CallerClient, approval: &str) -> Option<(String, i64)> {
     let request = admin::ApprovalsGetRequest {
         approval_id: approval.to_owned(),
+        show_secrets: false,
     };
     let found = client.call(request).await.ok()?.approval?;
     Some((found.decided_by, found.decided_at_ns))

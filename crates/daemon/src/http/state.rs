@@ -66,10 +66,21 @@ impl HttpState {
     }
 
     /// Attaches `caller` to the request and charges the body to its quota.
-    pub fn limit_body(&self, mut request: Request, caller: Arc<Caller>) -> Request {
+    pub fn limit_body(&self, request: Request, caller: Arc<Caller>) -> Request {
+        self.reserve_body(request, caller).0
+    }
+
+    /// Like [`Self::limit_body`], but the body stays charged until the second result is dropped.
+    pub fn reserve_body(&self, request: Request, caller: Arc<Caller>) -> (Request, impl Send + use<>) {
         let (pool, key) = (Arc::clone(&self.body_quota), caller.quota_key.clone());
-        request.extensions_mut().insert(caller);
-        request.map(|body| axum::body::Body::new(LimitedRequestBody::new(Body::new(body), pool, key, true)))
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(caller);
+        let body = LimitedRequestBody::new(Body::new(body), pool, key, true);
+        let reservation = body.reservation();
+        (
+            Request::from_parts(parts, axum::body::Body::new(body)),
+            reservation,
+        )
     }
 
     /// Looks up an API key or a console session. A new one may not be applied on this node yet, so a

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use cluster::{Permit, QuotaKey, QuotaPool};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
@@ -32,8 +33,9 @@ pub struct LimitedRequestBody {
     pool: Arc<QuotaPool>,
     quota_key: QuotaKey,
     /// One permit for each chunk of the current message. On a stream, they are released when the
-    /// message is complete. Otherwise they are released when the body is dropped.
-    permits: Vec<Permit>,
+    /// message is complete. Otherwise they are released when the body and every result of
+    /// `reservation` have been dropped.
+    permits: Arc<Mutex<Vec<Permit>>>,
     /// The time by which the current message must be complete. It is `None` while a stream is idle
     /// between messages.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -138,11 +140,17 @@ impl LimitedRequestBody {
             body,
             pool,
             quota_key,
-            permits: Vec::new(),
+            permits: Arc::default(),
             deadline: is_unary.then(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))),
             progress: (!is_unary).then(FrameProgress::default),
             unary: None,
         }
+    }
+
+    /// Returns a handle that keeps the body's bytes charged to the caller after the body has been
+    /// read. It is for handlers that keep the request in memory for a long time.
+    pub fn reservation(&self) -> Arc<Mutex<Vec<Permit>>> {
+        Arc::clone(&self.permits)
     }
 
     /// Restricts the body to one message, and passes its declared length to `check` before the rest
@@ -167,14 +175,14 @@ impl LimitedRequestBody {
         if message_ended {
             // The completed message no longer counts against the quota, and the next one gets its
             // own timeout.
-            self.permits.clear();
+            self.permits.lock().clear();
             self.deadline = None;
         }
         if bytes > 0 {
             let reason = "too much incomplete request data from this identity or organization on this node; retry later";
             let exhausted = || RpcError::unavailable(reason).retry_after_ms(50);
             let permit = self.pool.try_acquire(&self.quota_key, bytes);
-            self.permits.push(permit.ok_or_else(exhausted)?);
+            self.permits.lock().push(permit.ok_or_else(exhausted)?);
         }
         Ok(())
     }

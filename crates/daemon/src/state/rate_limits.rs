@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster::{Permit, QuotaPool};
 use decision::{OrganizationId, SessionId};
 use wire::RpcError;
 use wire::rpc::Rpc;
@@ -21,6 +22,14 @@ use crate::limits::load_shed::LoadShedder;
 use crate::limits::token_bucket::{RateLimiter, rate_limited};
 use crate::telemetry::metrics::Metrics;
 
+/// The memory for the parsed parameters of large calls that are being decided.
+const PARSED_PARAMS_BYTES_MAX: usize = 1 << 30;
+/// How much larger than its JSON a parsed value can be. A list of one-digit numbers needs 32 bytes
+/// for every 2 bytes of text.
+const PARSED_SIZE_FACTOR: usize = 16;
+/// Parameters up to this size are limited only by the number of requests in flight.
+const SMALL_PARAMS_BYTES: usize = 16 << 10;
+
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
     admin: AdminRateLimiter,
@@ -28,6 +37,7 @@ pub struct RateLimits {
     identities: RateLimiter<Arc<str>>,
     sessions: RateLimiter<(Arc<str>, SessionId)>,
     registrations: RateLimiter<(IpAddr, Arc<str>)>,
+    parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
 
@@ -39,8 +49,29 @@ impl RateLimits {
             identities: RateLimiter::new(limits.calls_per_second_per_identity),
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
             registrations: RateLimiter::new(limits.registers_per_second_per_address),
+            parsed_params: QuotaPool::new(PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
+    }
+
+    /// Reserves the memory for parsing a call's parameters, which have `bytes` bytes as JSON. Small
+    /// parameters need no reservation.
+    pub fn reserve_params_memory(
+        &self,
+        ctx: &RequestContext,
+        bytes: usize,
+    ) -> Result<Option<Permit>, RpcError> {
+        if bytes <= SMALL_PARAMS_BYTES {
+            return Ok(None);
+        }
+        let parsed_bytes = bytes.saturating_mul(PARSED_SIZE_FACTOR);
+        let permit = self
+            .parsed_params
+            .try_acquire(&ctx.caller.quota_key, parsed_bytes);
+        let reason = "this identity or organization has too many calls with large arguments in progress on this node; retry later";
+        permit
+            .map(Some)
+            .ok_or_else(|| RpcError::unavailable(reason).retry_after_ms(50))
     }
 
     /// Charges an agent request to the caller's identity.

@@ -19,12 +19,12 @@ use machine::command::PreExec;
 use machine::query;
 use machine::reply::VerdictReply;
 use machine::row::Read as _;
-use prost::Message as _;
 use store::ParamsKind;
+use wire::RpcError;
+use wire::admin::approval::marked_params;
 use wire::agent::ParsedPreExec;
 use wire::proto::shackle::v1 as proto;
 use wire::rpc::Rpc;
-use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::limits::load_shed::InFlightGuard;
@@ -46,12 +46,10 @@ pub async fn pre_exec(
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
     state.emergency.check()?;
-    let max = state.config.limits.pre_exec_bytes;
-    if message.encoded_len() > max {
-        let reason =
-            format!("the PreExec request exceeds {max} bytes; send the digest of the parameters instead");
-        return Err(RpcError::new(Code::MessageTooLarge, reason));
-    }
+    wire::agent::check_params_size(&message.params_json)?;
+    let _memory = state
+        .limits
+        .reserve_params_memory(ctx, message.params_json.len())?;
     // The parameters stay on this node. The parsed command contains only data that may be written
     // to the log.
     let request = wire::agent::pre_exec(&message, ctx.principal())?;
@@ -64,7 +62,7 @@ pub async fn pre_exec(
         let reply = decide(state, ctx, &request).await?;
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;
-        store_pending_params(&state.node, ctx, &reply, &message.params_json).await;
+        store_pending_params(&state.node, ctx, &reply, &message).await;
         reply
     };
     let response = proto::PreExecResponse {
@@ -231,10 +229,15 @@ pub fn halted_in_flight() -> RpcError {
 /// Stores the parameters of a call that is waiting for approval outside the Raft log, so that
 /// approvers can see them. A retry of the call (`reply.replayed`) stores them again only if this
 /// node does not have them.
-async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &VerdictReply, params: &[u8]) {
+async fn store_pending_params(
+    node: &Node,
+    ctx: &RequestContext,
+    reply: &VerdictReply,
+    message: &proto::PreExecRequest,
+) {
     if let (Verdict::Hitl, Some(approval)) = (reply.verdict, &reply.approval_id)
         && let Some(organization) = ctx.identity.organization()
-        && !params.is_empty()
+        && !message.params_json.is_empty()
         && !(reply.replayed && node.pending_params().contains(approval))
     {
         node.pending_params()
@@ -242,7 +245,7 @@ async fn store_pending_params(node: &Node, ctx: &RequestContext, reply: &Verdict
                 organization.clone(),
                 approval.clone(),
                 ParamsKind::Call,
-                params.to_vec(),
+                &marked_params(&message.params_json, &message.secret_params),
             )
             .await;
     }

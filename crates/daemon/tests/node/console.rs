@@ -94,7 +94,7 @@ pub async fn post(
 }
 
 /// Creates a login link for the user of this connection and returns its path and query.
-async fn login_link(user: &Channel) -> String {
+pub async fn login_link(user: &Channel) -> String {
     let mut user = CredentialsClient::new(user.clone());
     let opened = user
         .open_console(admin::CredentialsOpenConsoleRequest::default())

@@ -63,7 +63,7 @@ where
         signed_in_ago: Duration::ZERO,
     };
     let request = Request::get(format!("/console/{page}")).extension(Arc::new(user));
-    let pages = console::router(RpcClient::new(Rpcs::new(rpcs), 0, Arc::new(NoMetrics)));
+    let pages = console::router(RpcClient::new(Rpcs::new(rpcs), Arc::new(NoMetrics)));
     let response = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(response.status(), 200, "{page}");
     let bytes = to_bytes(response.into_body(), usize::MAX).await.unwrap();

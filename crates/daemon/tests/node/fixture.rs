@@ -189,6 +189,19 @@ impl TestNode {
         client_cert: Option<&CertifiedKey>,
         request: &[u8],
     ) -> Result<String, BoxError> {
+        let mut stream = self.open_https(client_cert, request).await?;
+        let mut response = Vec::new();
+        // The node may close the connection without a TLS `close_notify` alert.
+        let _closed = stream.read_to_end(&mut response).await;
+        Ok(String::from_utf8(response)?)
+    }
+
+    /// Sends raw bytes to the HTTPS port and returns the connection.
+    pub async fn open_https(
+        &self,
+        client_cert: Option<&CertifiedKey>,
+        request: &[u8],
+    ) -> Result<impl tokio::io::AsyncRead + Unpin + use<>, BoxError> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.pem.as_bytes())?)?;
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -210,10 +223,7 @@ impl TestNode {
         let _may_fail = stream.write_all(request).await;
         // The TLS layer buffers data that the socket did not accept immediately.
         let _may_fail = stream.flush().await;
-        let mut response = Vec::new();
-        // The node may close the connection without a TLS `close_notify` alert.
-        let _closed = stream.read_to_end(&mut response).await;
-        Ok(String::from_utf8(response)?)
+        Ok(stream)
     }
 
     /// Connects to the gRPC port with a new certificate for `identity`.

@@ -33,7 +33,7 @@ async fn every_error_has_details_including_transport_errors() {
 
     // The first request exceeds the size limit of PreExec, and the second that of any message.
     let large = shackle::PreExecRequest {
-        params_json: vec![b'x'; 70_000],
+        params_json: vec![b'x'; (1 << 20) + 1],
         ..call(&session, 1)
     };
     let too_large = agent.pre_exec(large).await.unwrap_err();

@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::transport::Channel;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
@@ -16,6 +17,7 @@ use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 
+use crate::console::{Browser, get, login_link};
 use crate::fixture::{CertifiedKey, TestNode};
 
 pub const CALLS: &str = "/v1/calls";
@@ -97,6 +99,7 @@ pub async fn decide(
     let current = approver
         .get(admin::ApprovalsGetRequest {
             approval_id: approval.to_owned(),
+            show_secrets: false,
         })
         .await;
     let decide = admin::ApprovalsDecideRequest {
@@ -410,5 +413,33 @@ async fn malformed_requests_do_not_change_state() {
         assert!(!response.contains("200 OK"), "{response:.200}");
     }
     assert_eq!(node.state_hash().await.unwrap(), hash);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_streams_disable_proxy_buffering() {
+    let node = TestNode::start("").await.unwrap();
+    let session = node
+        .fund_and_register(&mut node.agent().await.unwrap())
+        .await
+        .unwrap();
+    let agent = node.authority.issue("org/acme/agent/bot-1").unwrap();
+    let link = login_link(&node.connect("org/acme/approver/ada").await.unwrap()).await;
+    let signed_in = get(&node, Browser::default(), &link).await;
+    for (certificate, path) in [
+        (Some(&agent), format!("/v1/sessions/{session}/events")),
+        (None, "/console/events".to_owned()),
+    ] {
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: localhost\r\nCookie: {}\r\n\r\n",
+            signed_in.cookie()
+        );
+        let mut stream = BufReader::new(node.open_https(certificate, request.as_bytes()).await.unwrap());
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            assert!(stream.read_line(&mut head).await.unwrap() > 0, "{head}");
+        }
+        assert!(head.contains("x-accel-buffering: no"), "{path}: {head}");
+    }
     node.stop().await;
 }

@@ -25,12 +25,12 @@ use crate::http_api::{decide, issue};
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 
 /// The time to wait for a delivery. It is longer than two retry delays.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An HTTP request that the node sent to a mock server. `head` has the request line and headers.
-struct Delivery {
+pub struct Delivery {
     head: String,
-    body: Value,
+    pub body: Value,
 }
 
 impl Delivery {
@@ -43,7 +43,7 @@ impl Delivery {
 
 /// Starts an HTTP server that returns `responses` in order and [`OK`] after that. Returns its URL
 /// and the requests that it receives.
-fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Delivery>) {
+pub fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Delivery>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let (sender, deliveries) = channel();

@@ -17,9 +17,10 @@ use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use wire::proto::shackle::v1 as shackle;
 
+use crate::fixture::TestNode;
 use crate::http_api::{Caller, approve, decide, send_json, start_with_api_key};
 
-const HOOK: &str = "/v1/hooks/claude-code";
+pub const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
 
 /// Installs policy rules that deny the tool `rm` and require approval for the tool `mail`.
@@ -35,6 +36,11 @@ async fn put_guard(root: &tonic::transport::Channel) {
         effect = "ask"
         tools = ["mail"]
     "#;
+    install_guard(root, config).await;
+}
+
+/// Installs the guard of the organization `acme`.
+pub async fn install_guard(root: &tonic::transport::Channel, config: &str) {
     let put = admin::GuardsPutRequest {
         request_id: "guard".to_owned(),
         scope: "org/acme".to_owned(),
@@ -145,6 +151,95 @@ async fn claude_code_hook_fails_closed() {
         let (status, response) = send_json(&node, caller, "POST", HOOK, &event(name, "Bash", id)).await;
         assert_eq!((status, &response), (200, &json!({})), "{name} {id}");
     }
+    node.stop().await;
+}
+
+/// Sends a hook event. Returns the reason if the hook blocks the tool.
+pub async fn hook_denial(node: &TestNode, key: &str, path: &str, event: &str) -> Option<String> {
+    let caller = Caller {
+        key,
+        ..Caller::default()
+    };
+    let (status, response) = send_json(node, caller, "POST", path, event).await;
+    assert_eq!(status, 200, "{response}");
+    let reason = response.pointer("/hookSpecificOutput/permissionDecisionReason");
+    reason.map(|reason| reason.as_str().unwrap().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hook_blocks_unknown_tool_events_and_misspelled_paths() {
+    let (node, _root, key) = start_with_api_key().await;
+    for (event, is_blocked) in [
+        (
+            json!({ "hook_event_name": "BeforeTool", "tool_name": "x", "tool_input": {} }),
+            true,
+        ),
+        (json!({ "hook_event_name": "pretooluse" }), true),
+        (json!({ "hook_event_name": "Before", "toolName": "x" }), true),
+        (
+            json!({ "hook_event_name": "beforeShellExecution", "command": "ls" }),
+            true,
+        ),
+        (
+            json!({ "hook_event_name": "PermissionRequest", "tool_name": "x" }),
+            false,
+        ),
+        (json!({ "hook_event_name": "SessionStart" }), false),
+    ] {
+        let event = event.to_string().replacen('{', r#"{"session_id":"s","#, 1);
+        let denial = hook_denial(&node, &key.key, HOOK, &event).await;
+        assert_eq!(denial.is_some(), is_blocked, "{event}: {denial:?}");
+    }
+    for path in [
+        "/v1/hooks/claude-code/",
+        "/v1/hooks/claude_code",
+        "//v1/hooks/claude-code",
+    ] {
+        let denial = hook_denial(&node, &key.key, path, &event("PreToolUse", "Bash", "1")).await;
+        assert!(denial.is_some(), "{path}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_match_both_spellings_of_mcp_tools_and_approvals_match_only_one() {
+    let (node, root, key) = start_with_api_key().await;
+    let guard = r#"
+        pause_scope = "call"
+        rules = [
+            { id = "underscores", effect = "deny", tools = ["mcp__github__delete_*"] },
+            { id = "dots", effect = "deny", tools = ["mcp.files.remove"] },
+            { id = "expression", effect = "deny", expr = "tool in ['mcp.db.drop', 'mcp__db__wipe']" },
+            { id = "review", effect = "ask", tools = ["mcp.a.b.c"] },
+        ]
+    "#;
+    install_guard(&root, guard).await;
+    let denial = async |tool: &str, id: &str| {
+        let event = event("PreToolUse", tool, id).replace("\"run\"", &format!("\"{}\"", &id[..1]));
+        hook_denial(&node, &key.key, HOOK, &event)
+            .await
+            .unwrap_or_default()
+    };
+    for (id, tool, rule) in [
+        ("1", "mcp__github__delete_repo", "policy:underscores"),
+        ("2", "mcp.github.delete_repo", "policy:underscores"),
+        ("3", "mcp__files__remove", "policy:dots"),
+        ("4", "mcp__db__drop", "policy:expression"),
+        ("5", "mcp.db.wipe", "policy:expression"),
+        ("6a", "mcp__a.b__c", "policy:review"),
+    ] {
+        let reason = denial(tool, id).await;
+        assert!(reason.contains(rule), "{tool}: {reason}");
+    }
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
+    let open = approver.list(admin::ApprovalsListRequest::default()).await;
+    approve(
+        &mut approver,
+        &open.unwrap().into_inner().approvals[0].approval_id,
+    )
+    .await;
+    assert!(denial("mcp__a__b.c", "6b").await.contains("policy:review"));
+    assert_eq!(denial("mcp__a.b__c", "6c").await, "");
     node.stop().await;
 }
 

@@ -482,7 +482,10 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 .map(drop)
         }
         "Approvals.Get" => approvals
-            .get(admin::ApprovalsGetRequest { approval_id })
+            .get(admin::ApprovalsGetRequest {
+                approval_id,
+                show_secrets: true,
+            })
             .await
             .map(drop),
         "Approvals.Decide" => {

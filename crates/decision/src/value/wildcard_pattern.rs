@@ -109,17 +109,21 @@ impl ToolPattern {
         self.0.as_str()
     }
 
-    /// Returns whether the tool name matches, case-sensitively.
+    /// Returns whether the tool name matches, case-sensitively. The name of an MCP tool also
+    /// matches in its other spelling, unless that spelling could stand for a different tool.
     pub fn matches(&self, tool: &ToolName) -> bool {
         self.0.matches(tool.as_str())
+            || tool
+                .unambiguous_spelling()
+                .is_some_and(|spelling| self.0.matches(&spelling))
     }
 
     /// Returns whether a restriction on the matching tools applies to a call.
     ///
     /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
-    /// letters are always compared exactly.
+    /// letters are always compared exactly. The name of an MCP tool matches in every spelling.
     pub fn matches_ignore_case(&self, tool: &ToolName) -> bool {
-        self.0.matches_ignore_case(tool.as_str())
+        tool.any_spelling(|spelling| self.0.matches_ignore_case(spelling))
     }
 }
 

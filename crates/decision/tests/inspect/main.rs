@@ -224,7 +224,7 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
     clippy::disallowed_methods,
     reason = "the benchmark measures elapsed time"
 )]
-fn benchmark_worst_case_64_kib_inputs() {
+fn benchmark_worst_case_inputs() {
     let cases = cases();
     let small = [
         "a ", "a", "/", "../", "a://", "(", "$(", "{,}", "\n", "aа ", "а", "'a'", "-a ", "a1", "a.", ";",
@@ -244,7 +244,7 @@ fn benchmark_worst_case_64_kib_inputs() {
             };
             // Repeat a slow measurement, because it might have been interrupted.
             let first = once(0);
-            let retries = if first.as_micros() > 1_200 { 7 } else { 0 };
+            let retries = if first.as_micros() > 100_000 { 7 } else { 0 };
             ((0..retries).map(once).fold(first, Ord::min), name)
         };
         let mut times = Vec::new();
@@ -253,10 +253,10 @@ fn benchmark_worst_case_64_kib_inputs() {
             .map(|case| format!("{}\n", case.text))
             .chain(small.map(String::from))
         {
-            // Repeat the piece to fill 64 KiB as a string, as a list and as object keys. `overhead`
+            // Repeat the piece to fill 1 MiB as a string, as a list and as object keys. `overhead`
             // is the size of the JSON syntax around each copy.
             let (count, item) = (
-                |overhead| (64 << 10) / (piece.len() + overhead),
+                |overhead| (1 << 20) / (piece.len() + overhead),
                 Value::String(piece.as_str().into()),
             );
             times.push(time(Value::String(piece.repeat(count(0)).into()), piece.clone()));

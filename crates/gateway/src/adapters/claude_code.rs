@@ -7,15 +7,18 @@
 //!
 //! Haltgate's verdict is ALLOW, DENY or HITL, which means that an approver must decide.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::body::to_bytes;
 use axum::response::Response;
 use decision::Digest;
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use wire::Code;
 use wire::proto::shackle::v1 as proto;
+use wire::{Code, ValidationError};
 
 use super::{SessionChoice, ToolCall, decide_and_count, denial_message, error_message};
 use crate::extract::json::Body;
@@ -30,6 +33,18 @@ const FRAMEWORK: &str = "claude-code";
 const ERROR_MAX: usize = 4_096;
 /// The size limit in bytes of an error response that is converted into a denial.
 const PROBLEM_MAX: usize = 64 << 10;
+
+/// The events of Claude Code that need neither a verdict nor an outcome report, although they may
+/// mention a tool. Claude Code sends `PreToolUse` for the same call before any of them.
+const INFORMATIONAL_EVENTS: [&str; 7] = [
+    "PermissionRequest",
+    "PermissionDenied",
+    "PostToolBatch",
+    "Notification",
+    "Stop",
+    "SubagentStart",
+    "SubagentStop",
+];
 
 /// A hook event from Claude Code. Unknown fields are ignored.
 #[derive(Debug, Deserialize)]
@@ -84,8 +99,9 @@ enum Hitl {
 pub async fn hook(
     client: CallerClient,
     Query(options): Query<HookOptions>,
-    Body(event): Body<Event>,
+    Body(body): Body<Box<RawValue>>,
 ) -> Result<Json<Value>, Problem> {
+    let event: Event = parse(&body)?;
     if let Some(mut report) = report(&event) {
         let run = sessions::Run {
             session_key: event.session_id,
@@ -99,12 +115,34 @@ pub async fn hook(
             _ => Ok(Json(json!({}))),
         };
     }
+    let name = event.hook_event_name.clone();
     let Some(tool_call) = to_tool_call(event) else {
+        reject_unknown_tool_event(&name, &body)?;
         return Ok(Json(json!({})));
     };
     let wait = parse_wait(options.wait.as_deref())?;
     let response = decide_and_count(&client, wait, tool_call).await?;
     Ok(Json(hook_response(&options, &response)))
+}
+
+fn parse<T: DeserializeOwned>(body: &RawValue) -> Result<T, ValidationError> {
+    serde_json::from_str(body.get()).map_err(|error| ValidationError::new("body", error.to_string()))
+}
+
+/// Rejects an unknown event that names a tool or a command. Another client may use such an event to
+/// ask whether the tool may run, and would take an empty response as permission.
+fn reject_unknown_tool_event(name: &str, body: &RawValue) -> Result<(), ValidationError> {
+    let fields: BTreeMap<String, IgnoredAny> = parse(body)?;
+    let names_tool = |field: &str| field.to_ascii_lowercase().contains("tool") || field == "command";
+    let is_about_tool = names_tool(name) || fields.keys().any(|field| names_tool(field));
+    if is_about_tool && !INFORMATIONAL_EVENTS.contains(&name) {
+        let reason = format!(
+            "is {name:.64}, which is an unknown event about a tool; configure this hook for the events PreToolUse, \
+             PostToolUse and PostToolUseFailure"
+        );
+        return Err(ValidationError::new("hook_event_name", reason));
+    }
+    Ok(())
 }
 
 /// Converts a `PreToolUse` event into a tool call. Returns `None` for other events.
@@ -114,7 +152,7 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
         agent: String::new(),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
-        tool: tool(&event.tool_name),
+        tool: event.tool_name,
         params: event.tool_input.map_or_else(Vec::new, |input| input.get().into()),
     })
 }
@@ -179,18 +217,9 @@ fn request_id(tool_use_id: &str) -> String {
     }
 }
 
-/// Converts MCP tool names to dotted form. For example, `mcp__files__read` (the tool `read` of the
-/// server `files`) becomes `mcp.files.read`.
-fn tool(name: &str) -> String {
-    match name.strip_prefix("mcp__").and_then(|rest| rest.split_once("__")) {
-        Some((server, tool)) => format!("mcp.{server}.{tool}"),
-        None => name.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Event, SessionChoice, report, to_tool_call, tool};
+    use super::{Event, SessionChoice, report, to_tool_call};
 
     /// An event captured from Claude Code 2.1. Only the paths have been changed.
     const PRE_TOOL_USE: &str = r#"{"session_id":"3f0c","transcript_path":"/t.jsonl","cwd":"/w","permission_mode":"default",
@@ -225,17 +254,5 @@ mod tests {
             ("cc:toolu_1", false, "é")
         );
         assert!(to_tool_call(event).is_none());
-    }
-
-    #[test]
-    fn mcp_tool_names_are_converted_to_dotted_form() {
-        for (input, expected) in [
-            ("Bash", "Bash"),
-            ("mcp__files__read", "mcp.files.read"),
-            ("mcp__files__read__all", "mcp.files.read__all"),
-            ("mcp__files", "mcp__files"),
-        ] {
-            assert_eq!(tool(input), expected);
-        }
     }
 }

@@ -96,7 +96,8 @@ pub async fn guardrail(
 /// Extracts the tool calls from a model response. Model requests are skipped, because their tool
 /// calls are only the conversation history.
 fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
-    if request.input_type != "response" {
+    // An unknown input type is treated as a response, so that its calls are not skipped.
+    if request.input_type == "request" {
         return Vec::new();
     }
     let response_id = request.litellm_call_id.unwrap_or_default();
@@ -153,6 +154,8 @@ mod tests {
         assert!(calls[0].request_id.len() <= 64);
         let history = MODEL_RESPONSE.replace("response", "request");
         assert!(tool_calls(serde_json::from_str(&history).unwrap()).is_empty());
+        let unknown = MODEL_RESPONSE.replace("response", "chunk");
+        assert_eq!(tool_calls(serde_json::from_str(&unknown).unwrap()).len(), 2);
         let text = r#"{"input_type":"response","texts":["hello"],"tool_calls":null}"#;
         assert!(tool_calls(serde_json::from_str(text).unwrap()).is_empty());
     }

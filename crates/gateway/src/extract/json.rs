@@ -10,9 +10,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use serde::de::{self, DeserializeOwned, Deserializer as _, Visitor};
 use serde_json::value::RawValue;
+use wire::agent::PARAMS_BYTES_MAX;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::problem_details::Problem;
+
+/// The size limit of a request body. It is several times the limit for the arguments of a call,
+/// because the hook event that reports a file edit repeats the contents of the file.
+pub const BODY_BYTES_MAX: usize = 8 << 20;
 
 /// Extracts a body that must be a JSON object, and reports errors as problem details.
 #[derive(Debug)]
@@ -72,13 +77,23 @@ pub fn lossy_string(raw: &RawValue) -> Option<String> {
 }
 
 async fn read_body<S: Send + Sync>(request: Request, state: &S) -> Result<Bytes, RpcError> {
+    let length = request.headers().get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
     let body = Bytes::from_request(request, state).await;
     body.map_err(|rejection| match rejection.status() {
-        StatusCode::PAYLOAD_TOO_LARGE => {
-            RpcError::new(Code::MessageTooLarge, "the request body is too large")
-        }
+        StatusCode::PAYLOAD_TOO_LARGE => too_large(length),
         _ => RpcError::new(Code::InvalidRequest, rejection.body_text()),
     })
+}
+
+/// Returns the error for a body that exceeds the limit. `length` is its declared length, if any.
+fn too_large(length: Option<u64>) -> RpcError {
+    let size = length.map_or_else(|| "too large".to_owned(), |bytes| format!("{bytes} bytes long"));
+    let reason = format!(
+        "the request is {size}; the limit is {PARAMS_BYTES_MAX} bytes (1 MiB) for the arguments of a call and \
+         {BODY_BYTES_MAX} bytes for the whole request"
+    );
+    RpcError::new(Code::MessageTooLarge, reason)
 }
 
 /// Middleware that rejects unsupported content and transfer encodings.

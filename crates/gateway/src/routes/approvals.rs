@@ -42,6 +42,8 @@ pub struct Successor {
     /// The edited arguments.
     #[schema(value_type = Object)]
     params: Box<RawValue>,
+    /// The JSON Pointers of the secret values in `params`. Do not show these values to a model.
+    secret_params: Vec<String>,
     nonce: Uint64String,
     call: Uint64String,
     /// The `Idempotency-Key` to submit the call with. If it is null, use a new key.
@@ -55,6 +57,7 @@ impl Successor {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {
             params: RawValue::from_string(params).ok()?,
+            secret_params: successor.secret_params,
             nonce: Uint64String(successor.nonce),
             call: Uint64String(successor.call_number),
             request_id: non_empty(successor.request_id),

@@ -14,13 +14,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use decision::Digest;
-use decision::params::canonical_params;
-use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
+use wire::admin::approval::marked_params;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
@@ -43,6 +41,10 @@ pub struct Call {
     /// bytes that are sent.
     #[schema(value_type = serde_json::Value)]
     params: Box<RawValue>,
+    /// The JSON Pointers of the values in `params` that approvers and notifications see masked,
+    /// such as `/auth/token`. Rules and approvals use the real values.
+    #[serde(default)]
+    secret_params: Vec<String>,
     /// The estimated cost of the call. It cannot lower a price that a guard lists for the tool.
     estimate: Option<Price>,
     #[serde(default)]
@@ -115,6 +117,7 @@ impl Call {
             nonce: self.nonce.0,
             tags: self.tags,
             params_json: self.params.get().as_bytes().to_vec(),
+            secret_params: self.secret_params,
             estimated_cost_nanos: self.estimate.map(|amount| amount.0.nanos()),
             request_id,
             dry_run: self.dry_run,
@@ -228,7 +231,7 @@ pub async fn decide(
     mut request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
     let deadline = Instant::now() + wait;
-    replace_large_params(&mut request, client.node.pre_exec_bytes);
+    wire::agent::check_params_size(&request.params_json)?;
     // Wait for each approval request only once. A call can return HITL with the same approval ID
     // even after the approval, and waiting again would cause a busy loop.
     let mut awaited_approval = String::new();
@@ -255,17 +258,6 @@ pub async fn decide(
             request.approval_id.clone_from(&response.approval_id);
         }
         awaited_approval = response.approval_id;
-    }
-}
-
-/// Replaces the arguments with their digest if the request exceeds `max` bytes. Policy rules cannot
-/// inspect such arguments (docs/internals/specification.md, section 9).
-fn replace_large_params(request: &mut proto::PreExecRequest, max: usize) {
-    if request.encoded_len() > max
-        && let Ok(canonical) = canonical_params(&request.params_json)
-    {
-        request.tool_params_hash = Digest::sha256(canonical.as_bytes()).as_bytes().to_vec();
-        request.params_json.clear();
     }
 }
 
@@ -301,13 +293,17 @@ fn model_message(
     }
     let successor = approval.successor.as_ref();
     let edited = successor
-        .map(|successor| &successor.params_json)
+        .map(|successor| marked_params(&successor.params_json, &successor.secret_params).masked())
         .filter(|params| (1..=MODEL_PARAMS_BYTES_MAX).contains(&params.len()));
     let text = match response.verdict() {
         proto::Verdict::Allow => return None,
         _ if let Some(params) = edited => format!(
-            "Haltgate did not run this call: {explanation} Call the tool again with exactly these arguments: {}",
-            String::from_utf8_lossy(params)
+            "Haltgate did not run this call: {explanation} Call the tool again with exactly these arguments{}: {}",
+            match successor.is_some_and(|successor| !successor.secret_params.is_empty()) {
+                true => ", but with your original values in place of the masked ones",
+                false => "",
+            },
+            String::from_utf8_lossy(&params)
         ),
         proto::Verdict::Hitl => format!(
             "Haltgate requires human approval for this call (approval {}). Do not retry it now, and do not try to achieve the \

@@ -92,7 +92,7 @@ fn inspect<'p>(
     context.is_partial = inspection
         .as_ref()
         .is_some_and(|inspection| inspection.is_partial);
-    let (mut enforcing, mut observing) = (Fuel::default(), Fuel::default());
+    let (mut enforcing, mut observing) = (Fuel::for_params(input.params), Fuel::for_params(input.params));
     // For each guard so far, `results` has the guard, whether its rules ignore `context`, and the
     // rules that have matched. `tested_signals` retains the signals that made a rule match, in case
     // a later inspection no longer reports them.

@@ -131,7 +131,7 @@ impl Meter {
 
     /// Returns whether the meter counts calls to this tool.
     pub fn counts_tool(&self, tool: &ToolName) -> bool {
-        matches_any(&self.tools, tool.as_str())
+        tool.any_spelling(|spelling| matches_any(&self.tools, spelling))
     }
 
     /// Returns whether the meter counts calls that use this model. A call without a model is

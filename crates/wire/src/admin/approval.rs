@@ -7,6 +7,7 @@
 //! `info_digest` is a hash of the information that the approver saw. `Fingerprint` hashes a
 //! request's fields, so that a retry can be recognized.
 
+use decision::params::secret::MarkedParams;
 use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
 use machine::reply::ApprovalReply;
@@ -30,9 +31,9 @@ pub fn approval_id(text: &str) -> Result<ApprovalId, ValidationError> {
 #[derive(Debug, Clone, Default)]
 pub struct ApprovalParams {
     /// The JSON parameters of the pending call, or empty if they are unavailable.
-    pub call: Vec<u8>,
+    pub call: MarkedParams,
     /// The JSON parameters of the approver's replacement call, or empty if they are unavailable.
-    pub successor: Vec<u8>,
+    pub successor: MarkedParams,
 }
 
 /// Parses an `Approvals.Decide` request.
@@ -122,7 +123,8 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         opened_at_ns: nanoseconds(approval.opened_at),
         expires_at_ns: nanoseconds(approval.expires_at),
-        params_json: params.call,
+        params_json: params.call.json,
+        secret_params: params.call.secrets,
         signals: findings.signals.names(),
         labels: labels::counts(&findings.labels),
         model: metering.model,
@@ -137,11 +139,45 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
     }
 }
 
+/// Masks the secret values in the parameters of an approval request and of its successor.
+pub fn mask_secrets(message: &mut admin::Approval) {
+    message.params_json = marked_params(&message.params_json, &message.secret_params).masked();
+    if let Some(successor) = &mut message.successor {
+        successor.params_json = marked_params(&successor.params_json, &successor.secret_params).masked();
+    }
+}
+
+/// Replaces the masks in an approver's edit with the real values, which `message` must contain.
+///
+/// A client that signs its decision must do this first, because the signature covers the digest of
+/// the real parameters.
+///
+/// # Errors
+/// Fails if the edit contains a mask for which no real value is available.
+pub fn restore_secrets(message: &admin::Approval, edit: &[u8]) -> Result<MarkedParams, ValidationError> {
+    let original = match &message.successor {
+        // The request has already been decided, so this edit can only be a retry of that decision.
+        Some(successor) => marked_params(&successor.params_json, &successor.secret_params),
+        None => marked_params(&message.params_json, &message.secret_params),
+    };
+    let edited = original.edit(edit);
+    edited.map_err(|error| ValidationError::new("successor.params_json", error.to_string()))
+}
+
+/// Combines the `params_json` and `secret_params` fields of a message.
+pub fn marked_params(params_json: &[u8], secret_params: &[String]) -> MarkedParams {
+    MarkedParams {
+        json: params_json.to_vec(),
+        secrets: secret_params.to_vec(),
+    }
+}
+
 /// Recomputes an approval request's `info_digest`, which is a hash of the information that is
 /// displayed to the approver.
 ///
 /// A client sends this digest with its decision instead of copying the one in the message. The
-/// decision then applies only to the information that the approver actually saw.
+/// decision then applies only to the information that the approver actually saw. The message must
+/// contain the real values of secret parameters, so the client masks them afterward.
 ///
 /// # Errors
 /// Fails if a field is malformed, or if the parameters do not match their digest.
@@ -188,7 +224,7 @@ pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse 
     admin::ApprovalsDecideResponse {
         approval_id: reply.id.as_str().to_owned(),
         status: status(reply.status).into(),
-        successor: successor_message(reply.successor.as_ref(), Vec::new()),
+        successor: successor_message(reply.successor.as_ref(), MarkedParams::default()),
         log_index: reply.position.log_index,
     }
 }
@@ -211,11 +247,12 @@ pub fn wait_response(
     }
 }
 
-fn successor_message(successor: Option<&Successor>, params_json: Vec<u8>) -> Option<proto::Successor> {
+fn successor_message(successor: Option<&Successor>, params: MarkedParams) -> Option<proto::Successor> {
     successor.map(|successor| proto::Successor {
         call_number: successor.call_number,
         nonce: successor.nonce,
-        params_json,
+        params_json: params.json,
+        secret_params: params.secrets,
         params_hash: successor.digest.as_bytes().to_vec(),
         request_id: text_or_empty(successor.request.as_ref()),
     })

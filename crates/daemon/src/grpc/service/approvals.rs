@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Node;
+use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest};
 use machine::command::{ApprovalDecision, Decide, Principal};
 use machine::row::{Approval, ApprovalStatus, Read as _};
@@ -61,8 +62,12 @@ pub async fn get(
         return Err(state.admission.deny_as_not_found(ctx, &resource, not_found(&id)));
     }
     let arguments = load_params(&state.node, &id, &found).await;
+    let mut found = approval::approval(&id, &found, arguments);
+    if !message.show_secrets {
+        approval::mask_secrets(&mut found);
+    }
     Ok(proto::ApprovalsGetResponse {
-        approval: Some(approval::approval(&id, &found, arguments)),
+        approval: Some(found),
         log_index,
     })
 }
@@ -80,8 +85,9 @@ pub fn not_found(id: &ApprovalId) -> RpcError {
 pub async fn decide(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    message: proto::ApprovalsDecideRequest,
+    mut message: proto::ApprovalsDecideRequest,
 ) -> Result<proto::ApprovalsDecideResponse, RpcError> {
+    restore_secrets(state, ctx, &mut message).await?;
     let decide = approval::decide(&message, ctx.principal())?;
     prepare_params(state, ctx, &decide, &message).await?;
     let decision = decide.decision.as_str();
@@ -97,6 +103,27 @@ pub async fn decide(
         total.inc_by(waited.as_secs_f64());
     }
     Ok(approval::decide_response(&reply))
+}
+
+/// Replaces the masks in an edited call with the secret values of the original call, and marks the
+/// same values as secret in the edited call.
+async fn restore_secrets(
+    state: &ServerState,
+    ctx: &RequestContext,
+    message: &mut proto::ApprovalsDecideRequest,
+) -> Result<(), RpcError> {
+    let Some(successor) = &mut message.successor else {
+        return Ok(());
+    };
+    let id = approval::approval_id(&message.approval_id)?;
+    let found = state.cluster.read(ctx, |view| view.approval(&id)).await?;
+    // The state machine reports approvals that are missing or inaccessible.
+    if let Some(row) = found.filter(|row| ctx.principal().may_access(&row.organization)) {
+        let original = approval::approval(&id, &row, load_params(&state.node, &id, &row).await);
+        let edited = approval::restore_secrets(&original, &successor.params_json)?;
+        (successor.params_json, successor.secret_params) = (edited.json, edited.secrets);
+    }
+    Ok(())
 }
 
 /// Prepares the parameters for a decision. To approve a call, its parameters must be available
@@ -117,18 +144,22 @@ async fn prepare_params(
     };
     match &decide.decision {
         ApprovalDecision::Approve
-            if !message.without_params && load_params(&state.node, id, &row).await.call.is_empty() =>
+            if !message.without_params && load_params(&state.node, id, &row).await.call.json.is_empty() =>
         {
             let reason = "no reachable node has the parameters of this call; have the agent retry the call, or approve it with --without-params";
             Err(RpcError::new(Code::FailedPrecondition, reason))
         }
         ApprovalDecision::Modify(successor) => {
-            let params = message.successor.clone().unwrap_or_default().params_json;
+            let edited = message.successor.clone().unwrap_or_default();
+            let params = MarkedParams {
+                json: edited.params_json,
+                secrets: edited.secret_params,
+            };
             let (storage, kind) = (
                 state.node.pending_params(),
                 ParamsKind::Successor(successor.digest),
             );
-            if storage.put(row.organization, id.clone(), kind, params).await {
+            if storage.put(row.organization, id.clone(), kind, &params).await {
                 return Ok(());
             }
             let reason =
@@ -149,9 +180,8 @@ async fn prepare_params(
 /// successor, which is the call as the approver edited it.
 pub async fn load_params(node: &Node, id: &ApprovalId, row: &Approval) -> ApprovalParams {
     let fetch = async |kind: ParamsKind, digest: Digest| {
-        let params = node.pending_params().get(&row.organization, id, kind).await;
-        let is_intact = |params: &Vec<u8>| decision::params::inspect(params).digest == Some(digest);
-        params.filter(is_intact).unwrap_or_default()
+        let params = node.pending_params().get(&row.organization, id, kind, digest);
+        params.await.unwrap_or_default()
     };
     let mut params = ApprovalParams::default();
     if let Some(digest) = row.digest.filter(|_| row.status.is_open()) {

@@ -7,13 +7,15 @@
 //! Fuel is a step counter that limits the work spent on one call. The amounts passed to `fuel.take`
 //! are rough estimates of the cost.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use super::syntax_tree::{Node, Op, Variable};
 use crate::params::json::is_key;
 use crate::policy::decimal::Exact;
 use crate::policy::input::{CallContext, CallInput};
-use crate::policy::value::Operand;
+use crate::policy::value::{Operand, Scalar};
+use crate::value::id::ToolName;
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
 
@@ -29,6 +31,7 @@ pub(super) fn evaluate(
 ) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
     Evaluator {
+        all_nodes: nodes,
         call,
         fuel,
         item: None,
@@ -36,7 +39,36 @@ pub(super) fn evaluate(
     .boolean(nodes, root)
 }
 
+/// Returns the name of the tool in the spelling that the expression uses for it.
+///
+/// The name of an MCP tool has several spellings. This selects the one that has the longest prefix
+/// in common with a string in the expression, and prefers the one that the client sent.
+fn tool_spelling<'a>(tool: &'a ToolName, nodes: &[Node]) -> Cow<'a, str> {
+    let common_prefix = |spelling: &str| {
+        let lengths = nodes.iter().map(|node| match node {
+            Node::Literal(Scalar::Text(text)) => {
+                let pairs = text.bytes().zip(spelling.bytes());
+                pairs
+                    .take_while(|(left, right)| left.eq_ignore_ascii_case(right))
+                    .count()
+            }
+            _ => 0,
+        });
+        lengths.max()
+    };
+    tool.other_spellings()
+        .fold(tool.as_str().into(), |best: Cow<'a, str>, (_, spelling)| {
+            if common_prefix(&spelling) > common_prefix(&best) {
+                spelling.into()
+            } else {
+                best
+            }
+        })
+}
+
 struct Evaluator<'a> {
+    /// The complete expression.
+    all_nodes: &'a [Node],
     /// The call, or `None` if the expression is evaluated without one.
     call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
     fuel: &'a mut Fuel,
@@ -70,7 +102,7 @@ impl<'a> Evaluator<'a> {
         let (call, context) = self.call?;
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
-            Variable::Tool => text(call.tool.as_str()),
+            Variable::Tool => Operand::Text(tool_spelling(call.tool, self.all_nodes)),
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
             // The list of signals could be incomplete, so a test for an absent signal would be
