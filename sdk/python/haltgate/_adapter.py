@@ -12,11 +12,14 @@ it, and its running tools should then stop.
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -57,6 +60,8 @@ class Origin:
 
 
 _NO_ORIGIN = Origin()
+# The call whose tool is running in this context.
+_running_call: ContextVar[AnyCall | None] = ContextVar("haltgate_running_call", default=None)
 
 
 class _Request(NamedTuple):
@@ -170,8 +175,9 @@ class Authorizer:
 
         # A retry must send the values that the approver saw, including generated ones.
         pending = self._memory.take_pending(key)
-        is_retry = pending and pending.arguments.values.keys() == requested.values.keys()
-        current = pending.arguments if pending and is_retry else requested
+        current = requested
+        if pending and requested.can_be_replaced_by(pending.arguments):
+            current = pending.arguments
         for _ in range(_MAX_EDITS):
             sent = canonical(current.values)
             self._memory.refuse_if_pending_for_other_owner(key, sent)
@@ -212,8 +218,17 @@ class Authorizer:
             estimate=price,
             wait=self._wait,
             follow_approval=True,
-            subagent=origin.subagent,
+            subagent=self._subagent(origin),
         )
+
+    def _subagent(self, origin: Origin) -> str | None:
+        """Names the caller. An agent that a guarded tool starts is a new subagent each time."""
+        parent = _running_call.get()
+        names = [origin.subagent, parent.id if parent and parent._session is self._session else ""]
+        name = "/".join(filter(None, names))
+        if re.fullmatch(r"[!-~]{0,64}", name):
+            return name or None
+        return hashlib.sha256(name.encode(errors="replace")).hexdigest()
 
 
 class Execution:
@@ -290,12 +305,15 @@ class Execution:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Runs the block in the call's span, and calls `finish` on exit."""
+        token = _running_call.set(self._call)
         try:
             with self._call._span.current():
                 yield
         except BaseException as error:
             self.finish(error)
             raise
+        finally:
+            _running_call.reset(token)
         self.finish()
 
 

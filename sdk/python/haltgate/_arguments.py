@@ -12,17 +12,24 @@ call, and gives the resulting objects to the tool without validating them again.
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
 from haltgate._edits import _is_equal
 from haltgate._params import TYPES_KEY, dump_json, encode_params, record_fields
+from haltgate.verdict import Denied
 
 Validator = Callable[[dict[str, Any]], Any]
 """Converts raw arguments to a mapping or a Pydantic model, and raises if they are invalid."""
 
 _MISSING: Any = object()
+# The JSON Schema keywords with which an object can accept more than its `properties`.
+_OPEN_KEYWORDS = ("patternProperties", "allOf", "anyOf", "oneOf", "then", "dependentSchemas")
+# A chain of schema references can be circular, so it is followed only this far.
+_MAX_REFERENCES = 8
 
 
 def tool_name(name: str, *, namespace: str | None = None, mcp_server: str | None = None) -> str:
@@ -64,7 +71,9 @@ class Arguments:
             aliases: The key in `raw` for each parameter that has an alias. It is needed only if
                 `validate` returns a mapping, because a model describes its own aliases.
         """
-        self._raw, self._validate, self._aliases = _copy(raw), validate, aliases or {}
+        self._raw, self._validate = _copy(raw), validate
+        self._aliases = {} if aliases is None else aliases
+        self._is_prevalidated = validated is not None
         self.validated: Any = self._run(raw) if validated is None else validated
         """The object that `validate` returned."""
 
@@ -72,6 +81,30 @@ class Arguments:
     def values(self) -> dict[str, Any]:
         """The values that the tool must receive, by parameter name."""
         return _fields(self.validated) or {}
+
+    @property
+    def raw(self) -> dict[str, Any]:
+        """A copy of the arguments before validation."""
+        return dict(_copy(self._raw))
+
+    def can_be_replaced_by(self, earlier: Arguments) -> bool:
+        """Returns whether `earlier`, from the same input, may be used in place of these arguments.
+
+        It may differ in generated values, but not in a value that the application's hooks set.
+        """
+        values, old = self.values, earlier.values
+        changed = [name for name in values if not _same(values[name], old.get(name, _MISSING))]
+        if values.keys() != old.keys() or not changed:
+            return False
+        if not self._is_prevalidated:
+            return True
+        with suppress(Exception):
+            first, second = (_fields(self._run(self._raw)) or {} for _ in range(2))
+            return all(
+                _same(first[name], values[name]) or not _same(first[name], second[name])
+                for name in changed
+            )
+        return False
 
     def input_key(self) -> str:
         """Returns a string that is equal for two calls if their raw arguments are equal."""
@@ -97,6 +130,77 @@ class Arguments:
     def _run(self, raw: Mapping[str, Any]) -> Any:
         # A validator may modify its input, and other code may hold references into `raw`.
         return self._validate(_copy(raw)) if self._validate else _copy(raw)
+
+
+def function_defaults(
+    function: Callable[..., Any], skip: Collection[object] = ()
+) -> dict[str, Any]:
+    """Returns the default values of a function's parameters, except for those in `skip`.
+
+    A default that has no JSON form, such as a database client, is omitted. The model cannot change
+    it, and Python still supplies it.
+    """
+    defaults = {}
+    for name, parameter in inspect.signature(function).parameters.items():
+        is_keyword = parameter.kind is not parameter.POSITIONAL_ONLY
+        if is_keyword and name not in skip and parameter.default is not parameter.empty:
+            with suppress(Denied):
+                encode_params({name: parameter.default})
+                defaults[name] = parameter.default
+    return defaults
+
+
+def model_aliases(model: Any) -> dict[str, str]:
+    """Returns the alias of each field of a Pydantic model class that has one."""
+    aliases = {name: _alias_keys(model, name) for name in _model_fields(model)}
+    return {name: keys[0] for name, keys in aliases.items() if keys}
+
+
+def schema_validator(schema: Mapping[str, Any]) -> Callable[[dict[str, Any]], dict[str, Any]]:
+    """Returns the validator for a tool that has only a JSON Schema, such as an MCP tool.
+
+    Such a tool validates its arguments out of the adapter's sight. The validator therefore adds the
+    schema's defaults and removes undeclared properties, so that the tool has no reason to do either.
+    """
+    return lambda raw: dict(_apply_schema(raw, schema, schema))
+
+
+def _apply_schema(value: Any, schema: Any, root: Mapping[str, Any]) -> Any:
+    schema = _resolve(schema, root)
+    if isinstance(value, list):
+        return [_apply_schema(item, schema.get("items"), root) for item in value]
+    properties = schema.get("properties")
+    if not isinstance(value, Mapping) or not properties:
+        return value
+    is_open = any(schema.get(keyword) for keyword in _OPEN_KEYWORDS)
+    is_open = is_open or schema.get("additionalProperties", False) is not False
+    result = {name: value[name] for name in value if is_open or name in properties}
+    for name, member in properties.items():
+        # Many servers publish a null default for a property that they do not accept null for.
+        default = _resolve(member, root).get("default")
+        if name in result or default is not None:
+            result[name] = _apply_schema(result.get(name, _copy(default)), member, root)
+    return result
+
+
+def _resolve(schema: Any, root: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Follows local references, and the wrappers that only make a schema optional."""
+    resolved = dict(schema) if isinstance(schema, Mapping) else {}
+    for _ in range(_MAX_REFERENCES):
+        target: Any = None
+        if str(resolved.get("$ref")).startswith("#"):
+            target = root
+            for part in resolved.pop("$ref").split("/")[1:]:
+                target = target.get(part) if isinstance(target, Mapping) else None
+        for keyword in "allOf", "anyOf", "oneOf":
+            choices = [each for each in resolved.get(keyword, []) if each != {"type": "null"}]
+            if target is None and len(choices) == 1 and "properties" not in resolved:
+                target = choices[0]
+                del resolved[keyword]
+        if not isinstance(target, Mapping):
+            break
+        resolved = {**target, **resolved}
+    return resolved
 
 
 def canonical(params: Mapping[str, Any]) -> str:
@@ -144,7 +248,7 @@ def _apply_edit(raw: Any, shown: Any, edited: Any, value: Any, aliases: Mapping[
         old, new = shown.get(name, _MISSING), edited.get(name, _MISSING)
         if isinstance(raw, Mapping) and _same(old, new):
             continue
-        keys = [*_alias_keys(value, name), aliases.get(name, name), name]
+        keys = [*_alias_keys(type(value), name), aliases.get(name, name), name]
         key = next((key for key in keys if key in result), keys[0])
         if new is _MISSING:
             result.pop(key, None)
@@ -155,11 +259,13 @@ def _apply_edit(raw: Any, shown: Any, edited: Any, value: Any, aliases: Mapping[
     return result
 
 
-def _alias_keys(value: Any, name: str) -> list[str]:
-    """Returns the aliases under which a Pydantic model accepts the field `name`."""
-    kind = type(value)
-    fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__fields__", {})
-    field = fields.get(name)
+def _model_fields(model: Any) -> Mapping[str, Any]:
+    return getattr(model, "__pydantic_fields__", None) or getattr(model, "__fields__", {})
+
+
+def _alias_keys(model: Any, name: str) -> list[str]:
+    """Returns the aliases under which a Pydantic model class accepts the field `name`."""
+    field = _model_fields(model).get(name)
     alias = getattr(field, "validation_alias", None) or getattr(field, "alias", None)
     return [key for key in getattr(alias, "choices", [alias]) if isinstance(key, str)]
 

@@ -5,19 +5,33 @@ Usage: `create_agent(model, tools, middleware=[HaltgateMiddleware(session)])`.
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import inspect
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NoReturn
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ToolCallRequest
 from langchain_core.messages import ToolMessage
-from langchain_core.tools import BaseTool
-from langgraph.types import Command, interrupt
+from langchain_core.tools import BaseTool, ToolException
+from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
+from langgraph.errors import GraphBubbleUp, ParentCommand
+from langgraph.prebuilt.tool_node import _get_all_injected_args
+from langgraph.types import Command
 from pydantic import PrivateAttr
 
-from haltgate._adapter import AnySession, Authorizer, Estimate
+from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
+from haltgate._arguments import (
+    Arguments,
+    function_defaults,
+    model_aliases,
+    schema_validator,
+    tool_name,
+)
 from haltgate._client_logic import Wait
+from haltgate._langgraph import ToolStep
 from haltgate.verdict import ApprovalPending, Denied
 
 Result = ToolMessage | Command[Any]
@@ -26,8 +40,7 @@ Result = ToolMessage | Command[Any]
 class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     """Middleware that authorizes each tool call of an agent.
 
-    It can have any position in the middleware list. In a custom graph, pass its `wrap_tool_call`
-    and `awrap_tool_call` methods to `ToolNode`.
+    Put it last in the middleware list. In a custom graph, pass its `wrap_tool_call` and `awrap_tool_call` methods to `ToolNode`.
     """
 
     def __init__(
@@ -57,93 +70,242 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     ) -> Result:
         if not request.tool:
             return _unknown_tool_error(request)
-        return handler(self._with_guarded_tool(request))
+        step = ToolStep(request)
+        result: Result = step.run(lambda: handler(self._with_guarded_tools(request, step)))
+        return result
 
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[Result]]
     ) -> Result:
         if not request.tool:
             return _unknown_tool_error(request)
-        return await handler(self._with_guarded_tool(request))
+        step = ToolStep(request)
+        result: Result = await step.arun(lambda: handler(self._with_guarded_tools(request, step)))
+        return result
 
-    def _with_guarded_tool(self, request: ToolCallRequest) -> ToolCallRequest:
+    def _with_guarded_tools(self, request: ToolCallRequest, step: ToolStep) -> ToolCallRequest:
         # Authorization happens inside the tool, because later middleware can change the arguments
         # or run the tool twice.
-        return request.override(tool=_GuardedTool(request, self._authorizer, self._suspend))
+        def guard(tool: Any) -> BaseTool:
+            fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
+            guarded = _GuardedTool.model_construct(**fields)
+            guarded._tool, guarded._middleware, guarded._step = tool, self, step
+            return guarded
+
+        # Later middleware and the tool itself can pick another tool from this list.
+        runtime = request.runtime
+        if getattr(runtime, "tools", None):
+            runtime = dataclasses.replace(runtime, tools=[guard(tool) for tool in runtime.tools])
+        return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
 
 
 class _GuardedTool(BaseTool):
     """A wrapper that runs a tool only if Haltgate allows the call."""
 
     _tool: BaseTool = PrivateAttr()
-    _injected_names: frozenset[str] = PrivateAttr()
-    _authorizer: Authorizer = PrivateAttr()
-    _suspend: bool = PrivateAttr()
-
-    def __init__(self, request: ToolCallRequest, authorizer: Authorizer, suspend: bool) -> None:
-        tool = request.tool
-        assert tool
-        super().__init__(name=tool.name, description=tool.description, args_schema=tool.args_schema)
-        self._tool, self._injected_names = tool, _injected_names(tool, request)
-        self._authorizer, self._suspend = authorizer, suspend
+    _middleware: HaltgateMiddleware = PrivateAttr()
+    _step: ToolStep = PrivateAttr()
 
     def invoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
-        params, injected = self._split(input)
-        with self._authorizer.call(self.name, params) as call:
-            if isinstance(call, Denied):
-                return self._handle_denial(input, call) or self.invoke(input, config, **kwargs)
-            authorized = {**input, "args": {**call.params, **injected}}
-            result = self._tool.invoke(authorized, config, **kwargs)
-            call.done(**_outcome(result))
+        try:
+            call = _Invocation(self._tool, input, is_async=False)
+        except Exception as error:  # noqa: BLE001 (LangChain decides which errors the model sees)
+            return BaseTool.invoke(self._failing(error), input, config, **kwargs)
+        authorizer = self._middleware._authorizer
+        with authorizer.call(call.name, call.arguments, self._origin(config)) as execution:
+            if isinstance(execution, Denied):
+                return self._handle_denial(call, execution)
+            tool, input = call.bind(execution, self)
+            with _recording_pauses(execution):
+                result = tool.invoke(input, self._step.tool_config(config), **kwargs)
+            execution.done(**_outcome(result))
             return result
 
     async def ainvoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
-        params, injected = self._split(input)
-        async with self._authorizer.call_async(self.name, params) as call:
-            if isinstance(call, Denied):
-                message = self._handle_denial(input, call)
-                return message or await self.ainvoke(input, config, **kwargs)
-            authorized = {**input, "args": {**call.params, **injected}}
-            result = await self._tool.ainvoke(authorized, config, **kwargs)
-            call.done(**_outcome(result))
+        try:
+            call = _Invocation(self._tool, input, is_async=True)
+        except Exception as error:  # noqa: BLE001 (LangChain decides which errors the model sees)
+            return await BaseTool.ainvoke(self._failing(error), input, config, **kwargs)
+        authorizer = self._middleware._authorizer
+        origin = self._origin(config)
+        async with authorizer.call_async(call.name, call.arguments, origin) as execution:
+            if isinstance(execution, Denied):
+                return self._handle_denial(call, execution)
+            tool, input = call.bind(execution, self)
+            with _recording_pauses(execution):
+                result = await tool.ainvoke(input, self._step.tool_config(config), **kwargs)
+            execution.done(**_outcome(result))
             return result
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
-        # `BaseTool` requires this method, but `invoke` and `ainvoke` above never call it.
-        raise NotImplementedError
+        raise NotImplementedError(f"call {self.name} with invoke or ainvoke, which Haltgate guards")
 
-    def _split(self, input: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Separates the model's arguments from those that LangGraph injects, such as the state."""
-        args = input["args"].items()
-        params = {name: value for name, value in args if name not in self._injected_names}
-        return params, {name: value for name, value in args if name in self._injected_names}
+    # `ToolNode` uses the next two members to find the parameters that it must inject.
+    def get_input_schema(self, config: Any = None) -> Any:
+        return self._tool.get_input_schema(config)
 
-    def _handle_denial(self, input: Any, denied: Denied) -> ToolMessage | None:
-        """Returns the message for the model, or `None` to retry after the graph has resumed."""
-        if self._suspend and isinstance(denied, ApprovalPending) and denied.verdict is not None:
+    @property
+    def func(self) -> Any:
+        return _signature_only(self._tool)
+
+    def _failing(self, error: Exception) -> BaseTool:
+        """Returns a tool that fails validation with `error`, and handles it as this tool would."""
+
+        def parse(*_: Any) -> NoReturn:
+            raise error
+
+        tool = self.model_copy()
+        vars(tool)["_to_args_and_kwargs"] = parse
+        return tool
+
+    def _origin(self, config: Any) -> Origin:
+        agent = (config or {}).get("metadata", {}).get("lc_agent_name")
+        return Origin(subagent=agent, owner=agent, resume_key=self._step.key)
+
+    def _handle_denial(self, call: _Invocation, denied: Denied) -> ToolMessage | str:
+        """Returns the message for the model, or interrupts the graph."""
+        is_pending = isinstance(denied, ApprovalPending)
+        if self._middleware._suspend and is_pending and denied.verdict is not None:
             approval = denied.verdict.approval
-            # `interrupt` raises an exception that suspends the graph. When the graph resumes, the
-            # tool call runs again, and `interrupt` then returns instead.
-            interrupt(
-                {"type": "tool_approval", "tool": self.name, "approval": approval and approval.id}
+            raise self._step.suspension(
+                {"type": "tool_approval", "tool": call.name, "approval": approval and approval.id}
             )
-            return None
+        if call.id is None:
+            return denied.model_message
         return ToolMessage(
-            denied.model_message, name=self.name, tool_call_id=input["id"], status="error"
+            denied.model_message, name=self.name, tool_call_id=call.id, status="error"
         )
 
 
-def _injected_names(tool: BaseTool, request: ToolCallRequest) -> frozenset[str]:
-    """Returns the names of the injected parameters, which the model neither sees nor supplies."""
-    function = getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
-    parameters = frozenset(inspect.signature(function).parameters)
-    return parameters.difference(tool.args, request.tool_call["args"])
+class _Invocation:
+    """The input of a tool, validated as the tool itself would validate it."""
+
+    def __init__(self, tool: BaseTool, input: Any, is_async: bool) -> None:
+        self._tool, self._input = tool, input
+        self.name = tool_name(tool.name, mcp_server=_mcp_server(tool))
+        self.id: str | None = input["id"] if _is_tool_call(input) else None
+        args = input["args"] if _is_tool_call(input) else input
+        if isinstance(args, str):
+            args = {next(iter(tool.args), "tool_input"): args}
+        self._function = _function(tool, is_async)
+        self._injected_names = _injected_names(tool)
+        self._injected = {name: args[name] for name in self._injected_names & args.keys()}
+        raw = {name: value for name, value in args.items() if name not in self._injected_names}
+        self._validated_injected: dict[str, Any] = {}
+        self._positional_name: str | None = None
+        self._aliases = model_aliases(tool.args_schema)
+        self.arguments = Arguments(raw, self._validate, aliases=self._aliases)
+
+    def _validate(self, raw: dict[str, Any]) -> dict[str, Any]:
+        if isinstance(schema := self._tool.args_schema, dict):
+            raw = schema_validator(schema)(raw)
+        args, kwargs = self._tool._to_args_and_kwargs({**raw, **self._injected}, self.id)
+        values = {name: kwargs[name] for name in kwargs if name not in self._injected_names}
+        self._validated_injected = {name: kwargs[name] for name in kwargs.keys() - values.keys()}
+        if args:
+            # A single-input tool accepts its value under any key, so the model's key is not used.
+            (value,) = args
+            name = self._positional_name = next(iter(self._tool.args), "tool_input")
+            self._aliases[name] = next(iter(raw), name)
+            return {name: value, **values}
+        supplied = {"callbacks", "run_manager", _get_runnable_config_param(self._function)}
+        defaults = function_defaults(self._function, self._injected_names | supplied)
+        return {**defaults, **values}
+
+    def bind(self, execution: Execution, settings: BaseTool) -> tuple[BaseTool, Any]:
+        """Returns a copy of the tool that receives the authorized values, and the input for it.
+
+        `settings` supplies fields such as `tags`, which later middleware may have changed.
+        """
+        args = {**execution.arguments.raw, **self._injected}
+
+        def parse(tool_input: Any, _: object) -> tuple[tuple[Any, ...], dict[str, Any]]:
+            if tool_input != args:
+                execution.not_started()
+                cause = "its class changed the arguments after Haltgate had authorized them"
+                raise ToolException(refusal(self.name, cause).model_message)
+            kwargs = {**execution.values, **self._validated_injected}
+            positional = (kwargs.pop(self._positional_name),) if self._positional_name else ()
+            return positional, kwargs
+
+        tool = self._tool.model_copy(
+            update={name: getattr(settings, name) for name in BaseTool.model_fields}
+        )
+        # The methods stay bound to the original, because a tool can keep state in its fields.
+        vars(tool).update(_to_args_and_kwargs=parse, _run=self._tool._run, _arun=self._tool._arun)
+        return tool, {**self._input, "args": dict(args)} if _is_tool_call(self._input) else args
+
+
+def _function(tool: BaseTool, is_async: bool) -> Callable[..., Any]:
+    """Returns the function that receives the tool's arguments."""
+    sync, coroutine = getattr(tool, "func", None), getattr(tool, "coroutine", None)
+    if function := (coroutine or sync) if is_async else (sync or coroutine):
+        return function  # type: ignore[no-any-return]
+    return tool._arun if is_async and type(tool)._arun is not BaseTool._arun else tool._run
+
+
+def _signature_only(tool: BaseTool) -> Callable[..., Any]:
+    """Returns a function that has the annotations of the tool's function, but cannot run it."""
+
+    def refuse(*args: Any, **kwargs: Any) -> NoReturn:
+        raise NotImplementedError(f"call {tool.name} with invoke or ainvoke, which Haltgate guards")
+
+    function = getattr(tool, "func", None) or getattr(tool, "coroutine", None)
+    return functools.wraps(function)(refuse) if function else refuse
+
+
+def _injected_names(tool: BaseTool) -> set[str]:
+    """Returns the names of the parameters that LangGraph supplies and the model cannot set."""
+    injected = _get_all_injected_args(tool)
+    names = {*injected.all_injected_keys, *injected.state, injected.store, injected.runtime}
+    return {name for name in names if name}
+
+
+def _mcp_server(tool: BaseTool) -> str | None:
+    """Returns the name of the MCP server that the tool belongs to, if it is known."""
+    mcp = (tool.metadata or {}).get("mcp")
+    if isinstance(mcp, Mapping) and (name := mcp.get("server", {}).get("name")):
+        return str(name)
+    # The package `langchain-mcp-adapters` keeps the name only in a closure.
+    coroutine = getattr(tool, "coroutine", None)
+    if coroutine and getattr(coroutine, "__module__", "") == "langchain_mcp_adapters.tools":
+        return inspect.getclosurevars(coroutine).nonlocals.get("server_name")
+    return None
+
+
+@contextmanager
+def _recording_pauses(execution: Execution) -> Iterator[None]:
+    """Keeps the exceptions with which LangGraph controls a graph from counting as failures."""
+    try:
+        yield
+    except ParentCommand:
+        # The tool has finished by passing control to another part of the graph.
+        execution.finish()
+        raise
+    except GraphBubbleUp:
+        execution.paused()
+        raise
 
 
 def _outcome(result: Any) -> dict[str, Any]:
-    if not isinstance(result, ToolMessage):
-        return {}
-    return {"ok": result.status != "error", "result": result.content}
+    """Returns the arguments of `Execution.done` for a message, a command or a list of them."""
+    messages = list(_tool_messages(result))
+    errors = [message.text for message in messages if message.status == "error"]
+    contents = [message.content for message in messages]
+    return {"ok": not errors, "error": "\n".join(errors), "result": contents or None}
+
+
+def _tool_messages(result: Any) -> Iterator[ToolMessage]:
+    if isinstance(result, ToolMessage):
+        yield result
+    elif isinstance(result, Command):
+        # An update can contain the whole conversation, which ends with the tool's own message.
+        update = result.update
+        messages = update.get("messages") if isinstance(update, Mapping) else update
+        yield from _tool_messages(messages[-1:] if isinstance(messages, list) else messages)
+    elif isinstance(result, list):
+        for item in result:
+            yield from _tool_messages(item)
 
 
 def _unknown_tool_error(request: ToolCallRequest) -> ToolMessage:

@@ -7,17 +7,39 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
+import inspect
 import json
-from collections.abc import Collection
+import weakref
+from collections.abc import Awaitable, Callable, Collection
+from contextvars import ContextVar
 from typing import Any, ClassVar, TypeVar, cast
 
-from agents import Agent, FunctionTool, Handoff, RunContextWrapper, Tool, UserError
+from agents import (
+    Agent,
+    FunctionTool,
+    Handoff,
+    ModelBehaviorError,
+    RunContextWrapper,
+    Tool,
+    UserError,
+)
+from agents._function_tool_arguments import PreparedFunctionArguments
+from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
+from agents.mcp.util import _MCPPolicyInvoker
+from agents.tool import _DEFAULT_FAILURE_HANDLED_ATTR, _FailureHandlingFunctionToolInvoker
 from agents.tool_context import ToolContext
+from pydantic import ValidationError
 
 from haltgate import _adapter
-from haltgate._adapter import AnySession, Estimate
+from haltgate._adapter import AnySession, Estimate, Origin
+from haltgate._arguments import Arguments, schema_validator, tool_name
 from haltgate._client_logic import Wait
 from haltgate.verdict import Denied
+
+_Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
+# Collects the results in which an MCP server reported that the current call failed.
+_mcp_errors: ContextVar[list[Any] | None] = ContextVar("haltgate_mcp_errors", default=None)
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
@@ -44,6 +66,9 @@ def guard(
             approval is pending.
         unguarded: The names of tools that Haltgate cannot intercept and that may run anyway, such
             as `web_search`, `hosted_mcp` or `shell`.
+
+    Raises:
+        TypeError: `agent` is not an `Agent`. Realtime agents are not supported.
     """
     return _AgentWrapper(session, estimate, wait, unguarded).agent(agent)
 
@@ -68,6 +93,8 @@ class _AgentWrapper(_adapter.Authorizer):
         """Returns the guarded copy of `agent`, and creates it on first use."""
         if isinstance(agent, _GuardedAgent):
             return agent
+        if not isinstance(agent, Agent):
+            raise TypeError(f"Haltgate cannot guard a {type(agent).__name__}; use an Agent")
         if id(agent) not in self._agents:
             guarded = copy.copy(agent)
             # Give the copy a new class that adds the `_GuardedAgent` mixin to its original class.
@@ -88,7 +115,7 @@ class _AgentWrapper(_adapter.Authorizer):
                     "create the tool with guard(agent, session).as_tool(...)"
                 )
             guarded = copy.copy(tool)
-            guarded.on_invoke_tool = _GuardedInvoker(self, tool)
+            guarded.on_invoke_tool = self._invoker(tool, guarded.on_invoke_tool)
             return guarded
         if tool.name not in self._unguarded:
             raise UserError(
@@ -96,6 +123,24 @@ class _AgentWrapper(_adapter.Authorizer):
                 "remove it, or list it in guard(..., unguarded=[...])"
             )
         return tool
+
+    def _invoker(self, tool: FunctionTool, invoker: Any) -> _Invoker:
+        """Inserts the authorization directly around the function that runs the tool.
+
+        The SDK's own wrappers stay outside, so that the adapter sees the exceptions that they would
+        convert to text for the model.
+        """
+        if isinstance(invoker, _MCPPolicyInvoker):
+            policy = copy.copy(invoker)
+            policy._invoke = self._invoker(tool, invoker._invoke)
+            return policy
+        if isinstance(invoker, _FailureHandlingFunctionToolInvoker):
+            handler = copy.copy(invoker)
+            handler._invoke_tool_impl = _GuardedInvoker(self, tool, invoker._invoke_tool_impl)
+            # The SDK finds its hooks in the attributes of the function.
+            vars(handler._invoke_tool_impl).update(vars(invoker._invoke_tool_impl))
+            return handler
+        return _GuardedInvoker(self, tool, invoker)
 
     def handoff(self, handoff: Agent[Any] | Handoff[Any, Any]) -> Agent[Any] | Handoff[Any, Any]:
         """Returns a handoff that guards the agent to which it passes control."""
@@ -108,7 +153,11 @@ class _AgentWrapper(_adapter.Authorizer):
             return self.agent(await handoff.on_invoke_handoff(context, input))
 
         vars(invoke)["haltgate"] = self  # Marks the handoff as guarded.
-        return dataclasses.replace(handoff, on_invoke_handoff=invoke)
+        guarded = dataclasses.replace(handoff, on_invoke_handoff=invoke)
+        # A run that is resumed from its serialized state finds its current agent by this reference.
+        target = handoff._agent_ref and handoff._agent_ref()
+        guarded._agent_ref = weakref.ref(self.agent(target)) if isinstance(target, Agent) else None
+        return guarded
 
 
 class _GuardedAgent(Agent[Any]):
@@ -134,20 +183,96 @@ class _GuardedAgent(Agent[Any]):
 class _GuardedInvoker:
     """An `on_invoke_tool` callback that runs the tool only if Haltgate allows the call."""
 
-    def __init__(self, authorizer: _AgentWrapper, tool: FunctionTool) -> None:
-        self._authorizer, self._tool = authorizer, tool
+    def __init__(self, authorizer: _AgentWrapper, tool: FunctionTool, invoke: _Invoker) -> None:
+        self._authorizer, self._tool, self._invoke = authorizer, tool, invoke
+        if binding := tool._mcp_tool_binding:
+            self._name = tool_name(binding[1], mcp_server=binding[0])
+            _record_mcp_errors(tool._mcp_server_ref and tool._mcp_server_ref())
+        else:
+            self._name = tool_name(tool.name, namespace=tool._tool_namespace)
+        # `function_tool` keeps the function's schema only in a closure.
+        self._schema: Any = None
+        if hasattr(invoke, "__agents_prepare_arguments__"):
+            closure = inspect.getclosurevars(invoke).nonlocals
+            if not closure.keys() >= {"schema", "_prepare_arguments"}:
+                raise UserError(
+                    f"Haltgate cannot read the parameters of the tool {tool.name}; "
+                    "use a version of the Agents SDK that Haltgate has been tested with"
+                )
+            self._schema, self._prepare = closure["schema"], closure["_prepare_arguments"]
 
     async def __call__(self, context: ToolContext[Any], input: str) -> Any:
         try:
-            params = json.loads(input or "{}")
+            raw = json.loads(input or "{}")
         except ValueError:
-            return f"{self._tool.name} did not run: its arguments are not valid JSON."
-        async with self._authorizer.call_async(self._tool.name, params) as call:
-            if isinstance(call, Denied):
-                return call.model_message
-            result = await self._tool.on_invoke_tool(context, json.dumps(call.params))
-            # The SDK converts a tool's exception to text for the model. This private attribute is
-            # the only indication that the tool failed.
-            failed = getattr(context, "_function_tool_default_failure_handled", False)
-            call.done(ok=not failed, error=str(result) if failed else "", result=result)
+            raw = None
+        if not isinstance(raw, dict):
+            return _error(
+                context, f"{self._name} did not run: its arguments are not a JSON object."
+            )
+        agent = context.agent.name if context.agent else None
+        origin = Origin(subagent=agent, owner=agent, resume_key=context.tool_call_id)
+        arguments = self._validate(raw, input)
+        async with self._authorizer.call_async(self._name, arguments, origin) as execution:
+            if isinstance(execution, Denied):
+                return _error(context, execution.model_message)
+            if self._schema:
+                # The SDK calls the function with prepared arguments without validating them again.
+                args, kwargs = self._schema.to_call_args(execution.arguments.validated)
+                prepared = PreparedFunctionArguments(self._prepare, input, args, kwargs)
+                context._function_tool_arguments = prepared
+            else:
+                input = context.tool_arguments = json.dumps(execution.values)
+            errors: list[Any] = []
+            token = _mcp_errors.set(errors if self._tool._mcp_tool_binding else None)
+            try:
+                result = await self._invoke(context, input)
+            finally:
+                _mcp_errors.reset(token)
+            if self._tool._is_agent_tool and _is_interrupted(context):
+                execution.paused()
+            failed = bool(errors) or getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
+            execution.done(ok=not failed, error=str(result) if failed else "", result=result)
             return result
+
+    def _validate(self, raw: dict[str, Any], input: str) -> Arguments:
+        if not self._schema:
+            return Arguments(raw, schema_validator(self._tool.params_json_schema))
+        try:
+            return Arguments(raw, lambda args: self._schema.params_pydantic_model(**args))
+        except ValidationError:
+            pass
+        # Let the SDK raise its own error, which respects its settings for sensitive data.
+        self._prepare(input, self._tool.name)
+        raise ModelBehaviorError(f"Invalid JSON input for tool {self._tool.name}")
+
+
+def _error(context: ToolContext[Any], message: str) -> str:
+    """Returns `message` as a result that need not match the tool's output schema."""
+    setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
+    return message
+
+
+def _is_interrupted(context: ToolContext[Any]) -> bool:
+    """Returns whether the agent that a tool runs is waiting for the application's approval."""
+    scope = get_agent_tool_state_scope(context)
+    result = context.tool_call and peek_agent_tool_run_result(context.tool_call, scope_id=scope)
+    return bool(getattr(result, "interruptions", None))
+
+
+def _record_mcp_errors(server: Any) -> None:
+    """Makes an MCP server add failed results to `_mcp_errors`, because the SDK hides the flag."""
+    if not server or hasattr(server.call_tool, "haltgate"):
+        return
+    call_tool = server.call_tool
+
+    @functools.wraps(call_tool)
+    async def recording_call_tool(*args: Any, **kwargs: Any) -> Any:
+        result = await call_tool(*args, **kwargs)
+        failed = getattr(result, "is_error", None) or getattr(result, "isError", None)
+        if failed and (errors := _mcp_errors.get()) is not None:
+            errors.append(result)
+        return result
+
+    vars(recording_call_tool)["haltgate"] = True  # Marks the method as wrapped.
+    server.call_tool = recording_call_tool

@@ -35,6 +35,8 @@ SLOW_AMOUNT = 60
 """A tool that is called with this amount sleeps for that many seconds."""
 FAILURE_RESULT_AMOUNT = 14
 """A tool that is called with this amount returns the driver's `failure_result`."""
+MAX_RUNS = 10
+"""How often a driver starts or resumes a run before it gives up."""
 QUESTION = "Really pay?"
 """The question that a tool asks its user. See `Scenario.on_question`."""
 

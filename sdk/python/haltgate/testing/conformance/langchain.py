@@ -10,20 +10,24 @@ from langchain.agents.middleware import AgentMiddleware
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.types import Command
+from langgraph.graph import MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.types import Command, interrupt
 
 from haltgate.langchain import HaltgateMiddleware
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import MAX_RUNS, QUESTION, TOOLS, Scenario
 
 PACKAGES = ("langchain", "langgraph")
 UNSUPPORTED: dict[str, str] = {}
+VARIANTS = ("create_agent", "ToolNode")
 
 
 class Model(BaseChatModel):
     """A model that requests the scenario's calls, and stops after it receives the results."""
 
-    calls: list[tuple[str, int]]
+    calls: list[tuple[str, dict[str, Any]]]
     model_saw: list[str]
 
     @property
@@ -37,8 +41,8 @@ class Model(BaseChatModel):
         results = [message.text for message in messages if isinstance(message, ToolMessage)]
         self.model_saw[:] = results
         calls = [
-            {"name": name, "args": {"amount": amount}, "id": f"call_{index}"}
-            for index, (name, amount) in enumerate(self.calls)
+            {"name": name, "args": args, "id": f"call_{index}"}
+            for index, (name, args) in enumerate(self.calls)
         ]
         reply = AIMessage("done") if results else AIMessage("", tool_calls=calls)
         return ChatResult(generations=[ChatGeneration(message=reply)])
@@ -64,15 +68,53 @@ class Tamperer(AgentMiddleware[Any, Any]):
 def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
     # `model_construct` skips validation, which would copy the list that the model must write to.
-    return {"model": Model.model_construct(calls=scenario.calls, model_saw=scenario.model_saw)}
+    return {"model": Model.model_construct(calls=scenario.requests, model_saw=scenario.model_saw)}
 
 
-def build_agent(scenario: Scenario, is_async: bool) -> Any:
+def failure_result(message: str) -> ToolMessage:
+    # The model's only call has this ID.
+    return ToolMessage(message, tool_call_id="call_0", status="error")
+
+
+def build_tools(scenario: Scenario, is_async: bool) -> list[BaseTool]:
+    def asking_tool(name: str) -> BaseTool:
+        def ask(amount: int) -> Any:
+            return scenario.tools.record(name, amount=amount) if interrupt(QUESTION) else "declined"
+
+        return StructuredTool.from_function(ask, name=name, description="Pays an amount.")
+
+    if scenario.on_question:
+        return [asking_tool(name) for name in TOOLS]
+    # `langchain.mcp` marks the tools of a server with this metadata.
+    metadata = {"mcp": {"server": {"name": scenario.namespace}}} if scenario.namespace else None
+    return [
+        StructuredTool.from_function(
+            *((None, function) if is_async else (function, None)),
+            description="Pays an amount.",
+            args_schema=scenario.tools.schemas.get(function.__name__),
+            metadata=metadata,
+        )
+        for function in scenario.tools.functions(is_async)
+    ]
+
+
+def build_agent(scenario: Scenario, is_async: bool, checkpointer: Any) -> Any:
     suspend = scenario.on_suspend is not None
     guard = HaltgateMiddleware(scenario.session, wait=scenario.wait, suspend=suspend)
     others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
-    model, tools = model_kwargs(scenario)["model"], scenario.tools.functions(is_async)
-    return create_agent(model, tools, middleware=[guard, *others], checkpointer=InMemorySaver())
+    model, tools = model_kwargs(scenario)["model"], build_tools(scenario, is_async)
+    if scenario.variant != "ToolNode":
+        return create_agent(model, tools, middleware=[guard, *others], checkpointer=checkpointer)
+    graph = StateGraph(MessagesState)
+    graph.add_node("model", lambda state: {"messages": [model.invoke(state["messages"])]})
+    node = ToolNode(
+        tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call
+    )
+    graph.add_node("tools", node)
+    graph.set_entry_point("model")
+    graph.add_conditional_edges("model", tools_condition)
+    graph.add_edge("tools", "model")
+    return graph.compile(checkpointer)
 
 
 START: Any = {"messages": [("user", "go")]}
@@ -80,16 +122,32 @@ THREAD: Any = {"configurable": {"thread_id": "1"}}
 
 
 def run_sync(scenario: Scenario) -> None:
-    agent = build_agent(scenario, is_async=False)
-    result = agent.invoke(START, THREAD)
-    if "__interrupt__" in result and scenario.on_suspend:
-        scenario.on_suspend()
-        agent.invoke(Command(resume=True), THREAD)
+    checkpointer, input = InMemorySaver(), START
+    for _ in range(MAX_RUNS):
+        result = build_agent(scenario, False, checkpointer).invoke(input, THREAD)
+        if not (input := resume_command(scenario, result)):
+            return
 
 
 async def run_async(scenario: Scenario) -> None:
-    agent = build_agent(scenario, is_async=True)
-    result = await agent.ainvoke(START, THREAD)
-    if "__interrupt__" in result and scenario.on_suspend:
+    checkpointer, input = InMemorySaver(), START
+    for _ in range(MAX_RUNS):
+        result = await build_agent(scenario, True, checkpointer).ainvoke(input, THREAD)
+        if not (input := resume_command(scenario, result)):
+            return
+
+
+def resume_command(scenario: Scenario, result: Any) -> Command[Any] | None:
+    """Returns the command that resumes an interrupted run, or `None` if the run has finished."""
+    interrupts = result.get("__interrupt__", [])
+    answers = {each.id: True for each in interrupts if each.value != QUESTION}
+    if answers and scenario.on_suspend:
         scenario.on_suspend()
-        await agent.ainvoke(Command(resume=True), THREAD)
+    if scenario.on_question:
+        answers |= {
+            each.id: scenario.on_question() for each in interrupts if each.id not in answers
+        }
+    if not answers:
+        return None
+    # LangGraph needs the IDs only if there are several interrupts.
+    return Command(resume=answers if len(answers) > 1 else answers[interrupts[0].id])

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, NoReturn
 
-from agents import Agent, RunConfig, Runner, function_tool
+from agents import Agent, RunConfig, Runner, function_tool, tool_namespace
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
 from haltgate.openai_agents import guard
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import FAILURE_RESULT_AMOUNT, Scenario
 
 PACKAGES = ("openai-agents",)
 UNSUPPORTED = {
     "tampering": "no hook runs between the authorization and the tool",
+    "schema": "only the signature of a function validates its arguments",
     "suspend": "the adapter does not suspend runs",
 }
 NO_TRACING = RunConfig(tracing_disabled=True)
@@ -29,21 +30,47 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
         return ModelStep(output=[assistant_message("done")])
 
     calls = [
-        function_call(name, json.dumps({"amount": amount}), call_id=f"call_{index}")
-        for index, (name, amount) in enumerate(scenario.calls)
+        function_call(name, json.dumps(args), call_id=f"call_{index}", namespace=scenario.namespace)
+        for index, (name, args) in enumerate(scenario.requests)
     ]
     return {"model": ScriptedModel([ModelStep(output=calls), ModelStep.respond(record_results)])}
 
 
+def failure_result(message: str) -> NoReturn:
+    """Raises an exception, which the tool's own `failure_error_function` makes its result."""
+    raise RuntimeError(message)
+
+
 def build_agent(scenario: Scenario) -> Agent[Any]:
-    tools = [function_tool(function) for function in scenario.tools.functions(is_async=True)]
+    # A strict schema would make every argument required.
+    options: dict[str, Any] = {"strict_mode": False, "needs_approval": bool(scenario.on_question)}
+    if any(amount == FAILURE_RESULT_AMOUNT for _, amount in scenario.calls):
+        options["failure_error_function"] = lambda context, error: f"The payment failed: {error}"
+    tools = [function_tool(each, **options) for each in scenario.tools.functions(is_async=True)]
+    if scenario.namespace:
+        tools = tool_namespace(name=scenario.namespace, description="Payments.", tools=tools)
     agent = Agent(name="agent", **model_kwargs(scenario), tools=list(tools))
     return guard(agent, scenario.session, wait=scenario.wait)
 
 
 def run_sync(scenario: Scenario) -> None:
-    Runner.run_sync(build_agent(scenario), "go", run_config=NO_TRACING)
+    agent = build_agent(scenario)
+    result = Runner.run_sync(agent, "go", run_config=NO_TRACING)
+    if result.interruptions:
+        Runner.run_sync(agent, answered_state(scenario, result), run_config=NO_TRACING)
 
 
 async def run_async(scenario: Scenario) -> None:
-    await Runner.run(build_agent(scenario), "go", run_config=NO_TRACING)
+    agent = build_agent(scenario)
+    result = await Runner.run(agent, "go", run_config=NO_TRACING)
+    if result.interruptions:
+        await Runner.run(agent, answered_state(scenario, result), run_config=NO_TRACING)
+
+
+def answered_state(scenario: Scenario, result: Any) -> Any:
+    """Returns the state of an interrupted run, with an answer to each tool's question."""
+    assert scenario.on_question
+    state = result.to_state()
+    for interruption in result.interruptions:
+        (state.approve if scenario.on_question() else state.reject)(interruption)
+    return state

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NoReturn
 
-from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    DeferredToolRequests,
+    DeferredToolResults,
+    FunctionToolset,
+    RunContext,
+    Tool,
+    ToolFailed,
+)
 from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.messages import (
     ModelMessage,
@@ -17,10 +26,10 @@ from pydantic_ai.messages import (
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
 from haltgate.pydantic_ai import HaltgateCapability
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import MAX_RUNS, QUESTION, TOOLS, Scenario
 
 PACKAGES = ("pydantic-ai-slim",)
-UNSUPPORTED: dict[str, str] = {}
+UNSUPPORTED = {"schema": "only the signature of a function validates its arguments"}
 
 
 class Tamperer(AbstractCapability[Any]):
@@ -45,46 +54,70 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
         if scenario.model_saw:
             return ModelResponse([TextPart("done")])
         calls = [
-            ToolCallPart(name, {"amount": amount}, f"call_{index}")
-            for index, (name, amount) in enumerate(scenario.calls)
+            ToolCallPart(name, args, f"call_{index}")
+            for index, (name, args) in enumerate(scenario.requests)
         ]
         return ModelResponse(calls)
 
     return {"model": FunctionModel(model)}
 
 
+def failure_result(message: str) -> NoReturn:
+    """Makes the tool return a failed result. In Pydantic AI, it does so by raising `ToolFailed`."""
+    raise ToolFailed(message)
+
+
+def asking_tool(scenario: Scenario, name: str) -> Tool[None]:
+    def ask(ctx: RunContext[None], amount: int) -> Any:
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired({"question": QUESTION})
+        return scenario.tools.record(name, amount=amount)
+
+    return Tool(ask, name=name)
+
+
 def build_agent(scenario: Scenario, is_async: bool) -> Agent[None, str | DeferredToolRequests]:
     suspend = scenario.on_suspend is not None
     guard = HaltgateCapability(scenario.session, wait=scenario.wait, suspend=suspend)
     others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
+    tools: list[Any] = scenario.tools.functions(is_async)
+    if scenario.on_question:
+        tools = [asking_tool(scenario, name) for name in TOOLS]
     return Agent(
         **model_kwargs(scenario),
         output_type=[str, DeferredToolRequests],
-        tools=scenario.tools.functions(is_async),
+        tools=[] if scenario.namespace else tools,
+        toolsets=[FunctionToolset(tools, id=scenario.namespace)] if scenario.namespace else [],
         capabilities=[guard, *others],
     )
 
 
 def run_sync(scenario: Scenario) -> None:
-    agent = build_agent(scenario, is_async=False)
-    result = agent.run_sync("go")
-    if arguments := resume_arguments(scenario, result):
-        agent.run_sync(**arguments)
+    arguments: dict[str, Any] | None = {"user_prompt": "go"}
+    for _ in range(MAX_RUNS):
+        if arguments:
+            result = build_agent(scenario, is_async=False).run_sync(**arguments)
+            arguments = resume_arguments(scenario, result)
 
 
 async def run_async(scenario: Scenario) -> None:
-    agent = build_agent(scenario, is_async=True)
-    result = await agent.run("go")
-    if arguments := resume_arguments(scenario, result):
-        await agent.run(**arguments)
+    arguments: dict[str, Any] | None = {"user_prompt": "go"}
+    for _ in range(MAX_RUNS):
+        if arguments:
+            result = await build_agent(scenario, is_async=True).run(**arguments)
+            arguments = resume_arguments(scenario, result)
 
 
 def resume_arguments(scenario: Scenario, result: Any) -> dict[str, Any] | None:
     """Returns the arguments that resume a suspended run, or `None` if the run has finished."""
-    if not scenario.on_suspend or not isinstance(result.output, DeferredToolRequests):
+    if not isinstance(requests := result.output, DeferredToolRequests):
         return None
-    scenario.on_suspend()
-    approvals: dict[str, Any] = {part.tool_call_id: True for part in result.output.approvals}
+    ids = [part.tool_call_id for part in requests.approvals]
+    approvals: dict[str, Any] = {id: True for id in ids if "question" not in requests.metadata[id]}
+    if approvals and scenario.on_suspend:
+        scenario.on_suspend()
+    if scenario.on_question:
+        approvals |= {id: scenario.on_question() for id in ids if id not in approvals}
     return {
         "message_history": result.all_messages(),
         "deferred_tool_results": DeferredToolResults(approvals=approvals),
