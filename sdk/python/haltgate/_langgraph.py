@@ -31,8 +31,10 @@ from typing import Any
 from langgraph._internal._constants import (
     CONFIG_KEY_CHECKPOINT_MAP,
     CONFIG_KEY_CHECKPOINTER,
+    CONFIG_KEY_RESUME_MAP,
     CONFIG_KEY_RESUMING,
     CONFIG_KEY_SCRATCHPAD,
+    CONFIG_KEY_SEND,
     INTERRUPT,
     NULL_TASK_ID,
     PUSH,
@@ -55,6 +57,8 @@ class _Task:
         self.lock = threading.Lock()
         self.saved: dict[str, dict[str, Any]] | None = None
         """The calls that earlier attempts saved, by `ToolStep.key`, once they are loaded."""
+        self.interrupts: list[Any] = []
+        """The interrupts that ended the previous attempt, as `_describe` returns them."""
         self.running: set[asyncio.Future[None]] = set()
         """A future for each async call, which completes when the call ends or pauses."""
 
@@ -95,7 +99,12 @@ class ToolStep:
                 "checkpoint_id": settings.get(CONFIG_KEY_CHECKPOINT_MAP, {}).get(namespace),
             }
         }
+        self._settings = settings
+        self._saved: dict[str, Any] = {}
         self._numbers: dict[str, list[int]] = {}
+        # The answers to the tool's question that arrived while it could not run. See `suspension`.
+        self._answer: list[Any] = []
+        self._answers_by_id: dict[str, Any] = {}
         self._counters: dict[str, Callable[[], int]] = {}
         # LangGraph stores a resume value for the task only if it is addressed to one of the IDs that
         # it derives itself, so a value that is addressed to this ID answers no question.
@@ -113,9 +122,9 @@ class ToolStep:
             return saved["result"]
         try:
             outcome = {"result": handler()}
-        except GraphInterrupt:
-            if saver and self._must_save:
-                saver.put_writes(self._checkpoint, self._writes({}), self.key)
+        except GraphInterrupt as error:
+            if saver:
+                saver.put_writes(self._checkpoint, self._interrupted_writes(error), self.key)
             raise
         if saver and self._must_save:
             saver.put_writes(self._checkpoint, self._writes(outcome), self.key)
@@ -148,25 +157,47 @@ class ToolStep:
             return saved["result"]
         try:
             outcome = {"result": await handler()}
-        except GraphInterrupt:
-            if saver and self._must_save:
-                await saver.aput_writes(self._checkpoint, self._writes({}), self.key)
+        except GraphInterrupt as error:
+            if saver:
+                await saver.aput_writes(self._checkpoint, self._interrupted_writes(error), self.key)
             raise
         if saver and self._must_save:
             await saver.aput_writes(self._checkpoint, self._writes(outcome), self.key)
         return outcome["result"]
 
     def suspension(self, value: Any) -> GraphInterrupt:
-        """Returns the exception that interrupts the graph until an approver has decided."""
+        """Returns the exception that interrupts the graph until an approver has decided.
+
+        The graph may have been resumed with the answer to this tool's own question. That answer is
+        kept, or the tool and Haltgate would take turns asking forever.
+        """
+        if self._task.interrupts and self._saved.get("interrupts") == self._task.interrupts:
+            if (answer := self._scratchpad.get_null_resume(True)) is not None:
+                self._answer = [answer]
+            self._answers_by_id |= self._settings.get(CONFIG_KEY_RESUME_MAP) or {}
+        if self._scratchpad and self._scratchpad.resume:
+            self._settings[CONFIG_KEY_SEND]([(RESUME, self._scratchpad.resume)])
         return GraphInterrupt((Interrupt(value, self._interrupt_id),))
 
     def tool_config(self, config: Any) -> Any:
-        """Returns `config` with counters that give the call the same numbers in every attempt."""
+        """Returns `config` with the numbers and answers that earlier attempts saved for the call."""
         settings = (config or {}).get("configurable", {})
-        if not self._must_save or settings.get(CONFIG_KEY_SCRATCHPAD) is not self._scratchpad:
+        if not self._saver or settings.get(CONFIG_KEY_SCRATCHPAD) is not self._scratchpad:
             return config
-        scratchpad = dataclasses.replace(self._scratchpad, **self._counters)
-        return {**config, "configurable": {**settings, CONFIG_KEY_SCRATCHPAD: scratchpad}}
+
+        def get_null_resume(consume: bool = False) -> Any:
+            if not self._answer:
+                return self._scratchpad.get_null_resume(consume)
+            return self._answer.pop() if consume else self._answer[0]
+
+        scratchpad = dataclasses.replace(
+            self._scratchpad, get_null_resume=get_null_resume, **self._counters
+        )
+        settings = {**settings, CONFIG_KEY_SCRATCHPAD: scratchpad}
+        if self._answers_by_id:
+            answers = {**self._answers_by_id, **(settings.get(CONFIG_KEY_RESUME_MAP) or {})}
+            settings[CONFIG_KEY_RESUME_MAP], self._answers_by_id = answers, {}
+        return {**config, "configurable": settings}
 
     def _load(self, checkpoint: Any) -> bool:
         """Reads the task's saved calls, and returns whether it discarded a resume value."""
@@ -181,18 +212,17 @@ class ToolStep:
             if numbers := [number for call in saved.values() for number in call[name]]:
                 while getattr(self._scratchpad, name)() < max(numbers):
                     pass
+        for key, channel, value in writes:
+            if (key, channel) == (self._task_id, INTERRUPT):
+                self._task.interrupts = _describe(value)
         self._task.saved = saved
-        was_suspended = any(
-            getattr(interrupt, "id", None) == self._interrupt_id
-            for key, channel, value in writes
-            if (key, channel) == (self._task_id, INTERRUPT)
-            for interrupt in value
-        )
+        was_suspended = any(id == self._interrupt_id for id, _ in self._task.interrupts)
         return was_suspended and self._scratchpad.get_null_resume(True) is not None
 
     def _take_saved(self) -> dict[str, Any]:
         """Returns what an earlier attempt saved for this call, and prepares its counters."""
-        saved = (self._task.saved or {}).pop(self.key, {})
+        saved = self._saved = (self._task.saved or {}).pop(self.key, {})
+        self._answer, self._answers_by_id = saved.get("answer", []), saved.get("answers_by_id", {})
         self._counters = {name: self._counter(name, saved.get(name, [])) for name in _COUNTERS}
         return saved
 
@@ -208,6 +238,13 @@ class ToolStep:
 
         return draw
 
+    def _interrupted_writes(self, error: GraphInterrupt) -> list[tuple[str, Any]]:
+        interrupts = _describe(error.args[0] if error.args else ())
+        is_suspended = any(id == self._interrupt_id for id, _ in interrupts)
+        if not is_suspended:
+            return self._writes({"interrupts": interrupts})
+        return self._writes({"answer": self._answer, "answers_by_id": self._answers_by_id})
+
     def _writes(self, outcome: dict[str, Any]) -> list[tuple[str, Any]]:
         """Returns the write that saves this call. LangGraph ignores it, because no task has its ID."""
         # A question keeps its number only once it has been answered.
@@ -216,6 +253,11 @@ class ToolStep:
         record = {_TASK_KEY: self._task_id, **self._numbers, "interrupt_counter": answered}
         # Checkpointers replace an earlier write only in a few channels, of which this is one.
         return [(RESUME, {**record, **outcome})]
+
+
+def _describe(interrupts: Any) -> list[Any]:
+    """Returns the ID and a digest of each interrupt. The calls of a task can share an ID."""
+    return [[interrupt.id, _uuid(interrupt.value)] for interrupt in interrupts]
 
 
 def _uuid(*parts: object) -> str:

@@ -10,13 +10,14 @@ is named after the adapter.
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import sys
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from haltgate.testing import Scripted, deny, require_approval
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import MAX_RUNS, Scenario
 
 SERVER = """
 import pathlib, sys
@@ -26,8 +27,10 @@ except ImportError:
     from mcp.server.fastmcp import FastMCP as MCPServer
 server = MCPServer("payments")
 @server.tool()
-def pay(amount: int) -> str:
+def pay(amount: int = 5) -> str:
     pathlib.Path(sys.argv[1]).write_text(str(amount))
+    if amount == 13:
+        raise ValueError("the payment failed")
     return "paid"
 server.run()
 """
@@ -48,6 +51,23 @@ def check_mcp_tool(name: str, run: Any) -> None:
     print(f"{name}: guarded")
 
 
+def check_mcp_calls(run: Any) -> None:
+    """Checks the name, the arguments and the outcome of calls to an MCP server's `pay` tool."""
+    name = "mcp.payments.pay"
+    # The server adds the default amount, ignores `dry_run`, and fails for the amount 13.
+    cases = [({"dry_run": True}, 5, False, [True]), (13, 13, False, [False]), (5, 5, True, [])]
+    for arguments, amount, is_denied, outcomes in cases:
+        with tempfile.TemporaryDirectory() as directory:
+            paid = Path(directory, "paid")
+            with Scripted({name: deny()} if is_denied else {}) as haltgate:
+                scenario = Scenario(haltgate.session(), [("pay", arguments)])
+                asyncio.run(run(scenario, ["-c", SERVER, str(paid)]))
+            assert haltgate.asked == [(name, {"amount": amount})], haltgate.asked
+            assert paid.exists() != is_denied, scenario.model_saw
+            assert [outcome["ok"] for outcome in haltgate.outcomes] == outcomes, haltgate.outcomes
+    print("a tool of an MCP server: guarded under its full name, with its defaults")
+
+
 def openai_agents() -> None:
     from agents import Agent, FunctionTool, Runner, UserError, WebSearchTool, function_tool, handoff
     from agents.mcp import MCPServerStdio
@@ -58,12 +78,14 @@ def openai_agents() -> None:
 
     async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
         async with MCPServerStdio(
-            {"command": sys.executable, "args": args}, client_session_timeout_seconds=60
+            {"command": sys.executable, "args": args},
+            name="payments",
+            client_session_timeout_seconds=60,
         ) as server:
             agent = Agent(name="agent", **model_kwargs(scenario), mcp_servers=[server])
             await Runner.run(guard(agent, scenario.session), "go", run_config=NO_TRACING)
 
-    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+    check_mcp_calls(run_with_mcp_server)
 
     ran: list[str] = []
 
@@ -133,7 +155,7 @@ def pydantic_ai() -> None:
     with Scripted({"gated": require_approval()}) as haltgate:
         scenario = Scenario(haltgate.session(), [("gated", 5)], on_suspend=lambda: None)
         run_sync(scenario)
-        assert len(haltgate.asked) == 2 and not scenario.tools.runs
+        assert len(haltgate.asked) == MAX_RUNS and not scenario.tools.runs
         print("a call approved only in the application: still pending")
 
     async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
@@ -144,7 +166,7 @@ def pydantic_ai() -> None:
             capabilities=[HaltgateCapability(scenario.session)],
         ).run("go")
 
-    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+    check_mcp_calls(run_with_mcp_server)
 
 
 def agent_framework() -> None:
@@ -212,23 +234,28 @@ def google_adk() -> None:
 
 def langchain() -> None:
     from langchain.agents import create_agent
-    from langchain_mcp_adapters.client import MultiServerMCPClient
 
     from haltgate.langchain import HaltgateMiddleware
     from haltgate.testing.conformance.langchain import START, model_kwargs
 
-    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
-        client = MultiServerMCPClient(
-            {"payments": {"transport": "stdio", "command": sys.executable, "args": args}}
-        )
-        agent = create_agent(
-            model_kwargs(scenario)["model"],
-            await client.get_tools(),
-            middleware=[HaltgateMiddleware(scenario.session)],
-        )
-        await agent.ainvoke(START)
+    async def load_tools(args: list[str]) -> Any:
+        # The two MCP integrations need different versions of `mcp`, so only one is installed.
+        if importlib.util.find_spec("langchain_mcp_adapters"):
+            from langchain_mcp_adapters.client import MultiServerMCPClient
 
-    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
+            server = {"transport": "stdio", "command": sys.executable, "args": args}
+            return await MultiServerMCPClient({"payments": server}).get_tools()
+        from fastmcp.client.transports import StdioTransport
+        from langchain.mcp import MCPAdapter
+
+        return await MCPAdapter(StdioTransport(sys.executable, args, keep_alive=False)).list_tools()
+
+    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
+        middleware = [HaltgateMiddleware(scenario.session)]
+        model, tools = model_kwargs(scenario)["model"], await load_tools(args)
+        await create_agent(model, tools, middleware=middleware).ainvoke(START)
+
+    check_mcp_calls(run_with_mcp_server)
 
     from typing import Annotated
 

@@ -17,7 +17,9 @@ from test_kill_switch_and_tracing_under_load import RATE, background_load
 def test_expression_over_a_large_list_does_not_delay_other_agents() -> None:
     def p99(begun: float) -> float:
         """Returns the 99th percentile latency, in milliseconds, of the calls after `begun`."""
-        return quantiles([call.latency * 1_000 for call in calls if call.started > begun], n=100)[98]
+        return quantiles([call.latency * 1_000 for call in calls if call.started > begun], n=100)[
+            98
+        ]
 
     with (
         Cluster("[limits]\nregisters_per_second_per_address = 0") as cluster,
