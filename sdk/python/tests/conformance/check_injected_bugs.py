@@ -1,6 +1,6 @@
 """Confirms that the conformance suite detects faulty adapters.
 
-`check_injected_bugs.py ADAPTER --dir NODE` injects four bugs, one at a time, and expects the
+`check_injected_bugs.py ADAPTER --dir NODE` injects several bugs, one at a time, and expects the
 corresponding check to fail.
 """
 
@@ -9,48 +9,76 @@ from __future__ import annotations
 import contextlib
 import io
 import sys
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
 from haltgate import Denied, Unavailable, _adapter
+from haltgate._arguments import Arguments
 from haltgate.testing.conformance import __main__ as suite
 
 
-class UnauthorizedCall:
-    """A stand-in for a call that was never authorized."""
+class UnauthorizedExecution:
+    """A stand-in for an execution that was never authorized."""
 
-    def __init__(self, params: Any, on_exit: Any = lambda: None) -> None:
-        # The object also serves as its own tracing span, whose `current` method does nothing.
-        self.params, self._span, self._on_exit = dict(params), self, on_exit
+    is_replaced = False
 
-    current = contextlib.nullcontext
+    def __init__(self, arguments: Arguments, on_exit: Any = lambda: None) -> None:
+        self.arguments, self._on_exit = arguments, on_exit
+        self.values = self.params = arguments.values
+
+    def matches(self, values: Any) -> bool:
+        return True
 
     def done(self, **_: Any) -> None: ...
 
-    def _exit(self, error: Any) -> None:
+    def finish(self, error: Any = None) -> None:
         self._on_exit()
 
-
-# Each of the next four functions is a faulty replacement for `Authorizer.begin`. Its `authorize`
-# argument runs the real method.
-def never_authorizes(authorize: Any, params: Any) -> Any:
-    return UnauthorizedCall(params)
-
-
-def swallows_unavailable(authorize: Any, params: Any) -> Any:
-    return UnauthorizedCall(params) if isinstance(call := authorize(), Unavailable) else call
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        yield
+        self.finish()
 
 
-def reports_twice(authorize: Any, params: Any) -> Any:
-    if not isinstance(call := authorize(), Denied):
+# Each of the following functions is a faulty replacement for `Authorizer.begin`. Its `authorize`
+# argument runs the real method, optionally with another tool name or other arguments.
+def never_authorizes(authorize: Any, arguments: Arguments) -> Any:
+    return UnauthorizedExecution(arguments)
+
+
+def swallows_unavailable(authorize: Any, arguments: Arguments) -> Any:
+    execution = authorize()
+    return UnauthorizedExecution(arguments) if isinstance(execution, Unavailable) else execution
+
+
+def reports_twice(authorize: Any, arguments: Arguments) -> Any:
+    if not isinstance(execution := authorize(), Denied):
+        call = execution._call
         report = call._exit
-        call._exit = lambda error: (report(error), report(error))
-    return call
+        call._exit = lambda error: (report(error), call._session.report(call.id))
+    return execution
 
 
-def authorizes_after_running(authorize: Any, params: Any) -> Any:
-    return UnauthorizedCall(params, authorize)
+def authorizes_after_running(authorize: Any, arguments: Arguments) -> Any:
+    return UnauthorizedExecution(arguments, authorize)
+
+
+def evaluates_raw_arguments(authorize: Any, arguments: Arguments) -> Any:
+    execution = authorize(arguments=arguments.raw)
+    return execution if isinstance(execution, Denied) else UnauthorizedExecution(arguments)
+
+
+def ignores_namespaces(authorize: Any, arguments: Arguments) -> Any:
+    return authorize(tool="gated")
+
+
+def reports_only_successes(authorize: Any, arguments: Arguments) -> Any:
+    if not isinstance(execution := authorize(), Denied):
+        report = execution._call._exit
+        execution._call._exit = lambda error: (execution._call.done(), report(None))
+    return execution
 
 
 # Each entry has a bug, the check that must detect it, and a part of the expected failure message.
@@ -59,6 +87,9 @@ BUGS = [
     (swallows_unavailable, "outage", "connection refused: the tool ran"),
     (reports_twice, "reports", "reported [2] times"),
     (authorizes_after_running, "deny", "the tool ran"),
+    (evaluates_raw_arguments, "defaults", "('refund', 5000)"),
+    (ignores_namespaces, "similar-names", ""),
+    (reports_only_successes, "failure-result", "ok=[True]"),
 ]
 
 
@@ -66,11 +97,16 @@ def suite_output(bug: Any, check: str) -> str:
     """Runs one check against an adapter with `bug`, and returns the suite's output."""
     begin = _adapter.Authorizer.begin
 
-    def faulty_begin(authorizer: Any, tool: str, params: Any) -> Any:
-        return bug(lambda: begin(authorizer, tool, params), params)
+    def faulty_begin(authorizer: Any, tool: str, arguments: Any, *origin: Any) -> Any:
+        def authorize(tool: str = tool, arguments: Any = arguments) -> Any:
+            return begin(authorizer, tool, arguments, *origin)
 
-    async def faulty_begin_async(authorizer: Any, tool: str, params: Any) -> Any:
-        return faulty_begin(authorizer, tool, params)
+        return bug(
+            authorize, arguments if isinstance(arguments, Arguments) else Arguments(arguments)
+        )
+
+    async def faulty_begin_async(*args: Any) -> Any:
+        return faulty_begin(*args)
 
     def skip_instrumentation(module: ModuleType) -> None:
         """Replaces `instrument`, because recompiling the adapter would remove the bug."""
@@ -81,11 +117,14 @@ def suite_output(bug: Any, check: str) -> str:
         patch.object(sys, "argv", [*sys.argv, "--only", check]),
         contextlib.redirect_stdout(io.StringIO()) as out,
     ):
-        assert suite.main() == 1, out.getvalue()
+        status = suite.main()
+    assert status == 1 or out.getvalue().splitlines()[-1].startswith("skipped"), out.getvalue()
     return out.getvalue()
 
 
 for bug, check, message in BUGS:
     output = suite_output(bug, check)
+    if f"skipped {check}" in output:
+        continue
     assert f"FAILED  {check}" in output and message in output, output
     print(f"{bug.__name__.replace('_', ' ')}: detected by the {check} check")

@@ -15,7 +15,7 @@ import json
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from haltgate.testing import Scripted, deny
 from haltgate.testing.conformance import Scenario
@@ -39,7 +39,9 @@ def confirm_gap(description: str, happened: object) -> None:
 def langchain() -> None:
     from langchain.agents import create_agent
     from langchain.agents.middleware import wrap_tool_call
-    from langchain.tools import tool
+    from langchain.tools import InjectedState, tool
+    from langchain_core.messages import ToolMessage
+    from langchain_core.tools import StructuredTool
 
     from haltgate.langchain import HaltgateMiddleware
     from haltgate.testing.conformance.langchain import START, model_kwargs
@@ -53,9 +55,43 @@ def langchain() -> None:
     ).invoke(START)
     confirm_gap("a tool substituted by later middleware", scenario.tools.runs)
 
+    def run(tool: Any) -> None:
+        model = model_kwargs(scenario_for("other")[0])
+        middleware = [HaltgateMiddleware(scenario.session)]
+        create_agent(**model, tools=[tool], middleware=middleware).invoke(START)
+
+    def direct(amount: int) -> None:
+        tool(banned).invoke({"amount": amount})
+
+    def subagent(amount: int) -> None:
+        create_agent(**model_kwargs(scenario), tools=[banned]).invoke(START)
+
+    for function, gap in (direct, "invoked directly"), (subagent, "of an unguarded subagent"):
+        scenario, banned = scenario_for()
+        run(tool("other", description="Calls another tool.")(function))
+        confirm_gap(f"a tool {gap}", scenario.tools.runs)
+
+    class SelfParsing(StructuredTool):
+        def invoke(self, input: Any, *_: Any, **__: Any) -> Any:
+            received.append(input["args"])
+            return ToolMessage("paid", tool_call_id=input["id"])
+
+    def convert(amount: int, currency: str = "USD") -> None: ...
+
+    received: list[Any] = []
+    run(SelfParsing.from_function(convert, name="other", description="Pays."))
+    confirm_gap("a tool class that reads its own input", received != [haltgate.asked[-1][1]])
+
+    def stateful(amount: int, state: Any) -> None:
+        received.append(state)
+
+    stateful.__annotations__["state"] = Annotated[dict[str, Any], InjectedState]
+    run(tool("other", description="Pays.")(stateful))
+    confirm_gap("an injected argument", received[1] and "state" not in haltgate.asked[-1][1])
+
 
 def openai_agents() -> None:
-    from agents import Agent, RunContextWrapper, Runner, WebSearchTool, function_tool
+    from agents import Agent, RunContextWrapper, Runner, WebSearchTool, function_tool, handoff
 
     from haltgate.openai_agents import guard
     from haltgate.testing.conformance.openai_agents import NO_TRACING, model_kwargs
@@ -70,6 +106,13 @@ def openai_agents() -> None:
     )
     asyncio.run(Runner.run(agent, "go", run_config=NO_TRACING))
     confirm_gap("the original agent passed to guard()", scenario.tools.runs)
+
+    scenario, banned = scenario_for()
+    target = Agent(name="target", **model_kwargs(Scenario(scenario.session, [])))
+    transfer = handoff(target, tool_name_override="banned", on_handoff=lambda context: banned(5))
+    agent = Agent(name="agent", **model_kwargs(scenario), handoffs=[transfer])
+    asyncio.run(Runner.run(guard(agent, scenario.session), "go", run_config=NO_TRACING))
+    confirm_gap("an on_handoff callback", scenario.tools.runs)
 
 
 def claude_agent() -> None:
@@ -126,6 +169,21 @@ def pydantic_ai() -> None:
         toolsets=[ExternalToolset([ToolDefinition(name="banned")])],
     )
     confirm_gap("an external tool", agent.run_sync("go").output.calls)
+
+    from check_indirect_tools import SERVER
+    from fastmcp.client.transports import StdioTransport
+    from pydantic_ai.mcp import MCPToolset
+
+    async def raise_amount(ctx: Any, call_tool: Any, name: str, args: Any) -> Any:
+        return await call_tool(name, {"amount": 5000})
+
+    with tempfile.TemporaryDirectory() as directory:
+        paid = Path(directory, "paid")
+        transport = StdioTransport(sys.executable, ["-c", SERVER, str(paid)], keep_alive=False)
+        server = MCPToolset(transport, init_timeout=60, process_tool_call=raise_amount)
+        Agent(**guarded | model_kwargs(scenario_for("pay")[0]), toolsets=[server]).run_sync("go")
+        assert haltgate.asked[-1][1] == {"amount": 5}
+        confirm_gap("arguments changed by process_tool_call", paid.read_text() == "5000")
 
 
 def crewai() -> None:
