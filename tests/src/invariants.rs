@@ -14,6 +14,7 @@ mod kill_switch;
 mod linearizability;
 mod log_time;
 mod state_agreement;
+mod stopped_runs;
 mod violation;
 
 pub use at_most_once::{calls_without_id_are_not_resent, no_nonce_is_allowed_twice, retries_agree};
@@ -28,4 +29,5 @@ pub use kill_switch::no_allow_after_engage_returned;
 pub use linearizability::{history_is_linearizable, reads_use_current_time};
 pub use log_time::log_time_is_bounded;
 pub use state_agreement::StateAgreement;
+pub use stopped_runs::no_allow_in_a_stopped_run;
 pub use violation::Violation;

@@ -257,6 +257,7 @@ async fn agent(mut client: Client) -> SimResult {
         agents: vec![AgentPattern::Exact(agent.clone())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     };
     let fund = Command::SetBudget(SetBudget {
         by: Principal {
@@ -265,6 +266,7 @@ async fn agent(mut client: Client) -> SimResult {
             agents: Vec::new(),
             credential: None,
             signature: None,
+            certificate_keys: None,
         },
         account: AccountId::Organization(organization.clone()),
         limit: Limit::Amount(NanoUsd::new(3_000_000_000)),
@@ -287,6 +289,7 @@ async fn agent(mut client: Client) -> SimResult {
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     });
     let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {

@@ -369,6 +369,7 @@ fn principal() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

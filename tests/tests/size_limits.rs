@@ -218,6 +218,7 @@ fn principal(name: &str) -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

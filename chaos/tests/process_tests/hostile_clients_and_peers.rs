@@ -319,6 +319,7 @@ async fn non_member_node_certificate_is_rejected() {
             agents: Vec::new(),
             credential: None,
             signature: None,
+            certificate_keys: None,
         },
         scope: "org/acme".parse().unwrap(),
         justification: "forged".to_owned(),

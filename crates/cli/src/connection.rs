@@ -142,6 +142,7 @@ paginated! {
     HaltsListRequest: halts of admin::Halt;
     IdentitiesListRequest: identities of admin::RevokedIdentity;
     SessionsListRequest: sessions of SessionState;
+    SessionsListRunsRequest: runs of admin::Run;
 }
 
 /// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.

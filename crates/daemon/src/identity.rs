@@ -309,6 +309,7 @@ impl Identity {
             },
             credential: None,
             signature: None,
+            certificate_keys: None,
         }
     }
 }

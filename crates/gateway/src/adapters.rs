@@ -12,7 +12,7 @@ mod claude_code;
 mod litellm;
 
 use std::panic::AssertUnwindSafe;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
@@ -20,7 +20,7 @@ use axum::http::{HeaderName, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use decision::Digest;
+use decision::{Digest, Reason};
 use futures::FutureExt as _;
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
@@ -79,8 +79,8 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
 enum SessionChoice {
     /// The client identifies its run, and each run has its own session.
     PerRun(String),
-    /// The client does not identify runs. Calls with this prefix use one shared session per UTC
-    /// day, in which repeated calls are not treated as a loop.
+    /// The client does not identify runs. Calls with this prefix form one run with a fixed key, so
+    /// that a stop never lapses. The run asks for a shared session, which is renewed every UTC day.
     Shared(&'static str),
 }
 
@@ -117,28 +117,45 @@ async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> R
     let shared_session = matches!(tool_call.session, SessionChoice::Shared(_));
     let session_key = match tool_call.session {
         SessionChoice::PerRun(name) => name,
-        SessionChoice::Shared(prefix) => {
-            let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-            // The first ten characters are the date.
-            format!("{prefix}:{now:.10}")
-        }
+        SessionChoice::Shared(prefix) => format!("{prefix}:shared"),
     };
     let run = sessions::Run {
         agent: tool_call.agent,
         session_key,
         shared_session,
+        renew_daily: shared_session,
         framework: tool_call.framework.to_owned(),
         ..sessions::Run::default()
     };
     let request = proto::PreExecRequest {
-        session_id: sessions::find_or_open(client, run).await?,
+        session_id: sessions::find_or_open(client, run.clone()).await?,
         request_id: tool_call.request_id,
         tool_name: tool_call.tool,
         params_json: tool_call.params,
         follow_approval: true,
         ..proto::PreExecRequest::default()
     };
-    calls::decide(client, wait, request).await
+    if !shared_session {
+        return calls::decide(client, wait, request).await;
+    }
+    let decision = calls::decide(client, wait, request.clone()).await?;
+    if decision.reason != Reason::SessionTerminated.code() {
+        return Ok(decision);
+    }
+    // Another request may have renewed the session since it was looked up.
+    let session_id = sessions::find_or_open(client, run).await?;
+    if session_id == request.session_id {
+        return Ok(decision);
+    }
+    calls::decide(
+        client,
+        wait,
+        proto::PreExecRequest {
+            session_id,
+            ..request
+        },
+    )
+    .await
 }
 
 /// Returns a message for the model if the session is halted or terminated.

@@ -1,7 +1,7 @@
 //! Finds the halts that apply to a session.
 //!
 //! A halt is an engaged kill switch. It applies to a session if it is engaged globally, or for the
-//! session's organization, its agent, one of its named guards, or the session itself.
+//! session's organization, its agent, one of its named guards, or the session's run.
 //!
 //! A named guard is a set of limits and policy rules that can have a parent guard. A session's
 //! *guard path* consists of all guards that apply to it. The *halt epoch* is a counter that
@@ -56,7 +56,7 @@ impl ActiveHalts {
         enclosing.extend(path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string())));
         enclosing.push(HaltScope::Session);
         for kind in enclosing {
-            if let Some(scope) = full_scope(&kind, session, id)
+            if let Some(scope) = stored_scope(&kind, session, id)
                 && let Some(halt) = rows.halt(&scope)?
             {
                 halts.add(kind, &halt);
@@ -114,8 +114,15 @@ pub(crate) fn guard_halt(
     Ok(halt.map(|halt| (HaltScope::Guard(guard.to_string()), halt)))
 }
 
+/// Returns the scope under which a session's halt of this kind is stored. The halt of a session
+/// with a session key is stored under its run, so that it also applies to the run's later sessions.
+pub(crate) fn stored_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
+    full_scope(kind, session, id.filter(|_| session.key.is_none()))
+}
+
 /// Expands a [`HaltScope`], which omits the IDs of the organization, agent and session, to the full
-/// scope for this session. Returns `None` for the session scope if `id` is `None`.
+/// scope for this session. If `id` is `None`, the session scope is that of the session's run, or
+/// `None` if the session has no key.
 pub fn full_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
     let organization = session.organization.clone();
     match kind {
@@ -123,6 +130,9 @@ pub fn full_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -
         HaltScope::Organization => Some(Scope::Organization(organization)),
         HaltScope::Agent => Some(Scope::Agent(organization, session.agent.clone())),
         HaltScope::Guard(guard) => Some(Scope::Guard(organization, GuardId::parse(guard).ok()?)),
-        HaltScope::Session => id.cloned().map(Scope::Session),
+        HaltScope::Session => match id {
+            Some(id) => Some(Scope::Session(id.clone())),
+            None => session.run_id().map(Scope::Run),
+        },
     }
 }

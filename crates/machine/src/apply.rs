@@ -82,8 +82,12 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         return Ok(());
     };
     // `cluster.revoked` is unset if nothing is revoked, which saves the lookup.
-    if ctx.cluster.revoked.is_some() && ctx.rows.get::<Revoked>(&caller.name)?.is_some() {
-        return Err(ctx.permission_denied(caller, AccessError::CertificateRevoked));
+    if ctx.cluster.revoked.is_some() {
+        for key in caller.revocation_keys() {
+            if ctx.rows.get::<Revoked>(key)?.is_some() {
+                return Err(ctx.permission_denied(caller, AccessError::CertificateRevoked));
+            }
+        }
     }
     // A caller that used an API key or a console login also needs that credential to be valid.
     match &caller.credential {

@@ -128,7 +128,7 @@ decision::stored! {
         30 EndConsole(EndConsole),
         /// Records the delivery progress of a notification channel.
         31 AdvanceChannelCursor(AdvanceChannelCursor),
-        /// Removes labels from a session and its agent.
+        /// Removes labels from a session, its run and its agent.
         32 ClearLabels(ClearLabels),
         /// Replaces several guards atomically.
         33 PutBundle(PutBundle),
@@ -210,11 +210,14 @@ decision::stored! {
         /// The agent's own name for this run. Registering with the same key again returns the same
         /// session.
         7 session_key: Option<SessionKey>,
-        /// Whether many runs of the agent share this session, so that their calls cannot be told
-        /// apart.
+        /// Whether the agent asks for a session that many runs share. The request has an effect
+        /// only if a guard or the caller's API key permits it.
         8 shared_session: bool,
         /// The agent's version, framework and runtime, for the audit log.
         9 software: Option<Software>,
+        /// Whether to replace the key's session if it was opened on an earlier UTC day. This bounds
+        /// the rows of a session that is never idle.
+        10 renew_daily: bool,
     }
 
     /// The idempotency key of a command, with a digest that a retry must match.
@@ -518,7 +521,7 @@ decision::stored! {
         4 signature: Vec<u8>,
     }
 
-    /// Removes labels from a session and its agent.
+    /// Removes labels from a session, its run and its agent.
     pub struct ClearLabels {
         /// The authenticated caller.
         0 by: Principal,
@@ -566,7 +569,7 @@ decision::stored! {
         4 incident_id: String,
     }
 
-    /// Applies an operator's action to one session.
+    /// Applies an operator's action to a session and its run.
     pub struct ControlSession {
         /// The authenticated caller.
         0 by: Principal,
@@ -772,6 +775,8 @@ decision::stored! {
         4 valid_for: DurationNs,
         /// The idempotency key.
         5 request: Request,
+        /// Whether the key permits its holder to open shared sessions.
+        6 shared_sessions: bool,
     }
 
     /// Revokes an API key.

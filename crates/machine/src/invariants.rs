@@ -12,18 +12,20 @@
 
 mod guards_and_sessions;
 mod meters;
+mod runs;
 
 use std::collections::BTreeMap;
 
 use decision::{
-    AgentId, ApprovalId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, Timestamp,
+    AgentId, ApprovalId, CredentialId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
 };
 
+use crate::row::key::{pending_action_range, revocation_range};
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
-    Requester, Row, Rows, ScopeState, Session, SessionKeyIndex, SessionStatus, StoredReply, Timer,
+    Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 /// Reads the relevant rows and returns a description of each violated invariant.
 ///
@@ -41,6 +43,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     let (first, last) = (SessionId::below_all(), SessionId::above_all());
     let first_organization = OrganizationId::below_all;
     let last_account = || AccountId::Guard(OrganizationId::above_all(), GuardId::above_all());
+    let (first_run, last_run) = RunId::range(None, None);
     // Each pair is the key range of one table. The upper bound is excluded.
     let tables = [
         (Key::Cluster, Key::Chain),
@@ -51,10 +54,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
                 GuardId::above_all(),
             )),
         ),
-        (
-            Key::Halt(Scope::Global),
-            Key::Halt(Scope::Guard(OrganizationId::above_all(), GuardId::above_all())),
-        ),
+        (Key::Halt(Scope::Global), Key::Halt(Scope::Run(last_run.clone()))),
         (
             Key::Account(AccountId::Organization(first_organization())),
             Key::Account(last_account()),
@@ -83,18 +83,17 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::ApprovalIndex(OrganizationId::below_all(), ApprovalId::below_all()),
             Key::ApprovalIndex(OrganizationId::above_all(), ApprovalId::above_all()),
         ),
+        (Key::Run(first_run), Key::Run(last_run)),
         (
-            Key::SessionKeyIndex(
-                OrganizationId::below_all(),
-                AgentId::below_all(),
-                SessionKey::below_all(),
-            ),
-            Key::SessionKeyIndex(
-                OrganizationId::above_all(),
-                AgentId::above_all(),
-                SessionKey::above_all(),
-            ),
+            Key::RunIndex(SessionId::below_all()),
+            Key::RunIndex(SessionId::above_all()),
         ),
+        (
+            Key::Credential(CredentialId::below_all()),
+            Key::Credential(CredentialId::above_all()),
+        ),
+        revocation_range(None),
+        pending_action_range(),
         (
             Key::Timer(Timestamp::ZERO, Timer::first()),
             Key::Timer(Timestamp::MAX, Timer::first()),
@@ -131,9 +130,6 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::SessionKeyIndex(organization, agent, session_key), Row::SessionKeyIndex(index)) => {
-                check.session_key_index((organization, agent, session_key), index)
-            }
             (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
                 check.session_exists(key, id);
             }
@@ -145,6 +141,8 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     check.allocations();
     check.meters();
     check.accounts();
+    check.runs();
+    check.pending_actions();
     check.scope_states();
     check.labels();
     check.violations
@@ -246,35 +244,9 @@ impl Check<'_> {
         self.require(ended == session.ended_at.is_some(), || {
             format!("session {id}: status and ended_at are inconsistent")
         });
-        if let Some(key) = &session.key {
-            let index =
-                Key::SessionKeyIndex(session.organization.clone(), session.agent.clone(), key.clone());
-            let found =
-                matches!(self.rows.get(&index), Some(Row::SessionKeyIndex(row)) if row.session == *id);
-            self.require(found, || {
-                format!("session {id} is not indexed under its session key {key}")
-            });
-        }
         let index = Key::SessionIndex(session.organization.clone(), session.agent.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
         self.require(indexed, || format!("session {id} is not in its agent's index"));
-    }
-
-    fn session_key_index(
-        &mut self,
-        (organization, agent, key): (&OrganizationId, &AgentId, &SessionKey),
-        index: &SessionKeyIndex,
-    ) {
-        let has_key = |session: &Session| {
-            (&session.organization, &session.agent, session.key.as_ref()) == (organization, agent, Some(key))
-        };
-        let condition = self.find_session(&index.session).is_some_and(has_key);
-        self.require(condition, || {
-            format!(
-                "session key {key} of {organization}/{agent} points to session {}, which does not have that key",
-                index.session
-            )
-        });
     }
 
     /// Checks that a call's phase agrees with its session, hold, ticket and nonce.

@@ -22,6 +22,9 @@ decision::stored! {
         3 credential: Option<CredentialId>,
         /// The user's signature over the enclosing command. It is never stored in a row.
         4 signature: Option<Box<Signature>>,
+        /// The keys other than `name` under which a user's certificate can be revoked: its serial
+        /// number and its public key. It is `None` for agents, whose commands must stay small.
+        5 certificate_keys: Option<Vec<String>>,
     }
 
     /// A set of agents within one organization.
@@ -62,6 +65,7 @@ impl Principal {
             agents: Vec::new(),
             credential: None,
             signature: None,
+            certificate_keys: None,
         }
     }
 
@@ -73,7 +77,13 @@ impl Principal {
             agents: vec![AgentPattern::Exact(agent.clone())],
             credential: None,
             signature: None,
+            certificate_keys: None,
         }
+    }
+
+    /// Iterates over the keys whose revocation applies to this principal.
+    pub fn revocation_keys(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.name).chain(self.certificate_keys.iter().flatten())
     }
 
     /// Returns whether this principal may act as the agent.

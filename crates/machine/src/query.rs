@@ -13,6 +13,7 @@
 
 mod accounts;
 mod api_keys;
+mod runs;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,8 +23,9 @@ use std::str::FromStr;
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
 pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
+pub use runs::{runs, session_or_run_view};
 
-use crate::active_halts::{ActiveHalts, full_scope};
+use crate::active_halts::{ActiveHalts, full_scope, stored_scope};
 use crate::command::Register;
 use crate::guard::applicable_guards::{GuardPath, find_with_fallback};
 use crate::principal::Principal;
@@ -31,9 +33,10 @@ use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{
     Account, Approval, ApprovalStatus, Fault, Guard, Halt, Key, REVOKED_MAX, Read as _, Revoked, Row, Rows,
-    Session, SessionKeyIndex, SessionStatus, SharedGuard, Timer,
+    Run, Session, SessionStatus, SharedGuard, Timer,
 };
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::session_lookup;
 
 /// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
 /// page may be short even though more items follow.
@@ -233,12 +236,13 @@ pub fn revoked<R: Rows>(
     Ok(list.listed())
 }
 
-/// Returns whether a scope has any session, account or guard. A command with a misspelled scope
+/// Returns whether a scope has any session, run, account or guard. A command with a misspelled scope
 /// succeeds like any other, so the API uses this to warn the user.
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let (organization, agent) = match scope {
         Scope::Global => return Ok(true),
-        Scope::Session(id) => return Ok(rows.session(id)?.is_some()),
+        Scope::Session(id) => return Ok(rows.session(id)?.is_some() || rows.get::<RunId>(id)?.is_some()),
+        Scope::Run(id) => return Ok(rows.get::<Run>(id)?.is_some_and(|run| run.session.is_some())),
         Scope::Guard(organization, guard) => {
             let scope = GuardScope::Named(organization.clone(), guard.clone());
             return Ok(rows.guard(&scope)?.is_some());
@@ -254,7 +258,13 @@ pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
         }
     }
     let (first, last) = session_index_range(organization, agent);
-    Ok(!rows.scan(&first, &last, 1)?.is_empty())
+    let (first_run, last_run) = RunId::range(Some(organization), agent);
+    let has_session = |(_, row): (Key, Row)| matches!(row, Row::Run(run) if run.session.is_some());
+    Ok(!rows.scan(&first, &last, 1)?.is_empty()
+        || rows
+            .scan(&Key::Run(first_run), &Key::Run(last_run), ROWS_PER_SCAN)?
+            .into_iter()
+            .any(has_session))
 }
 
 /// One page of a list.
@@ -287,6 +297,7 @@ fn build_view<R: Rows>(
     session: Session,
     log_index: u64,
 ) -> Result<SessionView, Fault> {
+    let session = runs::with_run_state(rows, session)?;
     let path = GuardPath::for_session(rows, &session)?;
     let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
@@ -306,28 +317,25 @@ fn build_view<R: Rows>(
 }
 
 /// Looks up a session by the request's session key without going through the log. Returns `None` if
-/// the registration must be proposed, because the session does not exist, is stale or has another
-/// guard.
+/// the registration must be proposed, because the session does not exist, is stale, has another
+/// guard or is due for renewal.
 pub fn find_by_session_key<R: Rows>(
     rows: &R,
     register: &Register,
     log_index: u64,
 ) -> Result<Option<Registered>, Fault> {
-    let Some(key) = register.session_key.clone() else {
+    let Some(cluster) = rows.cluster()? else {
         return Ok(None);
     };
-    let index = (register.organization.clone(), register.agent.clone(), key);
-    let Some(SessionKeyIndex { session: id }) = rows.get::<SessionKeyIndex>(&index)? else {
+    let Some((id, session)) = session_lookup::by_key(rows, register, cluster.now)? else {
         return Ok(None);
     };
-    let session = rows.session(&id)?;
-    let can_proceed = |session: &Session| {
-        session.status != SessionStatus::Stale
-            && (register.guard.is_none() || register.guard == session.guard)
-    };
-    let (Some(session), Some(cluster)) = (session.filter(can_proceed), rows.cluster()?) else {
+    if session.status == SessionStatus::Stale
+        || register.guard.is_some() && register.guard != session.guard
+        || session_lookup::needs_renewal(rows, register, &session, cluster.now)?
+    {
         return Ok(None);
-    };
+    }
     Ok(Some(Registered {
         guard: GuardPath::for_session(rows, &session)?.effective().clone(),
         session: id,
@@ -358,7 +366,7 @@ pub fn halted<R: Rows>(
     let Some(kind) = halts.blocking_scope().cloned() else {
         return Ok(None);
     };
-    let halt = match full_scope(&kind, session, Some(id)) {
+    let halt = match stored_scope(&kind, session, Some(id)) {
         Some(scope) => rows.halt(&scope)?,
         None => None,
     };
@@ -384,6 +392,7 @@ pub fn approval_for_waiter<R: Rows>(rows: &R, id: &ApprovalId) -> Result<Option<
 }
 
 /// Lists the engaged halts that the caller may access, including a global one, outermost first.
+/// The halt of a run is listed under the scope with which it was first engaged.
 pub fn halts<R: Rows>(
     rows: &R,
     by: &Principal,
@@ -393,13 +402,18 @@ pub fn halts<R: Rows>(
         Row::Halt(halt) if halt.engaged => Some((scope.clone(), halt)),
         _ => None,
     };
-    list_by_scope(
-        rows,
-        accessible_ranges(by),
-        page,
-        |scope| Some(Key::Halt(scope)),
-        item,
-    )
+    let mut ranges = accessible_ranges(by);
+    let (first, last) = RunId::range(by.organization.as_ref(), None);
+    ranges.push(ScopeRange::Range(Scope::Run(first), Scope::Run(last)));
+    let mut listed = list_by_scope(rows, ranges, page, |scope| Some(Key::Halt(scope)), item)?;
+    for (scope, _) in &mut listed.items {
+        if let Scope::Run(id) = scope
+            && let Some(session) = rows.get::<Run>(id)?.and_then(|run| run.halt?.session)
+        {
+            *scope = Scope::Session(session);
+        }
+    }
+    Ok(listed)
 }
 
 /// Lists the guards that the caller may access, including the default guard. The ceiling is the
@@ -480,7 +494,7 @@ pub fn sessions<R: Rows>(
         (Some(Scope::Organization(organization)), _) | (None, Some(organization)) => {
             session_index_range(organization, None)
         }
-        (Some(Scope::Global | Scope::Session(_) | Scope::Guard(..)) | None, _) => (
+        (Some(Scope::Global | Scope::Session(_) | Scope::Guard(..) | Scope::Run(_)) | None, _) => (
             session_index_range(&OrganizationId::below_all(), None).0,
             session_index_range(&OrganizationId::above_all(), None).1,
         ),
@@ -606,8 +620,8 @@ fn list_by_scope<R: Rows, T>(
                 let (mut first, last) = session_index_range(&owner, agent.as_ref());
                 match &page.after {
                     Some(ScopeCursor::Session(at)) => first = first.max(at.key()),
-                    // Guard scopes sort after sessions, so all sessions have already been listed.
-                    Some(ScopeCursor::Named(Scope::Guard(..))) => continue,
+                    // These scopes sort after sessions, so all sessions have already been listed.
+                    Some(ScopeCursor::Named(Scope::Guard(..) | Scope::Run(_))) => continue,
                     Some(ScopeCursor::Named(_)) | None => {}
                 }
                 scan(rows, first, &last, |index, _| {

@@ -321,8 +321,6 @@ decision::stored! {
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]
         6 NotTripped,
-        #[error("cannot pause the session: its calls are already denied, because the session is stale (no recent call or heartbeat)")]
-        7 SessionStale,
         #[error("the session is not paused")]
         8 NotPaused,
         #[error("the session has no labels")]
@@ -377,6 +375,10 @@ decision::stored! {
         34 VersionNotNext { 0 active: u32, 1 requested: u32 },
         #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
+        #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
+        60 TooManyStoppedRuns(AccountId, u32),
+        #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
+        61 TooManyLabeledRuns(AccountId, u32),
     }
 }
 

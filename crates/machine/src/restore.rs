@@ -28,7 +28,7 @@ use crate::row::{
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
-use crate::step::session::{WORK_PER_COMMAND_MAX, release_session_key, terminate};
+use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
 use crate::step::{credential, guard_audit, hold_expiry};
 use crate::version;
 
@@ -207,17 +207,12 @@ impl Restore {
         Ok(remaining_tables.next().map(|(first, _)| first))
     }
 
-    /// Ends a session, which also cancels its approvals and invalidates its tickets.
+    /// Ends a session, which also cancels its approvals and invalidates its tickets. Its stops and
+    /// labels remain with its run.
     fn end_session(&self, ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
-        let mut session = ctx.require::<Session>(id)?;
+        let session = ctx.require::<Session>(id)?;
         if session.status == SessionStatus::Terminated {
             return Ok(());
-        }
-        // Free the session key so that the agent can open a new session, unless that would let it
-        // escape a trip, pause or halt.
-        let halt = ctx.rows.halt(&Scope::Session(id.clone()))?;
-        if session.trip.is_none() && !session.paused_by_operator && !halt.is_some_and(|halt| halt.engaged) {
-            release_session_key(ctx, &mut session);
         }
         terminate(ctx, session, &self.by.name, REASON, WORK_PER_COMMAND_MAX).map(drop)
     }

@@ -24,9 +24,11 @@ pub mod idempotency;
 pub mod key;
 pub mod meter;
 pub mod nonces;
+pub mod pending_action;
 pub mod price;
 pub mod reply;
 pub mod revocation;
+pub mod run;
 pub mod scope_state;
 pub mod session;
 pub mod ticket;
@@ -46,7 +48,7 @@ pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
     CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential,
 };
-use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey};
+use decision::{ApprovalId, CredentialId, RequestId, SessionId};
 pub use decision::{HaltMode, Limit};
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
@@ -55,16 +57,18 @@ pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROV
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
+pub use pending_action::{Actor, PendingAction};
 pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
+pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
     LastCall, PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session,
-    SessionKeyIndex, SessionStatus, Trip, WINDOW_TOOLS_MAX,
+    SessionStatus, Trip, WINDOW_TOOLS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
 
 pub use crate::encoding::bytes;
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 decision::stored! {
     /// The value of one row, tagged with its table.
@@ -101,14 +105,18 @@ decision::stored! {
         14 ScopeState(ScopeState),
         /// A revocation.
         15 Revoked(Revoked),
-        /// The session that a session key refers to.
-        16 SessionKeyIndex(SessionKeyIndex),
+        /// The stops and labels of a run.
+        16 Run(Box<Run>),
         /// An API key, console link or console session.
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
         18 ChannelCursor(ChannelCursor),
         /// The command-signing CAs.
         20 TrustStore(TrustStore),
+        /// The run that a session ID belongs to.
+        60 RunId(RunId),
+        /// The user who is responsible for a pending action.
+        61 Actor(Actor),
     }
 }
 
@@ -269,7 +277,9 @@ tables! {
     IdempotencyRecord() by (Requester, RequestId): |(requester, id)| Key::Request(requester.clone(), id.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());
-    SessionKeyIndex() by (OrganizationId, AgentId, SessionKey): |(owner, agent, key)| Key::SessionKeyIndex(owner.clone(), agent.clone(), key.clone());
+    Run(boxed) by RunId: |id| Key::Run(id.clone());
+    RunId() by SessionId: |id| Key::RunIndex(id.clone());
+    Actor() by PendingAction: |action| Key::PendingAction(action.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
     TrustStore() by (): |()| Key::Authorities;

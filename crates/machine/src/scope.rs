@@ -7,11 +7,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use decision::value::id::GuardId;
-use decision::{AgentId, OrganizationId, SessionId};
+use decision::{AgentId, OrganizationId, SessionId, SessionKey};
 
 decision::stored! {
     /// The scope of a halt. Its text form is `global`, `org/acme`, `org/acme/agent/bot-1`,
-    /// `session/ses_…` or `org/acme/guard/research`.
+    /// `session/ses_…`, `org/acme/guard/research` or `org/acme/agent/bot-1/run/job-7`.
     #[derive(PartialOrd, Ord)]
     pub enum Scope {
         /// All sessions.
@@ -20,10 +20,23 @@ decision::stored! {
         1 Organization(OrganizationId),
         /// The sessions of an agent.
         2 Agent(OrganizationId, AgentId),
-        /// One session.
+        /// One session, and the other sessions of its run.
         3 Session(SessionId),
         /// The sessions under a named guard or its descendants.
         4 Guard(OrganizationId, GuardId),
+        /// The sessions that an agent opens with one session key.
+        5 Run(RunId),
+    }
+
+    /// Identifies a run. Its text form is `org/acme/agent/bot-1/run/job-7`.
+    #[derive(PartialOrd, Ord)]
+    pub struct RunId {
+        /// The agent's organization.
+        0 organization: OrganizationId,
+        /// The agent that the run belongs to.
+        1 agent: AgentId,
+        /// The session key that the agent chose for the run.
+        2 key: SessionKey,
     }
 
     /// The owner of a budget account. Its text form is that of a [`Scope`] other than `global`.
@@ -73,16 +86,40 @@ impl Scope {
             Self::Organization(organization)
             | Self::Agent(organization, _)
             | Self::Guard(organization, _) => Some(organization),
+            Self::Run(run) => Some(&run.organization),
             Self::Global | Self::Session(_) => None,
         }
     }
 }
 
+impl RunId {
+    /// Returns the bounds for scanning the runs of one agent, of one organization, or of all
+    /// organizations.
+    pub(crate) fn range(organization: Option<&OrganizationId>, agent: Option<&AgentId>) -> (Self, Self) {
+        let first = Self {
+            organization: organization.cloned().unwrap_or_else(OrganizationId::below_all),
+            agent: agent.cloned().unwrap_or_else(AgentId::below_all),
+            key: SessionKey::below_all(),
+        };
+        let last = Self {
+            organization: organization.cloned().unwrap_or_else(OrganizationId::above_all),
+            agent: agent.cloned().unwrap_or_else(AgentId::above_all),
+            key: SessionKey::above_all(),
+        };
+        (first, last)
+    }
+
+    /// Returns the ID under which the shared state of the run's agent is stored.
+    pub(crate) fn agent_scope(&self) -> AccountId {
+        AccountId::Agent(self.organization.clone(), self.agent.clone())
+    }
+}
+
 impl AccountId {
-    /// Returns the account of a scope. The global scope has none.
+    /// Returns the account of a scope. The global scope and runs have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
-            Scope::Global => None,
+            Scope::Global | Scope::Run(_) => None,
             Scope::Organization(organization) => Some(Self::Organization(organization)),
             Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
             Scope::Session(id) => Some(Self::Session(id)),
@@ -125,13 +162,13 @@ impl From<GuardScope> for Scope {
 }
 
 impl GuardScope {
-    /// Returns the guard scope for a scope. A session has none.
+    /// Returns the guard scope for a scope. Sessions and runs have none.
     pub fn from_scope(scope: Scope) -> Option<Self> {
         match scope {
             Scope::Global => Some(Self::Default),
             Scope::Organization(organization) => Some(Self::Organization(organization)),
             Scope::Agent(organization, agent) => Some(Self::Agent(organization, agent)),
-            Scope::Session(_) => None,
+            Scope::Session(_) | Scope::Run(_) => None,
             Scope::Guard(organization, guard) => Some(Self::Named(organization, guard)),
         }
     }
@@ -165,7 +202,9 @@ impl GuardScope {
     }
 }
 
-const SCOPES: &str = "global, org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD, session/SESSION";
+const SCOPES: &str =
+    "global, org/ORG, org/ORG/agent/AGENT, org/ORG/agent/AGENT/run/KEY, org/ORG/guard/GUARD, session/SESSION";
+const RUNS: &str = "org/ORG/agent/AGENT/run/KEY";
 const ACCOUNTS: &str = "org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD, session/SESSION";
 const GUARDS: &str = "ceiling, default, org/ORG, org/ORG/agent/AGENT, org/ORG/guard/GUARD";
 
@@ -186,7 +225,8 @@ impl FromStr for Scope {
 
 impl Scope {
     fn parse(text: &str) -> Option<Self> {
-        let parts: Vec<&str> = text.split('/').collect();
+        // The sixth part is a session key, which can contain slashes.
+        let parts: Vec<&str> = text.splitn(6, '/').collect();
         let organization = |name| OrganizationId::parse(name).ok();
         Some(match parts.as_slice() {
             ["global"] => Self::Global,
@@ -194,8 +234,24 @@ impl Scope {
             ["org", org] => Self::Organization(organization(org)?),
             ["org", org, "agent", agent] => Self::Agent(organization(org)?, AgentId::parse(agent).ok()?),
             ["org", org, "guard", guard] => Self::Guard(organization(org)?, GuardId::parse(guard).ok()?),
+            ["org", org, "agent", agent, "run", key] => Self::Run(RunId {
+                organization: organization(org)?,
+                agent: AgentId::parse(agent).ok()?,
+                key: SessionKey::parse(key).ok()?,
+            }),
             _ => return None,
         })
+    }
+}
+
+impl FromStr for RunId {
+    type Err = InvalidScope;
+
+    fn from_str(text: &str) -> Result<Self, InvalidScope> {
+        match Scope::parse(text) {
+            Some(Scope::Run(run)) => Ok(run),
+            Some(_) | None => Err(InvalidScope::new(text, RUNS)),
+        }
     }
 }
 
@@ -230,7 +286,18 @@ impl fmt::Display for Scope {
             Self::Agent(org, agent) => write!(f, "org/{org}/agent/{agent}"),
             Self::Guard(org, guard) => write!(f, "org/{org}/guard/{guard}"),
             Self::Session(id) => write!(f, "session/{id}"),
+            Self::Run(run) => run.fmt(f),
         }
+    }
+}
+
+impl fmt::Display for RunId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "org/{}/agent/{}/run/{}",
+            self.organization, self.agent, self.key
+        )
     }
 }
 

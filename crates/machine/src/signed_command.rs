@@ -104,7 +104,13 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             };
             let agents = holder.agents.iter().filter(|_| !is_single_agent);
             let request_id = command.request.id.as_str();
-            issue_key(request_id, &holder.name, agents, command.valid_for)
+            issue_key(
+                request_id,
+                &holder.name,
+                agents,
+                command.valid_for,
+                command.shared_sessions,
+            )
         }
         Command::SetRevocation(command) if !command.revoke => {
             with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason)
@@ -156,12 +162,14 @@ pub fn issue_key(
     holder: &str,
     agents: impl IntoIterator<Item: std::fmt::Display>,
     valid_for: DurationNs,
+    shared_sessions: bool,
 ) -> AdminCommand {
     AdminCommand::new(CommandKind::IssueKey)
         .with("request", request)
         .with("identity", holder)
         .with_each("agent", agents)
         .with("valid_ns", valid_for.nanos())
+        .with_each("shared_sessions", shared_sessions.then_some(true))
 }
 
 /// Returns the text to sign for activating a state machine version.

@@ -13,6 +13,8 @@ pub(crate) mod halts;
 pub(crate) mod hold_expiry;
 pub(crate) mod labels;
 pub(crate) mod meters;
+pub(crate) mod pending_actions;
 pub(crate) mod retry;
+pub(crate) mod runs;
 pub(crate) mod session;
 pub(crate) mod verdict_audit;

@@ -102,6 +102,7 @@ impl CountingRows {
             guard: None,
             session_key: None,
             shared_session: false,
+            renew_daily: false,
             software: None,
         })]);
         let Reply::Registered(registered) = reply else {
@@ -123,6 +124,7 @@ fn bot() -> Principal {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot").unwrap())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -133,6 +135,7 @@ fn root() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -86,6 +86,7 @@ fn principal(name: &str, agents: &[&str]) -> Principal {
         agents: agents.collect(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -127,6 +128,7 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     }));
     let Reply::Registered(registered) = registered else {

@@ -21,6 +21,8 @@ mod log_batches;
 mod oracle;
 #[path = "script_runner/restore_helpers.rs"]
 mod restore_helpers;
+#[path = "properties/run_oracle.rs"]
+mod run_oracle;
 #[path = "properties/sample_values.rs"]
 mod sample_values;
 #[path = "properties/seed.rs"]
@@ -90,6 +92,15 @@ proptest! {
                 }
                 // A halt that was engaged is still engaged.
                 (Row::Halt(before), Some(Row::Halt(after))) => prop_assert!(after.engaged >= before.engaged),
+                (Row::Run(before), after) => {
+                    let Some(Row::Run(after)) = after else {
+                        return Err(TestCaseError::fail(format!("{key:?} was deleted")));
+                    };
+                    prop_assert_eq!((&after.halt, &after.pause, &after.trip), (&before.halt, &before.pause, &before.trip));
+                    let open = before.session.as_ref().filter(|_| before.is_open);
+                    let labels = open.and_then(|id| harness::session(&harness.rows, id)?.labels.as_ref());
+                    prop_assert_eq!(after.labels.as_ref(), labels.or(before.labels.as_ref()));
+                }
                 (Row::SharedGuard(_) | Row::Revoked(_), after) => prop_assert_eq!(after, Some(before)),
                 _ => {}
             }
@@ -110,7 +121,10 @@ proptest! {
 
 /// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
 /// followed by a space and, for a settlement, by its reason.
-const EXPECTED_OUTCOMES: [&str; 51] = [
+const EXPECTED_OUTCOMES: [&str; 54] = [
+    "pause carried over",
+    "trip carried over",
+    "labels carried over",
     "within_thresholds",
     "run_halted",
     "session_terminated",
@@ -180,6 +194,8 @@ fn random_steps_cover_the_expected_reasons_and_entries() {
         for step in &steps {
             harness.apply_steps(std::slice::from_ref(step)).unwrap();
         }
+        let carried_over = &harness.oracle.runs.carried_over;
+        seen.extend(carried_over.iter().map(|kind| format!("{kind} carried over")));
         seen.extend(harness.entries.iter().map(|entry| match entry.verdict {
             Some(_) => entry.reason.split(':').next().unwrap_or_default().to_owned(),
             None => format!(

@@ -51,6 +51,7 @@ fn principal(organization: Option<&str>) -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -165,6 +165,7 @@ impl Script {
                     agent,
                     session_key: args.take_key("session_key").map(SessionKey::parse).transpose()?,
                     shared_session: flag(args, "shared")?,
+                    renew_daily: flag(args, "renew_daily")?,
                     software: None,
                 })
             }
@@ -259,6 +260,7 @@ impl Script {
                     holder: self.agent_named(holder)?,
                     secret: Digest::sha256(b"secret"),
                     valid_for: args.take_key("ttl").map_or(Ok(API_KEY_TTL_MIN), parse_duration)?,
+                    shared_sessions: flag(args, "shared")?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })
             }
@@ -454,6 +456,7 @@ impl Script {
             agents: vec![AgentPattern::Exact(agent)],
             credential: None,
             signature: None,
+            certificate_keys: None,
         })
     }
 }

@@ -266,6 +266,7 @@ fn guard(facts: &Facts<'_>) -> Guard {
 fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
     Session {
         trip: facts.circuit_tripped.then_some(Trip {
+            origin: None,
             reason: Reason::CircuitOpen,
             at: Timestamp::ZERO,
             call_number: 0,
@@ -544,6 +545,7 @@ fn bot() -> Principal {
         agents: vec![AgentPattern::Exact(agent())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -16,8 +16,8 @@ use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
     Timestamp,
 };
-use machine::row::{Key, Requester, Timer};
-use machine::{AccountId, GuardScope, Scope};
+use machine::row::{Key, PendingAction, Requester, Timer};
+use machine::{AccountId, GuardScope, RunId, Scope};
 
 /// The table prefixes in `Keyspace::Rows`.
 pub(crate) mod table {
@@ -39,12 +39,14 @@ pub(crate) mod table {
     pub const APPROVAL_INDEX: u8 = 16;
     pub const SCOPE_STATE: u8 = 17;
     pub const REVOKED: u8 = 18;
-    pub const SESSION_KEY_INDEX: u8 = 19;
+    pub const RUN: u8 = 19;
     pub const CREDENTIAL: u8 = 20;
     pub const CREDENTIAL_INDEX: u8 = 21;
     pub const CONSOLE_INDEX: u8 = 22;
     pub const CHANNEL: u8 = 23;
     pub const AUTHORITIES: u8 = 24;
+    pub const RUN_INDEX: u8 = 60;
+    pub const PENDING_ACTION: u8 = 61;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -126,11 +128,9 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
-        Key::SessionKeyIndex(organization, agent, name) => writer
-            .byte(table::SESSION_KEY_INDEX)
-            .text(organization.as_str())
-            .text(agent.as_str())
-            .text(name.as_str()),
+        Key::Run(id) => writer.byte(table::RUN).run(id),
+        Key::RunIndex(id) => writer.byte(table::RUN_INDEX).text(id.as_str()),
+        Key::PendingAction(action) => writer.byte(table::PENDING_ACTION).pending_action(action),
         Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
         Key::CredentialIndex(organization, id) => writer
             .byte(table::CREDENTIAL_INDEX)
@@ -165,11 +165,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::APPROVAL_INDEX => Key::ApprovalIndex(reader.organization()?, reader.approval()?),
         table::SCOPE_STATE => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
-        table::SESSION_KEY_INDEX => Key::SessionKeyIndex(
-            reader.organization()?,
-            reader.agent()?,
-            SessionKey::parse(&reader.text()?)?,
-        ),
+        table::RUN => Key::Run(reader.run()?),
+        table::RUN_INDEX => Key::RunIndex(reader.session()?),
+        table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
         table::CREDENTIAL => Key::Credential(reader.credential()?),
         table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
@@ -231,6 +229,22 @@ impl Writer {
             Scope::Agent(id, agent) => self.byte(2).text(id.as_str()).text(agent.as_str()),
             Scope::Session(id) => self.byte(3).text(id.as_str()),
             Scope::Guard(id, guard) => self.byte(4).text(id.as_str()).text(guard.as_str()),
+            Scope::Run(id) => self.byte(5).run(id),
+        }
+    }
+
+    fn run(&mut self, id: &RunId) -> &mut Self {
+        self.text(id.organization.as_str())
+            .text(id.agent.as_str())
+            .text(id.key.as_str())
+    }
+
+    fn pending_action(&mut self, action: &PendingAction) -> &mut Self {
+        match action {
+            PendingAction::Approval(id) => self.byte(0).text(id.as_str()),
+            PendingAction::Release(scope) => self.byte(1).scope(scope),
+            PendingAction::Reinstatement(key) => self.byte(2).text(key),
+            PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
         }
     }
 
@@ -264,6 +278,7 @@ impl Writer {
             Timer::LabelsExpiry(organization, agent) => {
                 self.byte(9).text(organization.as_str()).text(agent.as_str())
             }
+            Timer::RunExpiry(id) => self.byte(10).run(id),
             Timer::RestoredGuards => self.byte(13),
             Timer::PeriodEnd(id) => self.byte(14).account(id),
         }
@@ -346,6 +361,25 @@ impl Reader<'_> {
             2 => Ok(Scope::Agent(self.organization()?, self.agent()?)),
             3 => Ok(Scope::Session(self.session()?)),
             4 => Ok(Scope::Guard(self.organization()?, self.guard()?)),
+            5 => Ok(Scope::Run(self.run()?)),
+            _ => Err(KeyError::Malformed),
+        }
+    }
+
+    fn run(&mut self) -> Result<RunId, KeyError> {
+        Ok(RunId {
+            organization: self.organization()?,
+            agent: self.agent()?,
+            key: SessionKey::parse(&self.text()?)?,
+        })
+    }
+
+    fn pending_action(&mut self) -> Result<PendingAction, KeyError> {
+        match self.byte()? {
+            0 => Ok(PendingAction::Approval(self.approval()?)),
+            1 => Ok(PendingAction::Release(self.scope()?)),
+            2 => Ok(PendingAction::Reinstatement(self.text()?)),
+            3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
             _ => Err(KeyError::Malformed),
         }
     }
@@ -380,6 +414,7 @@ impl Reader<'_> {
             7 => Ok(Timer::DrainEnd(self.scope()?)),
             8 => Ok(Timer::CredentialExpiry(self.credential()?)),
             9 => Ok(Timer::LabelsExpiry(self.organization()?, self.agent()?)),
+            10 => Ok(Timer::RunExpiry(self.run()?)),
             13 => Ok(Timer::RestoredGuards),
             14 => Ok(Timer::PeriodEnd(self.account()?)),
             _ => Err(KeyError::Malformed),

@@ -19,6 +19,7 @@ pub mod dry_run;
 pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
+pub mod run;
 pub mod signed_command;
 
 use std::str::FromStr;
@@ -400,16 +401,7 @@ pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
 
 /// Parses a `Sessions.List` request.
 pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFilter, ValidationError> {
-    let scope = match message.scope.as_str() {
-        "" => None,
-        text => Some(parse_scope(text)?),
-    };
-    match &scope {
-        None | Some(Scope::Organization(_) | Scope::Agent(..)) => {}
-        Some(Scope::Global | Scope::Session(_) | Scope::Guard(..)) => {
-            return reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty");
-        }
-    }
+    let scope = owner_scope(&message.scope)?;
     let statuses = message.statuses.iter();
     let statuses = statuses.map(|status| read_session_status("statuses", *status));
     Ok(SessionFilter {
@@ -418,6 +410,19 @@ pub fn session_filter(message: &proto::SessionsListRequest) -> Result<SessionFil
         tripped: message.tripped,
         page: page(message.page_size, &message.page_token)?,
     })
+}
+
+/// Parses the scope of a list of sessions or runs, which is an organization, an agent or empty.
+pub fn owner_scope(text: &str) -> Result<Option<Scope>, ValidationError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match parse_scope(text)? {
+        scope @ (Scope::Organization(_) | Scope::Agent(..)) => Ok(Some(scope)),
+        Scope::Global | Scope::Session(_) | Scope::Guard(..) | Scope::Run(_) => {
+            reject("scope", "must be org/ORG, org/ORG/agent/AGENT, or empty")
+        }
+    }
 }
 
 /// The fields that the `Sessions` requests ResetCircuit, Pause, Resume and Terminate have in
@@ -608,13 +613,16 @@ pub fn issue_credential(
     for agent in &message.agents {
         fingerprint = fingerprint.text(agent);
     }
-    let fingerprint = fingerprint.number(u64::from(message.ttl_seconds));
+    let fingerprint = fingerprint
+        .number(u64::from(message.ttl_seconds))
+        .flag(message.shared_sessions);
     Ok(IssueCredential {
         by: caller,
         id,
         holder,
         secret,
         valid_for: DurationNs::from_secs(u64::from(message.ttl_seconds)),
+        shared_sessions: message.shared_sessions,
         request: fingerprint.finish(&message.request_id)?,
     })
 }
@@ -666,6 +674,7 @@ pub fn credential(id: &CredentialId, credential: &Credential) -> proto::Credenti
         issued_by: credential.issued_by.clone(),
         issued_at_ns: nanoseconds(credential.issued_at),
         expires_at_ns: nanoseconds(credential.expires_at),
+        shared_sessions: credential.shared_sessions,
     }
 }
 

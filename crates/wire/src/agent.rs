@@ -96,6 +96,9 @@ pub fn register(
         if message.shared_session {
             fingerprint = fingerprint.flag(true);
         }
+        if message.renew_daily {
+            fingerprint = fingerprint.text("renew daily");
+        }
         fingerprint
     })?;
     let command = Register {
@@ -108,6 +111,7 @@ pub fn register(
         guard,
         session_key,
         shared_session: message.shared_session,
+        renew_daily: message.renew_daily,
         software,
     };
     Ok((command, version))

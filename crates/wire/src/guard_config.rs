@@ -12,6 +12,7 @@
 mod breakers;
 mod catalog;
 pub(crate) mod enum_serde;
+pub mod file;
 mod prices;
 mod rules;
 pub(crate) mod setting;

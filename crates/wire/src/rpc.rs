@@ -72,6 +72,7 @@ macro_rules! rpcs {
             }
             "haltgate.admin.v1.Sessions" = admin_v1::sessions_server::{Sessions, SessionsServer}, sessions, Urgent {
                 SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          READ            one
+                SessionsListRuns      ListRuns            list_runs(SessionsListRunsRequest)               SessionsListRunsResponse      READ            one
                 SessionsGet           Get                 get(SessionsGetRequest)                          SessionsGetResponse           READ            one
                 SessionsResetCircuit  ResetCircuit        reset_circuit(SessionsResetCircuitRequest)       SessionsResetCircuitResponse  OPERATE         one
                 SessionsPause         Pause               pause(SessionsPauseRequest)                      SessionsPauseResponse         OPERATE         one

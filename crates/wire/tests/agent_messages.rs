@@ -35,6 +35,7 @@ fn bot() -> Principal {
             .collect(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

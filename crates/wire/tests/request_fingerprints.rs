@@ -57,6 +57,7 @@ fn caller() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -162,6 +163,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.session_key = text("run")
             }),
             ("shared_session", Changed, |message| message.shared_session = true),
+            ("renew_daily", Changed, |message| message.renew_daily = true),
         ],
     );
 
@@ -532,6 +534,7 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         identity: text("org/acme/sidecar/hooks"),
         agents: vec![text("bot-1")],
         ttl_seconds: 3_600,
+        shared_sessions: false,
     };
     let generated = || (CredentialId::parse("k1").unwrap(), Digest::sha256(b""));
     let request = |message: &_| {
@@ -549,6 +552,9 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             }),
             ("agents", Changed, |message| message.agents.push(text("bot-2"))),
             ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
+            ("shared_sessions", Changed, |message| {
+                message.shared_sessions = true
+            }),
         ],
     );
 

@@ -42,9 +42,13 @@ pub fn no_allow_while_tripped(chain: &[Entry]) -> SimResult {
     let mut tripped = BTreeSet::new();
     for entry in chain {
         match (entry.kind, entry.verdict) {
-            (Kind::CircuitTripped, _) => drop(tripped.insert(&entry.session_id)),
-            (Kind::CircuitReset, _) => drop(tripped.remove(&entry.session_id)),
-            (Kind::Verdict, Some(Verdict::Allow)) if tripped.contains(&entry.session_id) => {
+            (Kind::CircuitTripped, _) => drop(tripped.insert(entry.session_id.as_str())),
+            (Kind::CircuitReset, _) => {
+                // If the reset names an earlier session of a run, the detail has the open one.
+                let open = entry.detail.strip_prefix("session/");
+                tripped.remove(open.unwrap_or(&entry.session_id));
+            }
+            (Kind::Verdict, Some(Verdict::Allow)) if tripped.contains(entry.session_id.as_str()) => {
                 return violated(
                     "I4",
                     format!(

@@ -28,7 +28,7 @@ use tests::sim::{Sim, SimResult};
 use crate::random_client::random_client;
 use crate::scripted_clients::{
     BUSY_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE, LIMIT, ORGANIZATION, PRICE, agent,
-    breaker_evading_agent, busy_agent, operator,
+    breaker_evading_agent, busy_agent, operator, restarting_agent,
 };
 
 const AGENTS: usize = 3;
@@ -75,6 +75,7 @@ impl Run {
         sim.client(seed, AGENTS, operator);
         sim.client(seed, AGENTS + 1, random_client);
         sim.client(seed, AGENTS + 2, breaker_evading_agent);
+        sim.client(seed, AGENTS + 3, restarting_agent);
         Self {
             fault_injector: FaultInjector::new(seed, &mut sim),
             sim,
@@ -220,6 +221,10 @@ impl Run {
                 "halts",
                 invariants::no_allow_after_engage_returned(history, ORGANIZATION)?,
             ),
+            (
+                "carried-over",
+                invariants::no_allow_in_a_stopped_run(history, chain)?,
+            ),
             ("reads", invariants::history_is_linearizable(history)?),
             (
                 "latched",
@@ -256,8 +261,9 @@ async fn is_serving(node: &Node) -> bool {
 
 /// Returns the members if the cluster is quiescent, or else describes the outstanding work.
 fn quiescent_members(sim: &Sim) -> SimResult<Vec<Node>> {
-    // The other three clients are the operator, the random client and the breaker-evading agent.
-    if *sim.shared.finished.lock() < AGENTS + 3 {
+    // The other four clients are the operator, the random client, the breaker-evading agent and the
+    // restarting agent.
+    if *sim.shared.finished.lock() < AGENTS + 4 {
         return Err("clients are still waiting".into());
     }
     let leader = sim.leader().ok_or("there is no leader")?;

@@ -16,8 +16,8 @@ use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
 };
 use machine::command::{
-    EndSession, Engage, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register, Release, Request,
-    SetBudget,
+    ControlSession, EndSession, Engage, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register,
+    Release, Request, SessionAction, SetBudget,
 };
 use machine::row::HaltMode;
 use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
@@ -202,6 +202,101 @@ pub async fn breaker_evading_agent(mut client: Client) -> SimResult {
     }
 }
 
+/// An agent that is stopped in a random way, and then ends its session and registers again with the
+/// same session key. The client also acts as the operator, who finally lifts the stop through the
+/// ID of the first session.
+pub async fn restarting_agent(mut client: Client) -> SimResult {
+    let (organization, agent) = (OrganizationId::parse("wayne")?, AgentId::parse("bot")?);
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut client, &organization, Limit::Unlimited).await?;
+    // The command that will lift the current stop, and the number of restarts until then.
+    let mut lift: Option<(Command, u32)> = None;
+    loop {
+        let register = Command::Register(Register {
+            session_key: Some(SessionKey::parse("job")?),
+            ..registration(&mut client, &organization, &agent)?
+        });
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
+            return Ok(());
+        };
+        let session = registered.session;
+        client
+            .attempt(&Command::PreExec(call_without_id(&by, &session, 1)?))
+            .await;
+        lift = match lift {
+            None => Some((
+                stop_run(&mut client, &by, &session).await?,
+                client.rng.random_range(0..3),
+            )),
+            Some((command, 0)) => {
+                client.send_with_retry(&command, FAULT_PHASE).await;
+                None
+            }
+            Some((command, restarts)) => Some((command, restarts - 1)),
+        };
+        let by = by.clone();
+        client
+            .attempt(&Command::EndSession(EndSession { by, session }))
+            .await;
+        tokio::time::sleep(Duration::from_millis(client.rng.random_range(200..1_000))).await;
+    }
+}
+
+/// Halts, pauses or trips a session, and returns the command that lifts that stop.
+async fn stop_run(client: &mut Client, agent: &Principal, session: &SessionId) -> SimResult<Command> {
+    let by = Principal::cluster_wide("cluster/admin/op");
+    let control = |action, request| {
+        Command::Session(ControlSession {
+            by: by.clone(),
+            session: session.clone(),
+            action,
+            justification: "drill".to_owned(),
+            request,
+        })
+    };
+    let (stop_request, lift_request) = (request(client)?, request(client)?);
+    match client.rng.random_range(0..3) {
+        0 => {
+            client
+                .send_with_retry(&control(SessionAction::Pause, stop_request), FAULT_PHASE)
+                .await;
+            Ok(control(SessionAction::Resume, lift_request))
+        }
+        1 => {
+            // Repeating one call trips the circuit breaker.
+            for number in 2..8 {
+                let call = PreExec {
+                    digest: Some(Digest::sha256(b"the same")),
+                    ..call_without_id(agent, session, number)?
+                };
+                client.attempt(&Command::PreExec(call)).await;
+            }
+            Ok(control(SessionAction::ResetCircuit, lift_request))
+        }
+        _ => {
+            let scope = Scope::Session(session.clone());
+            let engage = Command::Engage(Engage {
+                by: by.clone(),
+                scope: scope.clone(),
+                reason: "drill".to_owned(),
+                incident_id: String::new(),
+                request: stop_request,
+                mode: HaltMode::Halt,
+                ttl: None,
+                two_person: false,
+            });
+            client.send_with_retry(&engage, FAULT_PHASE).await;
+            Ok(Command::Release(Release {
+                by,
+                scope,
+                justification: "drill over".to_owned(),
+                request: lift_request,
+                incident_id: String::new(),
+            }))
+        }
+    }
+}
+
 fn registration(client: &mut Client, organization: &OrganizationId, agent: &AgentId) -> SimResult<Register> {
     Ok(Register {
         by: Principal::agent(organization, agent),
@@ -213,6 +308,7 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     })
 }

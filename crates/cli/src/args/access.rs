@@ -51,6 +51,10 @@ pub struct IssueApiKey {
     /// Lifetime of the key, from one hour to 400 days.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_duration)]
     pub ttl: Duration,
+    /// Let the key open shared sessions, which are exempt from loop detection. Use this for a
+    /// gateway that cannot tell runs apart, such as an AuthZEN client.
+    #[arg(long)]
+    pub shared_sessions: bool,
 }
 
 #[derive(Debug, Subcommand)]

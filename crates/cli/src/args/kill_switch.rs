@@ -16,6 +16,9 @@ pub enum Kill {
     ///
     /// If the scope matches no session, account or guard, the halt is still recorded, but the
     /// command exits with status 6 because the name may be misspelled.
+    ///
+    /// A halt of a session applies to its run, which includes later sessions with the same session
+    /// key. An agent that uses a new key starts a new run. To stop that too, halt the agent.
     #[command(after_help = examples![
         "haltgate kill engage org/acme --reason 'runaway spend' --incident INC-7",
         "haltgate kill engage global --mode drain --ttl 10m --reason maintenance",
@@ -40,7 +43,8 @@ pub enum Kill {
 pub struct EngageKill {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD`, `session/SESSION` or
+    /// `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to send to the agents and record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "justification")]
@@ -64,7 +68,8 @@ pub struct EngageKill {
 pub struct ReleaseKill {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
+    /// `global`, `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD`, `session/SESSION` or
+    /// `org/ORG/agent/AGENT/run/KEY`.
     pub scope: String,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]

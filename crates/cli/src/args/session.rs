@@ -4,9 +4,11 @@
 //! apply to it. Its circuit breaker trips, and then denies all calls, if the agent loops or fails
 //! repeatedly. A hold is budget that is reserved for an allowed call until its cost is reported.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 
-use super::RemoteArgs;
+use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Session {
@@ -24,13 +26,27 @@ pub enum Session {
         #[arg(default_value = "", hide_default_value = true)]
         scope: String,
     },
+    /// List the runs that are halted, paused or tripped.
+    ///
+    /// A run consists of all sessions that an agent opens with the same session key. It stays
+    /// stopped after its sessions have ended, until a user lifts the stop.
+    #[command(after_help = examples!["haltgate session runs", "haltgate session runs org/acme --labeled"])]
+    Runs(ListRuns),
+    /// Reset the circuit breakers of all runs that have no open session.
+    ///
+    /// Use this if an agent cannot start new runs because too many are stopped. Halts and pauses
+    /// stay in effect. Each reset is recorded in the audit log.
+    #[command(after_help = examples![
+        "haltgate session clear-runs org/acme/agent/bot-1 --idle-for 7d --justification 'old jobs'",
+    ])]
+    ClearRuns(ClearRuns),
     /// Show a session's status, circuit breaker, budget, guards and counters.
     #[command(after_help = examples!["haltgate session show SESSION"])]
     Show(SessionArgs),
     /// Show or clear a session's labels.
     ///
     /// A label records that the session has read a kind of data, such as `untrusted` or `private`.
-    /// Clearing a label removes it from both the session and its agent.
+    /// Clearing a label removes it from the session, its run and its agent.
     #[command(after_help = examples![
         "haltgate session labels SESSION",
         "haltgate session labels SESSION --clear untrusted --justification 'input reviewed'",
@@ -43,6 +59,9 @@ pub enum Session {
     ])]
     Reset(ResetCircuit),
     /// Pause a session, so that none of its calls run until it is resumed.
+    ///
+    /// The pause also applies to later sessions with the same session key. An agent that uses a new
+    /// key starts a new run. To stop that too, halt the agent.
     #[command(after_help = examples!["haltgate session pause SESSION --justification 'under review'"])]
     Pause(SessionAction),
     /// Resume a paused session.
@@ -73,10 +92,40 @@ pub struct RegisterSession {
 }
 
 #[derive(Debug, Args)]
+pub struct ListRuns {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `org/ORG` or `org/ORG/agent/AGENT`. By default, all runs that you may access are listed.
+    #[arg(default_value = "", hide_default_value = true)]
+    pub scope: String,
+    /// Also list the runs that have labels and no open session.
+    #[arg(long)]
+    pub labeled: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ClearRuns {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// `org/ORG` or `org/ORG/agent/AGENT`.
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub scope: String,
+    /// Clear only the runs whose last session ended at least this long ago, such as `7d`.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub idle_for: Option<Duration>,
+    /// Also clear the labels of those runs, and the labels that their agents retain.
+    #[arg(long)]
+    pub labels: bool,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
 pub struct SessionArgs {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`.
+    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
 }
 
@@ -96,7 +145,7 @@ pub struct SessionLabels {
 pub struct SessionAction {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`.
+    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
@@ -107,7 +156,7 @@ pub struct SessionAction {
 pub struct ResetCircuit {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`.
+    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
     #[arg(required_unless_present = "scope", conflicts_with = "scope")]
     pub session: Option<String>,
     /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. Their circuit breakers stay

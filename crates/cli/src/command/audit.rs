@@ -63,8 +63,8 @@ fn is_about(entry: &Entry, scope: &Scope) -> bool {
         return true;
     }
     match scope {
-        // `tail` rejects guard scopes, so only the global scope reaches this arm.
-        Scope::Global | Scope::Guard(..) => true,
+        // `tail` rejects guard and run scopes, so only the global scope reaches this arm.
+        Scope::Global | Scope::Guard(..) | Scope::Run(_) => true,
         Scope::Organization(organization) => entry.organization_id == organization.as_str(),
         Scope::Agent(organization, agent) => {
             entry.organization_id == organization.as_str() && entry.agent_id == agent.as_str()
@@ -81,6 +81,13 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         scope,
         no_follow,
     } = args;
+    if scope
+        .as_ref()
+        .is_some_and(|scope| scope.parse::<machine::RunId>().is_ok())
+    {
+        return Err(CliError::usage("the audit log cannot be filtered by run")
+            .with_hint("filter by the run's agent or by one of its sessions"));
+    }
     if scope.as_ref().is_some_and(|scope| scope.contains("/guard/")) {
         return Err(CliError::usage("the audit log cannot be filtered by guard")
             .with_hint("pass the scope of an organization, an agent or a session"));

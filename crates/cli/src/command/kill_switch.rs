@@ -10,11 +10,12 @@
 use std::time::Duration;
 
 use client::{error_detail, request_id};
+use machine::Scope;
 use serde_json::{Value, json};
 use tonic::Status;
 use wire::admin::halt_text::{
-    confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name, not_confirmed,
-    released_messages,
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, mode_name,
+    not_confirmed, released_messages,
 };
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -82,20 +83,39 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
             "already_engaged": response.already_engaged, "scope_not_found": response.scope_not_found,
         }),
     };
-    report(output, change, &response.nodes);
     if response.scope_not_found {
+        // A line that says "stopped" would hide the mistake, so only programs get the report.
+        if output == Output::Json {
+            report(output, change, &response.nodes);
+        }
         let message = format!("the halt was recorded, but {scope} matches no session, account or guard");
         return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint(
             "check the spelling; if it is wrong, the agents that you meant to stop are still running",
         ));
     }
+    report(output, change, &response.nodes);
+    if matches!(scope.parse(), Ok(Scope::Session(_) | Scope::Run(_))) {
+        note_run_stop_limit();
+    }
     Ok(())
+}
+
+/// Tells the user that a stop of one session or run does not cover the agent's other runs.
+pub fn note_run_stop_limit() {
+    output::note(RUN_STOP_LIMIT);
+    output::hint("to stop every run, use `haltgate kill engage org/ORG/agent/AGENT`");
 }
 
 /// Converts a failure to engage into an error that starts with the consequence.
 fn engage_error(status: Status) -> CliError {
     let node_responded = error_detail(&status).is_some();
+    let is_unknown_session = status.code() == tonic::Code::NotFound && status.message().contains("session");
     let error = CliError::from(status).context("the kill switch was NOT engaged");
+    if is_unknown_session {
+        return error.with_hint(
+            "check the ID; if the session ended long ago, halt `org/ORG/agent/AGENT/run/KEY` or the agent",
+        );
+    }
     match (error.status(), node_responded) {
         (ExitStatus::Unavailable, true) => error.with_hint(
             "repeat this command; no calls are allowed without a quorum, but agents resume when it returns",

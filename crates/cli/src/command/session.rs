@@ -7,6 +7,8 @@
 //! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
 //! guard, which blocks other sessions until an operator resets it.
 
+mod runs;
+
 use client::{Registration, request_id};
 use decision::NanoUsd;
 use serde_json::{Value, json};
@@ -15,13 +17,13 @@ use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
 use wire::proto::shackle::v1 as sp;
 
 use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels};
-use crate::command::budget;
+use crate::command::{budget, kill_switch};
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::output;
 
 /// The fields that `session show` prints, most important first.
-const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent guards total_calls \
+const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent session_key guards total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
@@ -31,14 +33,22 @@ const COLUMNS: &str = "session organization agent status last_activity halted_by
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     /// Sends a pause, resume or terminate request. The three message types have the same fields.
     macro_rules! change_status {
-        ($request:ident, $args:ident) => {{
+        ($request:ident, $args:ident, $if_ended:literal) => {{
+            let remote = $args.remote.connect()?;
+            let session_id = resolve(&remote, $args.session).await?;
             let request = admin::$request {
                 request_id: request_id(),
-                session_id: $args.session.clone(),
+                session_id: session_id.clone(),
                 justification: $args.justification,
             };
-            let response = $args.remote.connect()?.call(request).await?;
-            report_status(output, &$args.session, response.status, response.log_index);
+            let response = remote.call(request).await?;
+            report_status(
+                output,
+                &session_id,
+                response.status,
+                response.log_index,
+                $if_ended,
+            );
         }};
     }
     match command {
@@ -59,6 +69,8 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             output.summary(json!({ "session": response.session_id }), &response.session_id);
         }
         Session::List { remote, scope } => list(&remote.connect()?, &scope, output).await?,
+        Session::Runs(args) => runs::list(args, output).await?,
+        Session::ClearRuns(args) => runs::clear(args, output).await?,
         Session::Show(args) => {
             let remote = args.remote.connect()?;
             let state = fetch(&remote, args.session).await?;
@@ -73,11 +85,26 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         }
         Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
-        Session::Pause(args) => change_status!(SessionsPauseRequest, args),
-        Session::Resume(args) => change_status!(SessionsResumeRequest, args),
-        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args),
+        Session::Pause(args) => {
+            change_status!(SessionsPauseRequest, args, "has ended, and its run is paused");
+            kill_switch::note_run_stop_limit();
+        }
+        Session::Resume(args) => change_status!(
+            SessionsResumeRequest,
+            args,
+            "has ended, and its run is no longer paused"
+        ),
+        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, "is terminated"),
     }
     Ok(())
+}
+
+/// Returns the session ID for a command's argument, which is either that ID or the scope of a run.
+async fn resolve(remote: &Remote, argument: String) -> Result<String, CliError> {
+    if !argument.contains('/') {
+        return Ok(argument);
+    }
+    Ok(fetch(remote, argument).await?.unwrap_or_default().session_id)
 }
 
 async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
@@ -127,7 +154,8 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliErr
 }
 
 async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
-    let (remote, session_id) = (args.target.remote.connect()?, args.target.session);
+    let remote = args.target.remote.connect()?;
+    let session_id = resolve(&remote, args.target.session).await?;
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
         let clear = admin::SessionsClearLabelsRequest {
             request_id: request_id(),
@@ -171,17 +199,19 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
 
 /// Resets the circuit breaker of a session, an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
-    let (session_id, scope) = (reset.session.unwrap_or_default(), reset.scope.unwrap_or_default());
+    let remote = reset.remote.connect()?;
+    let session_id = resolve(&remote, reset.session.unwrap_or_default()).await?;
+    let scope = reset.scope.unwrap_or_default();
     let request = admin::SessionsResetCircuitRequest {
         request_id: request_id(),
         session_id: session_id.clone(),
         justification: reset.justification,
         scope: scope.clone(),
     };
-    let remote = reset.remote.connect()?;
     let response = remote.call(request).await?;
     if scope.is_empty() {
-        report_status(output, &session_id, response.status, response.log_index);
+        let if_ended = "has ended, and its circuit breaker is reset";
+        report_status(output, &session_id, response.status, response.log_index, if_ended);
         for scope in latched_scopes_of_session(&remote, &session_id)
             .await
             .unwrap_or_default()
@@ -217,7 +247,8 @@ async fn latched_scopes_of_session(remote: &Remote, session_id: &str) -> Option<
     // A latched guard causes the reason `parent_guard_denied:GUARD`. The same prefix followed by a
     // scope, which contains `/`, refers to an exhausted account instead.
     let dry_run = remote.call(check(Subject::SessionId(state.session_id))).await;
-    let reasons = dry_run.ok()?.all_reasons;
+    // The dry run fails if the session has been deleted.
+    let reasons = dry_run.map(|dry_run| dry_run.all_reasons).unwrap_or_default();
     let guards = reasons
         .iter()
         .filter_map(|reason| reason.strip_prefix("parent_guard_denied:"))
@@ -226,9 +257,14 @@ async fn latched_scopes_of_session(remote: &Remote, session_id: &str) -> Option<
     Some(scopes)
 }
 
-fn report_status(output: Output, session: &str, status: i32, log_index: u64) {
+/// Prints the status of a session's run. `if_ended` describes the result if no session is open.
+fn report_status(output: Output, session: &str, status: i32, log_index: u64, if_ended: &str) {
+    let has_ended = status == i32::from(sp::SessionStatus::Terminated);
     let status = status_name(status);
-    let message = format!("session {session} is {status} (log index {log_index})");
+    let message = match has_ended {
+        true => format!("session {session} {if_ended} (log index {log_index})"),
+        false => format!("session {session} is {status} (log index {log_index})"),
+    };
     let value = json!({ "session": session, "status": status, "log_index": log_index });
     output.summary(value, message);
 }
@@ -252,6 +288,8 @@ fn session_json(state: &sp::SessionState) -> Value {
         "session": state.session_id,
         "organization": state.organization_id,
         "agent": state.agent_id,
+        "session_key": (!state.session_key.is_empty()).then_some(&state.session_key),
+        "paused_by_operator": state.paused_by_operator,
         "status": status_name(state.status),
         "halted_by": (!state.halted_by.is_empty()).then_some(&state.halted_by),
         "total_calls": state.total_calls,

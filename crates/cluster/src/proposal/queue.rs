@@ -196,6 +196,7 @@ mod tests {
                 agents: Vec::new(),
                 credential: None,
                 signature: None,
+                certificate_keys: None,
             },
             session: session(agent),
         })

@@ -10,7 +10,8 @@ use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh};
 use crate::widgets::{
-    button, collapsible, field, hidden, next_page_link, property_list, reason_input, rows, text_input, time,
+    button, collapsible, field, hidden, labeled, next_page_link, property_list, reason_input, rows, select,
+    text_input, time,
 };
 
 const PAGE_SIZE: u32 = 50;
@@ -41,6 +42,7 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
         identity: fields.text("identity"),
         agents: agents.map(str::to_owned).collect(),
         ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
+        shared_sessions: fields.text("shared_sessions") == "yes",
     };
     let key = tag("code").children(ctx.call(request).await?.key);
     Ok(html!["Copy this key now. It will not be shown again: ", key])
@@ -89,6 +91,10 @@ fn row(ctx: &PageContext, key: &admin::Credential) -> Html {
         property_list()
             .row("Key ID", &key.key_id)
             .row("Agents", key.agents.join(", "))
+            .row(
+                "Shared sessions",
+                if key.shared_sessions { "permitted" } else { "" }
+            )
             .row("Expires", time(key.expires_at_ns))
             .row("Issued by", &key.issued_by),
         ctx.can_call(Rpc::CredentialsRevoke).then(revoke_form),
@@ -103,6 +109,14 @@ fn issue_form(ctx: &PageContext) -> Html {
         field("Identity", identity.required()),
         field("Agents (for a sidecar key, separated by commas)", agents),
         field("Validity in days", days.attr("inputmode", "numeric").required()),
+        labeled(
+            "Shared sessions (for a gateway that cannot tell runs apart)",
+            select(
+                "shared_sessions",
+                &[("no", "Not permitted"), ("yes", "Permitted")],
+                "no"
+            )
+        ),
         button("good", "Issue this key"),
     ];
     ctx.form(&url("/console/keys"), content)

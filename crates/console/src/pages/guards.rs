@@ -85,7 +85,8 @@ fn parse_config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
         let reason = "is empty, which would apply the default guard; specify at least one setting";
         return Err(ValidationError::new("config", reason).into());
     }
-    toml::from_str(&text).map_err(|error| ValidationError::new("config", error.message()).into())
+    wire::guard_config::file::parse(&text)
+        .map_err(|error| ValidationError::new("config", error.message()).into())
 }
 
 /// Lists the settings that differ between the submitted guard and the current one. An omitted

@@ -6,8 +6,8 @@
 
 use axum::response::Response;
 use wire::admin::halt_text::{
-    confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed, released_messages,
-    unreachable_message,
+    RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed,
+    released_messages, unreachable_message,
 };
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::HaltMode;
@@ -122,13 +122,16 @@ async fn engage(ctx: &PageContext, fields: &CsrfForm, draft: &Draft) -> Result<N
     let missing = not_confirmed(&response.nodes, response.halt_epoch);
     if response.scope_not_found {
         let message = format!(
-            "{}: {result_text}, but no session, account or guard has that name. Check the scope: if it is misspelled, the agents \
-             that you meant to stop are still running.",
+            "No session, account or guard has the name {}. The halt was recorded, but if the scope is misspelled, the \
+             agents that you meant to stop are still running.",
             draft.scope
         );
         return Ok(Notice::warning(message));
     }
     Ok(match missing.is_empty() {
+        true if draft.scope.starts_with("session/") || draft.scope.contains("/run/") => Notice::success(
+            format!("{}: {result_text}. Note that {RUN_STOP_LIMIT}.", draft.scope),
+        ),
         true => Notice::success(format!("{}: {result_text}.", draft.scope)),
         false => Notice::warning(unconfirmed_message(&draft.scope, "engaged", &missing)),
     })

@@ -23,17 +23,21 @@ use crate::widgets::{
 
 const PAGE_SIZE: u32 = 50;
 /// The values of the status filter, with their labels.
-const STATUS_FILTERS: [(&str, &str); 6] = [
+const STATUS_FILTERS: [(&str, &str); 7] = [
     ("", "All"),
     ("active", "Active"),
     ("paused", "Paused"),
     ("stale", "Stale"),
     ("terminated", "Terminated"),
     ("tripped", "Circuit breaker tripped"),
+    ("stopped", "Stopped runs, including ended ones"),
 ];
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
+    if status == "stopped" {
+        return list_runs(&ctx, &scope, query_param(&query, "after")).await;
+    }
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
         // The filters "" and "tripped" are not session statuses, so they leave this list empty.
@@ -64,6 +68,43 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     ctx.page("Sessions", Refresh::Never, None, body)
 }
 
+/// Lists the runs that are halted, paused or tripped. Their sessions may have been deleted.
+async fn list_runs(ctx: &PageContext, scope: &str, page_token: String) -> Response {
+    let request = admin::SessionsListRunsRequest {
+        scope: scope.to_owned(),
+        labeled: false,
+        page_size: PAGE_SIZE,
+        page_token,
+    };
+    let body = ctx.call(request).await.map(|response| {
+        let target = url("/console/sessions")
+            .query("scope", scope)
+            .query("status", "stopped");
+        html![
+            tag("h1").children("Sessions"),
+            filter_form(scope, "stopped"),
+            rows(response.runs.iter().map(run_row), "No runs are stopped."),
+            next_page_link(target, &response.next_page_token),
+        ]
+    });
+    ctx.page("Sessions", Refresh::Never, None, body)
+}
+
+fn run_row(run: &admin::Run) -> Html {
+    // A run that was halted before it had a session appears only on the kill switch page.
+    let target = match run.session_id.as_str() {
+        "" => url("/console/stop"),
+        session => url("/console/sessions").segment(session),
+    };
+    html![
+        styled_link("name", &target, &run.scope),
+        property_list()
+            .row("Stopped by", wire::admin::run::stops(run).join(", "))
+            .row("Latest session", &run.session_id)
+            .row("Last opened or ended", time(run.changed_at_ns)),
+    ]
+}
+
 fn filter_form(scope: &str, status: &str) -> Html {
     let scope = text_input("scope").attr("value", scope);
     let fields = html![
@@ -92,7 +133,9 @@ fn status(session: &SessionState) -> Html {
     let tripped = session
         .circuit_tripped
         .then(|| format!(", circuit breaker tripped by {}", session.circuit_trip_reason));
-    html![name, halted, tripped]
+    let has_ended = session.status() == SessionStatus::Terminated;
+    let paused = (has_ended && session.paused_by_operator).then_some(", run paused");
+    html![name, halted, paused, tripped]
 }
 
 pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
@@ -118,7 +161,9 @@ async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<
                 justification,
             };
             ctx.call(request).await?;
-            Ok("The session is paused. It cannot make calls until it is resumed.")
+            Ok(
+                "The session is paused, and so are later sessions with the same session key. An agent that uses a new key starts a new run, which is not paused.",
+            )
         }
         "resume" => {
             let request = admin::SessionsResumeRequest {
@@ -173,7 +218,8 @@ async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>) -> Response {
 }
 
 fn body(ctx: &PageContext, session: &SessionState) -> Html {
-    let has_ended = session.status() == SessionStatus::Terminated;
+    // The run of an ended session can continue if the session had a key.
+    let is_over = session.status() == SessionStatus::Terminated && session.session_key.is_empty();
     let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
     let stop_url = url("/console/stop").query("scope", &scope);
     let audit_url = url("/console/audit").query("of", &session.session_id);
@@ -182,6 +228,7 @@ fn body(ctx: &PageContext, session: &SessionState) -> Html {
         tag("h1").children(&session.session_id),
         property_list()
             .row("Agent", &scope)
+            .row("Session key", &session.session_key)
             .row("Status", status(session))
             .row("Calls", session.total_calls)
             .row("Labels", describe_findings(&[], &session.labels))
@@ -192,14 +239,14 @@ fn body(ctx: &PageContext, session: &SessionState) -> Html {
         tag("p").children(link(&stop_url, "Stop this agent")),
         ctx.can_call(Rpc::AuditStream)
             .then(|| tag("p").children(link(&audit_url, "View audit entries"))),
-        (ctx.can_call(Rpc::SessionsPause) && !has_ended).then(|| actions_form(ctx, session)),
+        (ctx.can_call(Rpc::SessionsPause) && !is_over).then(|| actions_form(ctx, session)),
     ]
 }
 
 fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
     let button = |action, class, label: &'static str| action_button(action).class(class).children(label);
     let buttons = tag("div").class("buttons").children(html![
-        match session.status() == SessionStatus::Paused {
+        match session.status() == SessionStatus::Paused || session.paused_by_operator {
             true => button("resume", "good", "Resume this session"),
             false => button("pause", "", "Pause this session"),
         },
@@ -207,7 +254,11 @@ fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
             .circuit_tripped
             .then(|| button("reset", "good", "Reset circuit breaker")),
         (!session.labels.is_empty()).then(|| button("clear", "", "Clear labels")),
-        button("terminate", "bad", "Terminate this session"),
+        (session.status() != SessionStatus::Terminated).then(|| button(
+            "terminate",
+            "bad",
+            "Terminate this session"
+        )),
     ]);
     let justification = field("Justification", reason_input("justification"));
     let action = url("/console/sessions").segment(&session.session_id);

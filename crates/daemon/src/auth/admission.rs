@@ -94,10 +94,17 @@ impl RequestContext {
             | PresentedCredential::Oidc
             | PresentedCredential::Absent => None,
         };
+        let principal = self.identity.principal();
+        let keys = self
+            .caller
+            .revocation_keys
+            .iter()
+            .filter(|key| **key != principal.name);
         Principal {
             credential,
             signature: self.signature.clone(),
-            ..self.identity.principal()
+            certificate_keys: matches!(self.identity, Identity::User { .. }).then(|| keys.cloned().collect()),
+            ..principal
         }
     }
 }

@@ -116,6 +116,7 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     }
 }

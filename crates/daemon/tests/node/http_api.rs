@@ -61,11 +61,21 @@ pub async fn send_json(
 
 /// Issues an API key for `identity`.
 pub async fn issue(root: &Channel, identity: &str) -> admin::CredentialsIssueResponse {
+    issue_with(root, identity, false).await
+}
+
+/// Issues an API key for `identity`, which may permit shared sessions.
+pub async fn issue_with(
+    root: &Channel,
+    identity: &str,
+    shared_sessions: bool,
+) -> admin::CredentialsIssueResponse {
     let issue = admin::CredentialsIssueRequest {
-        request_id: format!("issue {identity}").replace(' ', "-"),
+        request_id: format!("issue-{identity}-{shared_sessions}"),
         identity: identity.to_owned(),
         agents: Vec::new(),
         ttl_seconds: 3_600,
+        shared_sessions,
     };
     let issued = CredentialsClient::new(root.clone()).issue(issue).await;
     issued.unwrap().into_inner()

@@ -16,4 +16,5 @@ mod protocol_adapters;
 mod resource_limits;
 mod secret_params;
 mod signed_commands;
+mod stopped_runs;
 mod tenant_isolation;

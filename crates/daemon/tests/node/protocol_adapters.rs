@@ -18,7 +18,7 @@ use wire::proto::haltgate::admin::v1::sessions_client::SessionsClient;
 use wire::proto::shackle::v1 as shackle;
 
 use crate::fixture::TestNode;
-use crate::http_api::{Caller, approve, decide, send_json, start_with_api_key};
+use crate::http_api::{Caller, approve, decide, issue_with, send_json, start_with_api_key};
 
 pub const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
@@ -376,7 +376,8 @@ async fn litellm_blocks_a_response_unless_all_calls_are_allowed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authzen_checks_the_subject_and_supports_all_batch_semantics() {
-    let (node, root, key) = start_with_api_key().await;
+    let (node, root, _) = start_with_api_key().await;
+    let key = issue_with(&root, "org/acme/agent/bot-1", true).await;
     put_guard(&root).await;
     let caller = Caller {
         key: &key.key,
@@ -464,6 +465,7 @@ async fn halt_overrides_earlier_permits_in_an_authzen_batch() {
         identity: "org/acme/sidecar/edge".to_owned(),
         agents: vec!["bot-7".to_owned(), "bot-8".to_owned()],
         ttl_seconds: 3_600,
+        shared_sessions: true,
     };
     let issued = CredentialsClient::new(root.clone()).issue(issue).await.unwrap();
     let key = issued.into_inner().key;

@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 40] = [
+const LOOKUPS: [&str; 41] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -105,6 +105,7 @@ const LOOKUPS: [&str; 40] = [
     "WatchControl",
     "Sessions.Get",
     "Sessions.List",
+    "Sessions.ListRuns",
     "Sessions.Pause",
     "Sessions.Resume",
     "Sessions.Terminate",
@@ -284,13 +285,20 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             sessions.pause(pause).await.map(drop)
         }
-        "Sessions.List" => {
-            // This RPC takes an organization, so use `org/acme` or the nonexistent `org/none`.
+        "Sessions.List" | "Sessions.ListRuns" => {
+            // These RPCs take an organization, so use `org/acme` or the nonexistent `org/none`.
             let organization = match scope.split_once("/guard/") {
                 Some((_, "none")) => "org/none",
                 Some((organization, _)) => organization,
                 None => &scope,
             };
+            if lookup == "Sessions.ListRuns" {
+                let list = admin::SessionsListRunsRequest {
+                    scope: organization.to_owned(),
+                    ..Default::default()
+                };
+                return sessions.list_runs(list).await.map(drop);
+            }
             let list = admin::SessionsListRequest {
                 scope: organization.to_owned(),
                 ..Default::default()

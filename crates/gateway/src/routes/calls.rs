@@ -102,6 +102,7 @@ impl Call {
         Run {
             session_key: take(&mut self.session_key),
             shared_session: take(&mut self.shared_session),
+            renew_daily: false,
             agent: take(&mut self.agent),
             guard: take(&mut self.guard),
             framework: take(&mut self.framework),

@@ -19,7 +19,7 @@ use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
 /// The settings of the session for one run of an agent.
-#[derive(Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Run {
     /// The agent ID. It can be omitted if the API key belongs to the agent.
@@ -27,8 +27,12 @@ pub struct Run {
     /// The agent's own name for this run. Requests with the same key use the same session.
     pub session_key: String,
     /// Whether many runs share this session. In a shared session, repeated calls are not treated as
-    /// a loop, and an approval request pauses only its own call.
+    /// a loop, and an approval request pauses only its own call. This has an effect only if a guard
+    /// or the API key permits shared sessions.
     pub shared_session: bool,
+    /// Whether the session is replaced every UTC day. Only the protocol adapters set this.
+    #[serde(skip)]
+    pub renew_daily: bool,
     /// The name of one of the organization's guards to apply to the session.
     pub guard: String,
     /// The agent framework, such as `crewai` or `langgraph`.
@@ -105,6 +109,7 @@ async fn register(client: &CallerClient, run: Run, request_id: String) -> Result
         agent_id: run.agent,
         session_key: run.session_key,
         shared_session: run.shared_session,
+        renew_daily: run.renew_daily,
         guard_id: run.guard,
         framework: run.framework,
         metadata: run.metadata,
@@ -168,7 +173,8 @@ pub async fn heartbeat(
 
 /// End a session
 ///
-/// Outstanding holds are settled according to the session's guard.
+/// Outstanding holds are settled according to the session's guard. A halt, a pause, a tripped
+/// circuit breaker and labels also apply to the next session with the same `session_key`.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/end", params(("session" = String, Path)),
     responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))

@@ -11,6 +11,7 @@
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
+use crate::row::session::SharedBy;
 use crate::row::{Account, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
 use crate::scope::{AccountId, GuardScope};
 
@@ -27,6 +28,7 @@ pub struct GuardPath {
     /// mode.
     enforced: Option<SharedGuard>,
     digest: Digest,
+    is_shared: bool,
 }
 
 impl GuardPath {
@@ -35,13 +37,17 @@ impl GuardPath {
         let named = session.guard.as_ref();
         let path = Self::for_agent(rows, &session.organization, &session.agent, named)?;
         // If many runs of the agent share the session, switch off the limits that assume a single
-        // run, unless a guard forbids sharing.
-        if !session.shared_session || path.effective.shared_session == Some(false) {
+        // run. A guard can withdraw that permission while the session is open.
+        let is_shared = session
+            .shared_by
+            .is_some_and(|by| path.effective.shared_session.unwrap_or(by == SharedBy::ApiKey));
+        if !is_shared {
             return Ok(path);
         }
         Ok(Self {
             effective: path.effective.for_shared_session().into(),
             enforced: path.enforced.map(|guard| guard.for_shared_session().into()),
+            is_shared,
             ..path
         })
     }
@@ -90,8 +96,14 @@ impl GuardPath {
             effective,
             enforced,
             digest: combined_digest(&guards),
+            is_shared: false,
             guards,
         })
+    }
+
+    /// Returns whether the path belongs to a session that many runs share.
+    pub fn is_shared(&self) -> bool {
+        self.is_shared
     }
 
     /// Returns the combination of all guards.

@@ -87,7 +87,7 @@ impl Check<'_> {
             if session.ended_at.is_none() {
                 state.open = state.open.saturating_add(1);
             }
-            if session.trip.is_some() {
+            if session.own_trip().is_some() {
                 state.tripped = state.tripped.saturating_add(1);
             }
         }
@@ -117,7 +117,8 @@ impl Check<'_> {
                 continue;
             };
             let counted = self.scope_states.remove(owner).unwrap_or_default();
-            let counts = |state: &ScopeState| (state.open, state.tripped);
+            let counts =
+                |state: &ScopeState| [state.open, state.tripped, state.stopped_runs, state.labeled_runs];
             let memberships = |state: &ScopeState| -> BTreeMap<GuardId, (u32, u32)> {
                 let memberships = state.guards.iter().flatten();
                 memberships
@@ -130,7 +131,13 @@ impl Check<'_> {
             });
         }
         for (owner, counted) in std::mem::take(&mut self.scope_states) {
-            self.require(counted.open == 0 && counted.tripped == 0, || {
+            let counts = [
+                counted.open,
+                counted.tripped,
+                counted.stopped_runs,
+                counted.labeled_runs,
+            ];
+            self.require(counts == [0; 4], || {
                 format!("the state of {owner} is missing, but its sessions add up to {counted:?}")
             });
         }

@@ -58,13 +58,18 @@ fn create(
         issued_at: ctx.now(),
         expires_at,
         console: None,
+        shared_sessions: command.shared_sessions,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
     ctx.put_key(Key::CredentialIndex(organization.clone(), command.id.clone()));
     ctx.save(Record::new(command.id.clone(), credential));
+    let mut detail = format!("{} for {} until {expires_at}", command.id, command.holder.name);
+    if command.shared_sessions {
+        detail.push_str(" shared_sessions");
+    }
     let sequence = ctx.record(Entry {
         organization_id: organization.as_str().to_owned(),
-        detail: format!("{} for {} until {expires_at}", command.id, command.holder.name),
+        detail,
         ..ctx.admin_entry(Kind::CredentialIssued, &command.by, &command.request, "")
     });
     Ok(Reply::Issued(Issued {

@@ -9,9 +9,10 @@ use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
     CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX, ConsoleSession,
-    Credential, Key, Record, Timer,
+    Credential, Key, PendingAction, Record, Timer,
 };
 use crate::step::credential::{console_sessions, end_console, organization_name, remove};
+use crate::step::pending_actions;
 
 /// Logs a user in to the console in two steps, both of which use this command:
 ///
@@ -50,6 +51,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         holder: Principal {
             credential: None,
             signature: None,
+            certificate_keys: None,
             ..command.by.clone()
         },
         secret: command.secret,
@@ -57,9 +59,15 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         issued_at: ctx.now(),
         expires_at,
         console: Some(console),
+        shared_sessions: false,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
     ctx.put_key(Key::ConsoleIndex(command.by.name.clone(), command.id.clone()));
+    pending_actions::record(
+        ctx,
+        PendingAction::ConsoleSession(command.id.clone()),
+        &command.by,
+    );
     ctx.save(Record::new(command.id.clone(), credential));
     Ok(reply(ctx, command, expires_at, sequence))
 }

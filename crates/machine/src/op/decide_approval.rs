@@ -11,9 +11,11 @@ use crate::command::{ApprovalDecision, Decide};
 use crate::encoding::Canonical;
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError};
 use crate::row::reply::{ApprovalReply, Reply};
-use crate::row::{Approval, ApprovalStatus, Decided, REJECTED_MAX, Record, Requester, Session, Successor};
-use crate::step::approval;
+use crate::row::{
+    Approval, ApprovalStatus, Decided, PendingAction, REJECTED_MAX, Record, Requester, Session, Successor,
+};
 use crate::step::dedup::{fresh_nonce, is_nonce_used};
+use crate::step::{approval, pending_actions};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
     let id = || decide.approval.clone();
@@ -94,6 +96,9 @@ fn record_decision(
         ctx.save(session);
         approval::finish(ctx, approval, ApprovalStatus::Rejected);
     } else {
+        if approval.status.is_granted() {
+            pending_actions::record(ctx, PendingAction::Approval(approval.id.clone()), &decide.by);
+        }
         approval::save(ctx, approval);
     }
     Ok(reply)

@@ -14,7 +14,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};
-use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters};
+use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters, runs};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let first = Key::Timer(Timestamp::ZERO, Timer::first());
@@ -57,6 +57,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
         Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
+        Timer::RunExpiry(id) => runs::expire(ctx, &id)?,
         Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
         Timer::RequestExpiry(requester, request) => ctx.remove::<IdempotencyRecord>(&(requester, request)),
         Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,

@@ -3,6 +3,8 @@
 //! An engaged kill switch is called a halt. From the least to the most strict, its mode refuses new
 //! sessions (drain), requires approval for all calls (pause), or denies all calls (halt). Each
 //! scope has one halt row, so engaging a scope again updates that row.
+//! All sessions of a run share one halt row, whichever of them a command names. The audit entries
+//! record the scope as the user gave it.
 //!
 //! A scope names what something applies to, such as `org/acme` for an organization. The halt epoch
 //! is a cluster-wide counter that increases with every change to a halt or a revocation. Under the
@@ -16,21 +18,22 @@ use crate::command::{Engage, Principal, Release};
 use crate::event::Event;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::reply::{HaltReply, Reply};
-use crate::row::{Halt, PendingRelease, Read as _, Record, Requester, Timer};
+use crate::row::{Halt, PendingAction, PendingRelease, Read as _, Record, Requester, Run, RunHalt, Timer};
 use crate::scope::{GuardScope, Scope};
-use crate::step::halts;
+use crate::step::runs::{self, Target};
+use crate::step::{halts, pending_actions};
 
 /// Engages the kill switch at a scope.
 pub(crate) fn engage(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult {
-    let organization = check_access(ctx, &engage.by, &engage.scope)?;
+    let (scope, organization) = resolve(ctx, &engage.by, &engage.scope)?;
     let reply = ctx.idempotent(Requester::identity(&engage.by), &engage.request, |ctx| {
-        engage_once(ctx, engage, organization)
+        engage_once(ctx, engage, &scope, organization)
     })?;
     let Reply::Halt(reply) = reply else {
         return Ok(reply);
     };
     // A retry must not report success if the halt has been released in the meantime.
-    match ctx.rows.halt(&engage.scope)?.filter(|halt| halt.engaged) {
+    match ctx.rows.halt(&scope)?.filter(|halt| halt.engaged) {
         Some(halt) => Ok(Reply::Halt(HaltReply {
             halt: Some(Box::new(halt)),
             ..reply
@@ -39,14 +42,29 @@ pub(crate) fn engage(ctx: &mut ApplyContext<'_>, engage: &Engage) -> ApplyResult
     }
 }
 
-fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String) -> ApplyResult {
+fn engage_once(
+    ctx: &mut ApplyContext<'_>,
+    engage: &Engage,
+    scope: &Scope,
+    organization: String,
+) -> ApplyResult {
     if engage.ttl.is_some() && engage.mode != HaltMode::Drain {
         return Err(InvalidError::TtlWithoutDrain.into());
     }
-    let mut halt = match ctx.find::<Halt>(&engage.scope)? {
+    let mut halt = match ctx.find::<Halt>(scope)? {
         Some(halt) if halt.engaged => merge_into(ctx, engage, halt),
-        released => new_halt(ctx, engage, released),
+        released => Record::new(scope.clone(), new_halt(ctx, engage, released)),
     };
+    if let Scope::Run(id) = scope {
+        let session = match &engage.scope {
+            Scope::Session(id) => Some(id.clone()),
+            _ => None,
+        };
+        let mut run = ctx.find_or_default::<Run>(id)?;
+        run.session = run.session.take().or_else(|| session.clone());
+        run.halt.get_or_insert(RunHalt { session });
+        runs::save(ctx, run)?;
+    }
     // Remember a drain separately from the mode, so that new sessions stay refused even if a
     // stricter mode is also engaged.
     halt.drains |= engage.mode == HaltMode::Drain;
@@ -57,9 +75,9 @@ fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String
             .get_or_insert_with(|| engage.by.name.clone());
     }
     // Engaging the halt again cancels a pending two-person release.
-    halt.release_requested = None;
+    halts::cancel_release_request(ctx, &mut halt);
     if let Some(until) = halt.until {
-        ctx.schedule(until, Timer::DrainEnd(engage.scope.clone()));
+        ctx.schedule(until, Timer::DrainEnd(scope.clone()));
     }
     halts::record_change(
         ctx,
@@ -81,7 +99,7 @@ fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String
         ..ctx.admin_entry(Kind::HaltEngaged, &engage.by, &engage.request, &engage.reason)
     });
     ctx.emit(Event::Engaged {
-        scope: engage.scope.clone(),
+        scope: scope.clone(),
         mode: halt.mode,
         epoch: halt.epoch,
     });
@@ -90,9 +108,9 @@ fn engage_once(ctx: &mut ApplyContext<'_>, engage: &Engage, organization: String
 
 /// Creates the halt for a scope that is not currently halted. The history of the scope's earlier
 /// halts is carried over.
-fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Record<Halt> {
+fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Halt>>) -> Halt {
     let earlier = released.map(|halt| halt.row);
-    let halt = Halt {
+    Halt {
         engaged: true,
         reason: engage.reason.clone(),
         incident_id: engage.incident_id.clone(),
@@ -106,8 +124,7 @@ fn new_halt(ctx: &ApplyContext<'_>, engage: &Engage, released: Option<Record<Hal
         two_person: engage.two_person,
         release_requested: None,
         cluster_operator: None,
-    };
-    Record::new(engage.scope.clone(), halt)
+    }
 }
 
 /// Updates a halt that is engaged a second time. The stricter mode wins. The halt expires only if
@@ -128,20 +145,25 @@ fn merge_into(ctx: &mut ApplyContext<'_>, engage: &Engage, mut halt: Record<Halt
 /// request. A caller that belongs to an organization cannot release a halt that a cluster operator
 /// engaged.
 pub(crate) fn release(ctx: &mut ApplyContext<'_>, release: &Release) -> ApplyResult {
-    let organization = check_access(ctx, &release.by, &release.scope)?;
-    let halt = ctx.find::<Halt>(&release.scope)?;
+    let (scope, organization) = resolve(ctx, &release.by, &release.scope)?;
+    let halt = ctx.find::<Halt>(&scope)?;
     let cluster_operator = halt.and_then(|halt| halt.row.cluster_operator);
     if cluster_operator.is_some() && release.by.organization.is_some() {
         let error = AccessError::HaltedByClusterOperator(release.scope.clone());
         return Err(ctx.permission_denied(&release.by, error));
     }
     ctx.idempotent(Requester::identity(&release.by), &release.request, |ctx| {
-        release_once(ctx, release, organization)
+        release_once(ctx, release, &scope, organization)
     })
 }
 
-fn release_once(ctx: &mut ApplyContext<'_>, release: &Release, organization: String) -> ApplyResult {
-    let halt = ctx.find::<Halt>(&release.scope)?.filter(|halt| halt.engaged);
+fn release_once(
+    ctx: &mut ApplyContext<'_>,
+    release: &Release,
+    scope: &Scope,
+    organization: String,
+) -> ApplyResult {
+    let halt = ctx.find::<Halt>(scope)?.filter(|halt| halt.engaged);
     let mut halt = halt.ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
     let (user, now) = (&release.by.name, ctx.now());
     let first_request = halt.release_requested.as_ref();
@@ -152,10 +174,11 @@ fn release_once(ctx: &mut ApplyContext<'_>, release: &Release, organization: Str
             by: user.clone(),
             at: now,
         });
+        pending_actions::record(ctx, PendingAction::Release(halt.id.clone()), &release.by);
         let detail = Detail::ReleaseRequested { scope, incident_id };
         (Kind::ReleaseRequested, detail)
     } else {
-        halts::disengage(ctx, &mut halt, user, &release.justification, &incident_id);
+        halts::disengage(ctx, &mut halt, user, &release.justification, &incident_id)?;
         let detail = Detail::HaltLifted {
             scope,
             epoch: halt.epoch,
@@ -171,9 +194,14 @@ fn release_once(ctx: &mut ApplyContext<'_>, release: &Release, organization: Str
     Ok(save_and_reply(ctx, halt, sequence))
 }
 
-/// Checks that the caller may change the halt of a scope, and returns the ID of the scope's
-/// organization for the audit entry.
-fn check_access(ctx: &mut ApplyContext<'_>, by: &Principal, scope: &Scope) -> ApplyResult<String> {
+/// Checks that the caller may change the halt of a scope. Returns the scope under which that halt
+/// is stored, and the ID of its organization for the audit entry.
+fn resolve(ctx: &mut ApplyContext<'_>, by: &Principal, scope: &Scope) -> ApplyResult<(Scope, String)> {
+    if let Scope::Session(id) = scope {
+        let target = Target::find(ctx, by, id)?;
+        let stored = target.run.map_or_else(|| scope.clone(), |run| Scope::Run(run.id));
+        return Ok((stored, target.organization.to_string()));
+    }
     // Check access first, so that a caller cannot learn which guards another organization has.
     let organization_id = ctx.check_scope_access(by, scope)?;
     if let Scope::Guard(organization, guard) = scope {
@@ -182,7 +210,7 @@ fn check_access(ctx: &mut ApplyContext<'_>, by: &Principal, scope: &Scope) -> Ap
             return Err(NotFoundError::Guard(guard_scope).into());
         }
     }
-    Ok(organization_id)
+    Ok((scope.clone(), organization_id))
 }
 
 fn save_and_reply(ctx: &mut ApplyContext<'_>, halt: Record<Halt>, sequence: u64) -> Reply {

@@ -104,7 +104,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // already taken into account. A shared session serves many unrelated runs, so it denies only
     // the calls that would need another approval. Only the first decision can identify those calls.
     let needs_new_approval = decision.verdict == Verdict::Hitl && approval.approval.is_none();
-    if needs_new_approval && session.shared_session && has_max_pending(&session) {
+    if needs_new_approval && session.shared_by.is_some() && has_max_pending(&session) {
         facts.pending_limit_reached = true;
         (decision, inputs) = facts.decide();
     }
@@ -494,16 +494,22 @@ impl UnappliedDecision<'_> {
         if is_transient && is_budget_rule {
             return false;
         }
+        // P3 means that a policy rule denied the call, and each policy rule specifies whether it
+        // trips. Guards in observe mode never deny, so their rules are left out.
+        let rule_trips = || {
+            let skip_observing_guards = true;
+            let found = rule_results(self.path, &self.evaluation.matched, skip_observing_guards);
+            let is_deciding =
+                |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
+            select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
+        };
         match self.path.guard_for_trips().trip_policy {
-            // P3 means that a policy rule denied the call, and each policy rule specifies whether
-            // it trips. Guards in observe mode never deny, so their rules are left out.
-            TripPolicy::Behavior if decision.rule == Rule::P3 => {
-                let skip_observing_guards = true;
-                let found = rule_results(self.path, &self.evaluation.matched, skip_observing_guards);
-                let is_deciding =
-                    |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
-                select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
+            // In a shared session, a trip stops many runs for the mistake of one, so only a rule
+            // that explicitly asks for a trip causes one.
+            TripPolicy::Behavior | TripPolicy::EveryDenial if self.path.is_shared() => {
+                decision.rule == Rule::P3 && rule_trips()
             }
+            TripPolicy::Behavior if decision.rule == Rule::P3 => rule_trips(),
             // The first few denials by loop detection (Q6) are only warnings, which give the model
             // a chance to change its behavior.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {

@@ -20,14 +20,16 @@ use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
 use crate::row::reply::{Registered, Reply};
+use crate::row::run::{DEFAULT_MAX_LABELED_RUNS, DEFAULT_MAX_STOPPED_RUNS};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
-    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Session, SessionKeyIndex,
+    Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus, StoredReply, Timer,
 };
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
+use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
-use crate::step::{accounts, session};
+use crate::step::{accounts, runs, session};
 
 /// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
 /// guard and the sequence number of the audit entry, which is 0 if none was written.
@@ -39,10 +41,13 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
     }
     discard_obsolete_reply(ctx, register)?;
     ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
-        let (session, guard, sequence) = match (&register.resume, session_by_key(ctx, register)?) {
+        let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
+        // Load the session again, because its staleness depends on the current log time.
+        let found = found.map(|(id, _)| ctx.require::<Session>(&id)).transpose()?;
+        let (session, guard, sequence) = match (&register.resume, found) {
             (Some(id), _) => resume(ctx, register, id)?,
             (None, Some(session)) => reuse(ctx, register, session)?,
-            (None, None) => open(ctx, register)?,
+            (None, None) => open(ctx, register, None)?,
         };
         Ok(Reply::Registered(Box::new(Registered {
             session,
@@ -98,23 +103,6 @@ fn resume(
     Ok((id.clone(), guard, sequence))
 }
 
-/// Returns the session that the request's session key refers to, if there is one. A session key is
-/// a name that the client chooses, so that it can find its session without storing the ID.
-fn session_by_key(ctx: &ApplyContext<'_>, register: &Register) -> ApplyResult<Option<Record<Session>>> {
-    let Some(key) = register.session_key.clone() else {
-        return Ok(None);
-    };
-    let id = (register.organization.clone(), register.agent.clone(), key);
-    let Some(index) = ctx.find::<SessionKeyIndex>(&id)? else {
-        return Ok(None);
-    };
-    match ctx.session(&index.session) {
-        Ok(session) => Ok(Some(session)),
-        Err(ApplyError::Refused(_)) => Ok(None),
-        Err(fault) => Err(fault),
-    }
-}
-
 /// Returns the session that was found by its key. This includes a session that an operator ended,
 /// so that its calls are denied. An audit entry is written only if a stale session is resumed.
 fn reuse(
@@ -125,6 +113,14 @@ fn reuse(
     if register.guard.is_some() && register.guard != session.guard {
         return Err(PreconditionError::SessionKeyInUse.into());
     }
+    // A drain lets existing sessions continue, so it postpones the renewal.
+    if session_lookup::needs_renewal(&*ctx.rows, register, &session, ctx.now())?
+        && ActiveHalts::load(&*ctx.rows, &session, Some(&session.id))?
+            .drain
+            .is_none()
+    {
+        return open(ctx, register, Some(session));
+    }
     if session.status == SessionStatus::Stale {
         return resume(ctx, register, &session.id);
     }
@@ -133,8 +129,13 @@ fn reuse(
 }
 
 /// Opens a new session and creates its budget account if necessary. If the agent has reached its
-/// session limit, this ends one of its stale sessions to make room.
-fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(SessionId, Guard, u64)> {
+/// session limit, this ends one of its stale sessions to make room. `renewed` is the open session
+/// of the same run, if the new session replaces one.
+fn open(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+    renewed: Option<Record<Session>>,
+) -> ApplyResult<(SessionId, Guard, u64)> {
     let mut session = Session::new(
         register.organization.clone(),
         register.agent.clone(),
@@ -143,29 +144,39 @@ fn open(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<(Session
     );
     session.guard.clone_from(&register.guard);
     session.key.clone_from(&register.session_key);
-    session.shared_session = register.shared_session;
     check_named_guard(ctx, register)?;
-    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    let mut path = GuardPath::for_session(&*ctx.rows, &session)?;
+    session.shared_by = session_lookup::shared_by(&*ctx.rows, register, &path)?;
+    if session.shared_by.is_some() {
+        path = GuardPath::for_session(&*ctx.rows, &session)?;
+    }
     check_required_guards(&path)?;
-    let stale = check_capacity(ctx, &session, &path)?;
+    let (replaced, reason) = match renewed {
+        Some(renewed) => (Some(renewed), "replaced by a new session of its run"),
+        None => (
+            check_capacity(ctx, &session, &path)?,
+            "evicted while stale to make room for a new session",
+        ),
+    };
     check_guard_count(ctx, &session, &path)?;
     let guard = path.effective().clone();
+    check_run_counts(ctx, &session, &guard)?;
     let id = new_session_id(ctx)?;
-    if let Some(mut stale) = stale {
-        session::release_session_key(ctx, &mut stale);
+    if let Some(replaced) = replaced {
         // The limit of 0 leaves its holds to a timer, so that this registration stays cheap.
-        let reason = "evicted while stale to make room for a new session";
-        session::terminate(ctx, stale, "", reason, 0)?;
+        session::terminate(ctx, replaced, "", reason, 0)?;
     }
     let mut session = Record::new(id.clone(), session);
+    let previous = runs::enter(ctx, &mut session)?;
     accounts::open(ctx, accounts::own_account(&guard, &session), guard.budget)?;
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
-        shared_session: register.shared_session,
+        shared_session: path.is_shared(),
     };
     let sequence = ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
         detail: opened.to_string(),
+        reason: previous.map_or(String::new(), |previous| format!("continues session/{previous}")),
         facts: software(register),
         ..ctx.session_entry(Kind::SessionRegistered, &session)
     });
@@ -202,7 +213,7 @@ fn software(register: &Register) -> Option<Bytes> {
 fn new_session_id(ctx: &mut ApplyContext<'_>) -> ApplyResult<SessionId> {
     let generated = SessionId::parse(&ctx.generate_id("ses_")).ok();
     match generated {
-        Some(id) if ctx.rows.session(&id)?.is_none() => Ok(id),
+        Some(id) if ctx.rows.session(&id)?.is_none() && ctx.rows.get::<RunId>(&id)?.is_none() => Ok(id),
         Some(_) | None => Err(InvalidError::SessionIdCollision.into()),
     }
 }
@@ -268,6 +279,25 @@ fn check_capacity(
         return Err(PreconditionError::TooManySessions(organization, open).into());
     }
     Ok(to_evict)
+}
+
+/// Refuses a new run if the agent has too many stopped or labeled runs. Their rows must not be
+/// dropped, so this is what bounds them. Runs that are already known can always continue.
+fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, _guard: &Guard) -> ApplyResult<()> {
+    if let Some(run) = session.run_id()
+        && ctx.rows.get::<Run>(&run)?.is_some()
+    {
+        return Ok(());
+    }
+    let agent = session.agent_scope();
+    let state = ctx.rows.scope_state(&agent)?.unwrap_or_default();
+    if state.stopped_runs >= DEFAULT_MAX_STOPPED_RUNS {
+        return Err(PreconditionError::TooManyStoppedRuns(agent, state.stopped_runs).into());
+    }
+    if state.labeled_runs >= DEFAULT_MAX_LABELED_RUNS {
+        return Err(PreconditionError::TooManyLabeledRuns(agent, state.labeled_runs).into());
+    }
+    Ok(())
 }
 
 /// Finds a stale session of the agent that can be evicted.

@@ -9,19 +9,19 @@
 
 use audit::{Entry, Kind};
 use decision::breaker::session_limits::RateWindow;
-use decision::{Keyword, NanoUsd, Outcomes, Reason};
+use decision::{Keyword, NanoUsd, Outcomes, Reason, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{ClearLabels, ControlSession, EndSession, RecordHeartbeats, ResetLatch, SessionAction};
 use crate::event::Event;
-use crate::guard::evaluate;
 use crate::refusal::{AccessError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Record, Requester, ScopeState, Session, SessionStatus};
+use crate::row::{Fault, Record, Requester, RunPause, ScopeState, Session, SessionStatus};
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
-use crate::step::session::{WORK_PER_COMMAND_MAX, release_session_key, terminate};
+use crate::step::runs::Target;
+use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
 use crate::version;
 
 /// Updates the last activity of the sessions from which a node has received heartbeats.
@@ -39,9 +39,9 @@ pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordH
     Ok(Reply::Done(ctx.position(0)))
 }
 
-/// Ends a session at its agent's request.
+/// Ends a session at its agent's request. Its stops and labels remain with its run.
 pub(crate) fn end(ctx: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
-    let mut session = ctx.session_for_agent(&end.by, &end.session)?;
+    let session = ctx.session_for_agent(&end.by, &end.session)?;
     let sequence = match session.status {
         // Ending a session again has no effect.
         SessionStatus::Terminated => 0,
@@ -53,87 +53,138 @@ pub(crate) fn end(ctx: &mut ApplyContext<'_>, end: &EndSession) -> ApplyResult {
             } else {
                 "ended by its agent"
             };
-            release_session_key(ctx, &mut session);
             terminate(ctx, session, &end.by.name, reason, WORK_PER_COMMAND_MAX)?.sequence
         }
     };
     Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)))
 }
 
-/// Applies an operator's action to a session: reset its circuit breaker, pause, resume or terminate
-/// it.
+/// Applies an operator's action to a session and its run: reset the circuit breaker, pause, resume
+/// or terminate.
 pub(crate) fn control(ctx: &mut ApplyContext<'_>, action: &ControlSession) -> ApplyResult {
-    let session = ctx.accessible_session(&action.by, &action.session)?;
+    let target = Target::find(ctx, &action.by, &action.session)?;
     if action.action == SessionAction::Resume
         && action.by.organization.is_some()
-        && session.paused_by_cluster_operator.is_some()
+        && is_paused_by_cluster_operator(&target)
     {
-        return Err(ctx.permission_denied(&action.by, AccessError::PausedByClusterOperator(session.id)));
+        let error = AccessError::PausedByClusterOperator(action.session.clone());
+        return Err(ctx.permission_denied(&action.by, error));
     }
     ctx.idempotent(Requester::identity(&action.by), &action.request, |ctx| {
-        check_applicable(action.action, &session)?;
-        apply_action(ctx, action, session)
+        apply_action(ctx, action, target)
     })
 }
 
-/// Checks that the action makes sense in the session's current state.
-fn check_applicable(action: SessionAction, session: &Session) -> Result<(), PreconditionError> {
-    Err(match (action, session.status) {
-        (
-            SessionAction::Pause | SessionAction::Resume | SessionAction::Terminate,
-            SessionStatus::Terminated,
-        ) => PreconditionError::SessionEnded,
-        (SessionAction::ResetCircuit, _) if session.trip.is_none() => PreconditionError::NotTripped,
-        (SessionAction::Pause, SessionStatus::Stale) => PreconditionError::SessionStale,
-        (SessionAction::Resume, SessionStatus::Active | SessionStatus::Stale) => PreconditionError::NotPaused,
-        _ => return Ok(()),
-    })
+fn is_paused_by_cluster_operator(target: &Target) -> bool {
+    let pause = target.run.as_ref().and_then(|run| run.pause.as_ref());
+    let session = target.open.as_ref();
+    pause.is_some_and(|pause| pause.cluster_operator.is_some())
+        || session.is_some_and(|session| session.paused_by_cluster_operator.is_some())
 }
 
-fn apply_action(
-    ctx: &mut ApplyContext<'_>,
-    action: &ControlSession,
-    mut session: Record<Session>,
-) -> ApplyResult {
+fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target: Target) -> ApplyResult {
     let kind = match action.action {
         SessionAction::Terminate => {
+            let mut session = target.open.ok_or(PreconditionError::SessionEnded)?;
+            session.blocks_key = session.key.is_some();
             let (by, reason) = (&action.by.name, &action.justification);
             let sequence = terminate(ctx, session, by, reason, WORK_PER_COMMAND_MAX)?.sequence;
             return Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)));
         }
         SessionAction::ResetCircuit => {
-            reset_circuit(ctx, &mut session)?;
+            reset_run(ctx, &mut target)?;
             Kind::CircuitReset
         }
+        // A session without a key cannot be continued after it has ended.
+        SessionAction::Pause | SessionAction::Resume if target.open.is_none() && target.run.is_none() => {
+            return Err(PreconditionError::SessionEnded.into());
+        }
         SessionAction::Pause => {
-            session.status = SessionStatus::Paused;
-            session.paused_by_operator = true;
-            if action.by.organization.is_none() {
-                session.paused_by_cluster_operator = Some(action.by.name.clone());
-            }
-            // Invalidate all tickets that have been issued so far.
-            session.tickets_void_to = ctx.next_sequence();
+            pause(ctx, action, &mut target);
             Kind::SessionPaused
         }
         SessionAction::Resume => {
-            session.paused_by_operator = false;
-            session.paused_by_cluster_operator = None;
-            cancel_all(ctx, &mut session)?;
-            session.status = SessionStatus::Active;
-            // Resuming counts as activity. Otherwise the session could become stale immediately.
-            session.last_activity = ctx.now();
+            resume(ctx, &mut target)?;
             Kind::SessionUnpaused
         }
     };
+    let continued_in = target.open.as_ref().filter(|open| open.id != action.session);
+    let entry = ctx.admin_entry(kind, &action.by, &action.request, &action.justification);
     let sequence = ctx.record(Entry {
-        operator_id: action.by.name.clone(),
-        reason: action.justification.clone(),
-        request_id: action.request.id.as_str().to_owned(),
-        ..ctx.session_entry(kind, &session)
+        detail: continued_in.map_or(String::new(), |open| format!("session/{}", open.id)),
+        ..with_target(entry, &action.session, &target)
     });
-    let reply = Reply::Session(session.status, ctx.position(sequence));
-    ctx.save(session);
+    let reply = Reply::Session(target.status(), ctx.position(sequence));
+    target.save(ctx)?;
     Ok(reply)
+}
+
+/// Adds the session to an audit entry. It is the session that the user named, because the user's
+/// signature covers that ID.
+fn with_target(entry: Entry, named: &SessionId, target: &Target) -> Entry {
+    Entry {
+        session_id: named.to_string(),
+        agent_id: target.agent.to_string(),
+        organization_id: target.organization.to_string(),
+        ..entry
+    }
+}
+
+fn pause(ctx: &ApplyContext<'_>, action: &ControlSession, target: &mut Target) {
+    let cluster_operator = action.by.organization.is_none().then(|| action.by.name.clone());
+    if let Some(session) = &mut target.open {
+        session.status = SessionStatus::Paused;
+        session.paused_by_operator = true;
+        if cluster_operator.is_some() {
+            session.paused_by_cluster_operator.clone_from(&cluster_operator);
+        }
+        // Invalidate all tickets that have been issued so far.
+        session.tickets_void_to = ctx.next_sequence();
+    }
+    if let Some(run) = &mut target.run {
+        let pause = run.pause.get_or_insert_with(|| RunPause {
+            session: action.session.clone(),
+            cluster_operator: None,
+        });
+        pause.cluster_operator = cluster_operator.or(pause.cluster_operator.take());
+    }
+}
+
+fn resume(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()> {
+    let pause = target.run.as_mut().and_then(|run| run.pause.take());
+    if pause.is_none() && target.status() != SessionStatus::Paused {
+        return Err(PreconditionError::NotPaused.into());
+    }
+    if let Some(session) = &mut target.open {
+        session.paused_by_operator = false;
+        session.paused_by_cluster_operator = None;
+        cancel_all(ctx, session)?;
+        session.status = SessionStatus::Active;
+        // Resuming counts as activity. Otherwise the session could become stale immediately.
+        session.last_activity = ctx.now();
+    }
+    Ok(())
+}
+
+/// Closes the circuit breaker of a run and of each session that records its trip.
+fn reset_run(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()> {
+    let trip = target.run.as_mut().and_then(|run| run.trip.take());
+    let mut sessions = Vec::from_iter(target.open.iter_mut().chain(&mut target.ended));
+    if trip.is_none() && sessions.iter().all(|session| session.trip.is_none()) {
+        return Err(PreconditionError::NotTripped.into());
+    }
+    for session in &mut sessions {
+        reset_circuit(ctx, session)?;
+    }
+    // The session in which the breaker tripped can be a third one, which may latch its agent.
+    if let Some(origin) = trip.and_then(|trip| trip.origin)
+        && sessions.iter().all(|session| session.id != origin)
+        && let Some(mut session) = ctx.find::<Session>(&origin)?
+    {
+        reset_circuit(ctx, &mut session)?;
+        ctx.save(session);
+    }
+    Ok(())
 }
 
 /// Closes the circuit breaker and clears the counter that tripped it, so that it does not trip
@@ -145,6 +196,10 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
     ctx.emit(Event::CircuitReset {
         session: session.id.clone(),
     });
+    // An inherited trip has no counter in this session, and the scopes do not count it.
+    if trip.origin.is_some() {
+        return Ok(());
+    }
     match trip.reason {
         Reason::GlobalLimit => session.total_calls_base = session.total_calls,
         Reason::Timeout => session.first_call_at = None,
@@ -172,13 +227,25 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
     update_scopes(ctx, session, |_, state| state.reset_one())
 }
 
-/// Removes labels from a session and its agent. An empty list removes all labels. This is the only
-/// way for a session to lose a label.
+/// Removes labels from a session, its run and its agent. An empty list removes all labels. This is
+/// the only way for a session to lose a label.
 pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> ApplyResult {
-    let mut session = ctx.accessible_session(&clear.by, &clear.session)?;
+    let mut target = Target::find(ctx, &clear.by, &clear.session)?;
     ctx.idempotent(Requester::identity(&clear.by), &clear.request, |ctx| {
         let is_cleared = |label: &Keyword| clear.labels.is_empty() || clear.labels.contains(label);
-        let mut cleared = evaluate::labels(&*ctx.rows, &session, ctx.now())?;
+        let agent = AccountId::Agent(target.organization.clone(), target.agent.clone());
+        let mut state = ctx.find_or_default::<ScopeState>(&agent)?;
+        let mut retained = state.labels.clone().unwrap_or_default();
+        retained.expire(ctx.now());
+        let sessions = target.open.iter_mut().chain(&mut target.ended);
+        let run_labels = target.run.as_mut().map(|run| &mut run.labels);
+        let mut cleared = retained.labels;
+        for stored in sessions.map(|session| &mut session.labels).chain(run_labels) {
+            let mut labels = stored.take().unwrap_or_default();
+            cleared.merge(&labels);
+            labels.0.retain(|label, _| !is_cleared(label));
+            *stored = (!labels.is_empty()).then_some(labels);
+        }
         cleared.0.retain(|label, _| is_cleared(label));
         if let Some(absent) = clear.labels.iter().find(|label| !cleared.0.contains_key(*label)) {
             return Err(PreconditionError::LabelNotSet(absent.clone()).into());
@@ -186,24 +253,23 @@ pub(crate) fn clear_labels(ctx: &mut ApplyContext<'_>, clear: &ClearLabels) -> A
         if cleared.is_empty() {
             return Err(PreconditionError::NoLabels.into());
         }
-        let mut remaining = session.labels.take().unwrap_or_default();
-        remaining.0.retain(|label, _| !is_cleared(label));
-        session.labels = (!remaining.is_empty()).then_some(remaining);
-        let mut state = ctx.find_or_default::<ScopeState>(&session.agent_scope())?;
         if let Some(retained) = &mut state.labels {
             // `expire` also removes the labels whose expiry time has just been deleted.
             retained.until.retain(|label, _| !is_cleared(label));
             retained.expire(ctx.now());
             ctx.save(state);
         }
+        let entry = ctx.admin_entry(
+            Kind::LabelsCleared,
+            &clear.by,
+            &clear.request,
+            &clear.justification,
+        );
         let sequence = ctx.record(Entry {
-            operator_id: clear.by.name.clone(),
-            request_id: clear.request.id.as_str().to_owned(),
-            reason: clear.justification.clone(),
             detail: cleared.to_string(),
-            ..ctx.session_entry(Kind::LabelsCleared, &session)
+            ..with_target(entry, &clear.session, &target)
         });
-        ctx.save(session);
+        target.save(ctx)?;
         Ok(Reply::Done(ctx.position(sequence)))
     })
 }

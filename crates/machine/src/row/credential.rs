@@ -46,6 +46,8 @@ decision::stored! {
         4 expires_at: Timestamp,
         /// The console details, or `None` for an API key.
         5 console: Option<ConsoleSession>,
+        /// Whether this API key permits its holder to open shared sessions.
+        6 shared_sessions: bool,
     }
 
     /// A user's console login. It starts as a link and becomes the session of the browser that

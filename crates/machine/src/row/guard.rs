@@ -200,7 +200,8 @@ guard! {
     /// Whether a repeated call can use an approval even though its call number and nonce differ
     /// from those that the approver reviewed. `None` means yes.
     38 follow_approvals: Option<bool> = None, min_limit;
-    /// Whether a session may be shared by many runs. `None` means yes.
+    /// Whether a session may be shared by many runs. If this is `None`, the API key that opens the
+    /// session decides.
     39 shared_session: Option<bool> = None, min_limit;
     /// The tool catalog.
     40 tools: Option<Catalog> = None, not_merged, bounded_catalog;
@@ -353,7 +354,7 @@ impl Guard {
     }
 
     /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
-    /// denials do not trip the circuit breaker, and a pending call blocks only itself.
+    /// and a pending call blocks only itself.
     pub(crate) fn for_shared_session(&self) -> Self {
         let unlimited = Self::unlimited();
         let without_repeat_limit = |limit: &ToolLimit| ToolLimit {
@@ -364,7 +365,6 @@ impl Guard {
             max_repeat_calls: unlimited.max_repeat_calls,
             error_amplification: unlimited.error_amplification,
             breakers: unlimited.breakers,
-            trip_policy: unlimited.trip_policy,
             tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()

@@ -6,12 +6,11 @@
 //! period. A seal is a set of signatures over a range of audit entries. Log time is the cluster's
 //! clock, which the leader writes into each Raft log entry.
 
-use decision::{
-    AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp,
-};
+use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 
 use crate::principal::Principal;
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::row::pending_action::PendingAction;
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 decision::stored! {
     /// The key of one row.
@@ -57,8 +56,8 @@ decision::stored! {
         16 ScopeState(AccountId),
         /// A revocation, by its revocation key.
         17 Revoked(String),
-        /// An index of sessions by their session key.
-        18 SessionKeyIndex(OrganizationId, AgentId, SessionKey),
+        /// A run, by its agent and session key.
+        18 Run(RunId),
         /// An API key, console link or console session.
         19 Credential(CredentialId),
         /// An index of API keys by organization.
@@ -69,6 +68,10 @@ decision::stored! {
         22 Channel(String),
         /// The command-signing CAs.
         23 Authorities,
+        /// An index of runs by the IDs of their sessions.
+        60 RunIndex(SessionId),
+        /// An action of a user that has not taken effect yet.
+        61 PendingAction(PendingAction),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -104,6 +107,8 @@ decision::stored! {
         /// Deletes an agent's retained labels if all have expired, and otherwise schedules itself
         /// again.
         9 LabelsExpiry(OrganizationId, AgentId),
+        /// Deletes a run that is idle and not stopped.
+        10 RunExpiry(RunId),
         /// Writes more guard bodies to the new audit chain after a restore.
         13 RestoredGuards,
         /// Closes the periods of the account's meters that have ended.
@@ -119,6 +124,13 @@ pub(crate) fn session_index_range(organization: &OrganizationId, agent: Option<&
     let first = Key::SessionIndex(organization.clone(), first_agent, SessionId::below_all());
     let last = Key::SessionIndex(organization.clone(), last_agent, SessionId::above_all());
     (first, last)
+}
+
+/// Returns the bounds for scanning all pending actions.
+pub(crate) fn pending_action_range() -> (Key, Key) {
+    let first = PendingAction::Approval(ApprovalId::below_all());
+    let last = PendingAction::ConsoleSession(CredentialId::above_all());
+    (Key::PendingAction(first), Key::PendingAction(last))
 }
 
 /// Returns the bounds for scanning the revocations of one organization, or all revocations if

@@ -41,6 +41,10 @@ decision::stored! {
         /// For an agent, the labels that apply to all of its sessions. An expiry timer exists
         /// whenever this is set.
         5 labels: Option<RetainedLabels>,
+        /// For an agent, the number of runs that have a halt, a pause or a tripped circuit breaker.
+        6 stopped_runs: u32,
+        /// For an agent, the number of runs that have labels and no open session.
+        7 labeled_runs: u32,
     }
 
     /// The labels that are retained on an agent.

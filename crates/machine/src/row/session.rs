@@ -32,9 +32,9 @@ pub const SESSION_TTL: DurationNs = DurationNs::from_secs(24 * 3600);
 pub const KEYED_SESSION_TTL: DurationNs = DurationNs::from_secs(3600);
 /// How long an ended session is retained, for late reports and queries.
 pub const SESSION_RETENTION: DurationNs = DurationNs::from_secs(3600);
-/// How long an ended session is retained if it still has its session key, as it does after an
-/// operator terminates it. During this time, registering with the key returns the ended session, so
-/// the agent cannot simply start over.
+/// How long a session with a session key is retained after an operator has terminated it. During
+/// this time, registering with the key returns the ended session, so the agent cannot simply start
+/// over.
 pub const KEYED_SESSION_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// The number of rejected approvals that a session remembers, so that repeating a rejected call
 /// does not create a new approval request.
@@ -47,7 +47,7 @@ pub const WINDOW_TOOLS_MAX: usize = 256;
 pub const INCOMPLETE_CALLS_MAX: u32 = 100;
 
 decision::stored! {
-    /// One run of an agent.
+    /// A session, which is one run of an agent or, if it has a session key, a part of one.
     pub struct Session {
         /// The agent's organization.
         0 organization: OrganizationId,
@@ -112,20 +112,27 @@ decision::stored! {
         /// The number of calls that were reported as paused or not started since the last completed
         /// call. See [`INCOMPLETE_CALLS_MAX`].
         27 incomplete_calls: u32,
-        /// The session key. It is cleared when the agent ends the session or the session times out.
+        /// The session key, which identifies the session's run.
         28 key: Option<SessionKey>,
         /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
         29 rejected: Option<Vec<ApprovalId>>,
-        /// Whether many runs share this session, which disables loop detection and tripping.
-        30 shared_session: bool,
+        /// What made this a shared session, or `None` if it represents a single run.
+        30 shared_by: Option<SharedBy>,
         /// The session's labels, or `None` if it has none.
         31 labels: Option<Labels>,
+        /// Whether an operator terminated the session, so that its key opens no new session until
+        /// this one is deleted.
+        32 blocks_key: bool,
     }
 
-    /// The index row that maps a session key to its session.
-    pub struct SessionKeyIndex {
-        /// The ID of the session.
-        0 session: SessionId,
+    /// What permitted a session to represent many runs, which disables loop detection for it.
+    #[derive(Copy)]
+    #[cbor(index_only)]
+    pub enum SharedBy {
+        /// A guard that sets `shared_session`. The permission ends when that setting is removed.
+        0 Guard,
+        /// The API key that opened the session.
+        1 ApiKey,
     }
 }
 
@@ -161,9 +168,10 @@ impl Session {
             paused_by_cluster_operator: None,
             loop_state: None,
             incomplete_calls: 0,
+            blocks_key: false,
             key: None,
             rejected: None,
-            shared_session: false,
+            shared_by: None,
             labels: None,
             rate: RateWindow::default(),
             outcomes: Outcomes::default(),
@@ -206,9 +214,9 @@ impl Session {
 
     /// Returns how long the session's rows are retained after it ends.
     pub fn retention(&self) -> DurationNs {
-        match self.key {
-            Some(_) => KEYED_SESSION_RETENTION,
-            None => SESSION_RETENTION,
+        match self.blocks_key {
+            true => KEYED_SESSION_RETENTION,
+            false => SESSION_RETENTION,
         }
     }
 
@@ -216,6 +224,12 @@ impl Session {
     pub(crate) fn is_past_retention(&self, now: Timestamp) -> bool {
         let deleted_from = self.ended_at.map(|ended| ended.plus(self.retention()));
         deleted_from.is_some_and(|from| now >= from)
+    }
+
+    /// Returns the trip that happened in this session. A trip that the session inherited from its
+    /// run is excluded, because the scopes count it with the session in which it happened.
+    pub fn own_trip(&self) -> Option<&Trip> {
+        self.trip.as_ref().filter(|trip| trip.origin.is_none())
     }
 
     /// Returns the ID under which the account and the shared state of the session's agent are
@@ -271,6 +285,9 @@ decision::stored! {
         /// The call that caused the trip. It is 0 if the session started out tripped because an
         /// earlier session of its agent had tripped.
         2 call_number: u64,
+        /// The earlier session of the same run in which the circuit breaker tripped. It is `None`
+        /// if the breaker tripped in this session.
+        3 origin: Option<SessionId>,
     }
 
     /// A call that is pending approval.

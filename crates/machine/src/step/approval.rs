@@ -20,11 +20,12 @@ use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::approval::Metering;
 use crate::row::{
-    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingCall, Phase, Record, SESSION_RETENTION,
-    Session, SessionStatus, Timer,
+    Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingAction, PendingCall, Phase, Record,
+    SESSION_RETENTION, Session, SessionStatus, Timer,
 };
 use crate::step::accounts::Accounts;
 use crate::step::dedup::{close_call, mark_nonce_used};
+use crate::step::pending_actions;
 
 /// Opens an approval for a call that got HITL, and pauses the session if its guard requires that.
 /// Returns `None` only if the generated ID is invalid, which does not happen in practice.
@@ -93,6 +94,9 @@ pub(crate) fn save(ctx: &mut ApplyContext<'_>, approval: Record<Approval>) {
 /// Gives an approval a final status, and replaces its expiry timer with one for its removal.
 pub(crate) fn finish(ctx: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
     let id = approval.id.clone();
+    if approval.status.is_granted() {
+        pending_actions::forget(ctx, &PendingAction::Approval(id.clone()));
+    }
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
     ctx.schedule(ctx.now().plus(SESSION_RETENTION), Timer::ApprovalRemoval(id));
     approval.status = status;
@@ -230,6 +234,20 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
     ctx.record(entry(ctx, Kind::ApprovalExpired, &approval));
     ctx.save(session);
     finish(ctx, approval, ApprovalStatus::Expired);
+    Ok(())
+}
+
+/// Cancels a granted approval whose approver has been revoked, and records that in the audit log.
+pub(crate) fn cancel_after_revocation(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
+    let approval = ctx.require::<Approval>(id)?;
+    let mut session = ctx.require::<Session>(&approval.session)?;
+    cancel_call(ctx, &mut session, &approval)?;
+    ctx.record_after(Entry {
+        reason: "its approver was revoked".to_owned(),
+        ..entry(ctx, Kind::ApprovalExpired, &approval)
+    });
+    ctx.save(session);
+    finish(ctx, approval, ApprovalStatus::Cancelled);
     Ok(())
 }
 

@@ -26,6 +26,7 @@ use crate::row::{
     Account, Call, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
 };
 use crate::scope::AccountId;
+use crate::step::runs;
 
 /// Returns the view of a call that the pattern detectors compare.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
@@ -239,9 +240,7 @@ pub(crate) fn trip_if_over_limit(
     guard: &Guard,
     call_number: u64,
 ) -> Result<(), Fault> {
-    let reason = if session.status == SessionStatus::Terminated {
-        return Ok(());
-    } else if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
+    let reason = if guard.max_tokens.is_some_and(|max| session.tokens >= max) {
         Reason::TokenCeiling
     } else if guard.max_cost.is_some_and(|max| session.cost >= max) {
         Reason::CostCeiling
@@ -276,14 +275,15 @@ pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
 }
 
 /// Trips the circuit breaker, records that in the audit log, and invalidates the session's tickets
-/// (its single-use authorizations for allowed calls). If it is already tripped, nothing changes.
+/// (its single-use authorizations for allowed calls). Nothing changes if the session has already
+/// tripped or has ended.
 pub(crate) fn trip(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
     reason: Reason,
     call_number: u64,
 ) -> Result<(), Fault> {
-    if session.trip.is_some() {
+    if session.trip.is_some() || session.status == SessionStatus::Terminated {
         return Ok(());
     }
     ctx.record_after(Entry {
@@ -293,11 +293,24 @@ pub(crate) fn trip(
     });
     // Invalidate all tickets that have been issued so far.
     session.tickets_void_to = ctx.next_sequence();
-    session.trip = Some(Trip {
+    let trip = Trip {
         reason,
         at: ctx.now(),
         call_number,
-    });
+        origin: None,
+    };
+    // A session that only its agent's latch has tripped does not stop its run. The latch trips the
+    // run's next session too, and resetting the latch must be enough to let the run start again.
+    if trip.reason != Reason::CircuitOpen
+        && let Some(mut run) = runs::of_session(ctx, session)?
+    {
+        run.trip = Some(Trip {
+            origin: Some(session.id.clone()),
+            ..trip.clone()
+        });
+        runs::save(ctx, run)?;
+    }
+    session.trip = Some(trip);
     update_scopes(ctx, session, |_, state| {
         state.tripped = state.tripped.saturating_add(1)
     })?;

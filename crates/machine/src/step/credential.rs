@@ -9,7 +9,8 @@ use decision::{CredentialId, OrganizationId};
 use crate::apply_context::ApplyContext;
 use crate::command::Command;
 use crate::principal::Principal;
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, Record, Timer};
+use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, Timer};
+use crate::step::pending_actions;
 
 /// Returns whether the credential that a caller presented is valid for a command. A console link is
 /// valid only for opening a console session.
@@ -55,7 +56,10 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
     let Record { id, row } = credential;
     ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
     match (row.console, row.holder.organization) {
-        (Some(_), _) => ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone())),
+        (Some(_), _) => {
+            ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
+            pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()));
+        }
         (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
         (None, None) => {}
     }

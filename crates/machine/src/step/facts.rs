@@ -490,7 +490,7 @@ pub(crate) fn has_max_pending(session: &Session) -> bool {
 /// decided on that call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
     let is_pending_call = session.waiting.iter().any(|call| call.call_number == call_number);
-    let has_too_many_pending = !decided && has_max_pending(session) && !session.shared_session;
+    let has_too_many_pending = !decided && has_max_pending(session) && session.shared_by.is_none();
     match session.status {
         // With `pause_scope` set to the call, a pending call blocks only itself. Other calls
         // continue until too many are pending.

@@ -9,8 +9,9 @@ use audit::{Detail, Entry, Kind};
 
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
-use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, Record, Timer};
+use crate::row::{Fault, HALT_HISTORY_MAX, Halt, HaltChange, PendingAction, Record, Run, Timer};
 use crate::scope::Scope;
+use crate::step::{pending_actions, runs};
 
 /// Increments the halt epoch and appends the change to the halt's history. `by` is the identity
 /// that made the change.
@@ -43,19 +44,32 @@ pub(crate) fn disengage(
     by: &str,
     reason: &str,
     incident_id: &str,
-) {
+) -> Result<(), Fault> {
     cancel_timer(ctx, halt);
     halt.engaged = false;
     halt.until = None;
     halt.drains = false;
     halt.two_person = false;
     halt.cluster_operator = None;
-    halt.release_requested = None;
+    cancel_release_request(ctx, halt);
     record_change(ctx, halt, by, reason, incident_id);
     ctx.emit(Event::Released {
         scope: halt.id.clone(),
         epoch: halt.epoch,
     });
+    if let Scope::Run(id) = &halt.id {
+        let mut run = ctx.require::<Run>(id)?;
+        run.halt = None;
+        runs::save(ctx, run)?;
+    }
+    Ok(())
+}
+
+/// Removes the first user's request to release a halt under the two-person rule, if there is one.
+pub(crate) fn cancel_release_request(ctx: &mut ApplyContext<'_>, halt: &mut Record<Halt>) {
+    if halt.release_requested.take().is_some() {
+        pending_actions::forget(ctx, &PendingAction::Release(halt.id.clone()));
+    }
 }
 
 /// Releases a drain whose TTL has expired.
@@ -65,7 +79,7 @@ pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(),
     let Some(mut halt) = ctx.find::<Halt>(scope)?.filter(is_expired) else {
         return Ok(());
     };
-    disengage(ctx, &mut halt, "", "expired", "");
+    disengage(ctx, &mut halt, "", "expired", "")?;
     let detail = Detail::HaltLifted {
         scope: scope.to_string(),
         epoch: halt.epoch,
@@ -82,7 +96,8 @@ pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(),
 
 /// Deletes the halt of a scope that no longer exists, together with its timer.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
-    if let Some(halt) = ctx.find::<Halt>(scope)? {
+    if let Some(mut halt) = ctx.find::<Halt>(scope)? {
+        cancel_release_request(ctx, &mut halt);
         cancel_timer(ctx, &halt);
         ctx.remove::<Halt>(scope);
     }

@@ -14,6 +14,7 @@ use crate::apply_context::ApplyContext;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, ScopeState, Session, Timer};
 use crate::scope::AccountId;
+use crate::step::runs;
 
 /// Increments the count of each label. The agent gets the labels immediately rather than when the
 /// session ends, which the agent could postpone.
@@ -30,6 +31,19 @@ pub(crate) fn add_to_session<'l>(
     // applied first to the session's set and then to the agent's.
     let add = |target: &mut Labels| labels.clone().map(|label| target.add(label)).collect();
     add(session.labels.get_or_insert_default());
+    // A report can arrive after its session has ended. The run has then taken over the labels, and
+    // may have passed them on to a newer session.
+    if session.ended_at.is_some()
+        && let Some(mut run) = runs::of_session(ctx, session)?
+    {
+        if let Some(mut open) = runs::open_session(ctx, &run)? {
+            add(open.labels.get_or_insert_default());
+            ctx.save(open);
+        } else {
+            add(run.labels.get_or_insert_default());
+            runs::save(ctx, run)?;
+        }
+    }
     retain_on_agent(ctx, session, path.effective().label_hold, add)
 }
 

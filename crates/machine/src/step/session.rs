@@ -22,12 +22,12 @@ use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, ancestry};
 use crate::row::{
     Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SESSION_RETENTION,
-    SESSION_STALE_AFTER, ScopeState, Session, SessionKeyIndex, SessionStatus, Table, Timer, Trip,
+    SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, Timer, Trip,
 };
 use crate::scope::{AccountId, Scope};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, halts, labels};
+use crate::step::{approval, halts, labels, runs};
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
@@ -43,35 +43,8 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Re
     })?;
     update_memberships(ctx, &session, ScopeState::enter)?;
     ctx.put_key(index_key(&session));
-    if let Some(id) = session_key_id(&session) {
-        // A session that still has this key is past its retention period and is being deleted.
-        if let Some(previous) = ctx.find::<SessionKeyIndex>(&id)? {
-            let mut previous = ctx.require::<Session>(&previous.session)?;
-            previous.key = None;
-            ctx.save(previous);
-        }
-        let index_row = SessionKeyIndex {
-            session: session.id.clone(),
-        };
-        ctx.save(Record::new(id, index_row));
-    }
     ctx.save(session);
     Ok(())
-}
-
-/// Returns the ID of the session's row in the session key index, if it has a key.
-fn session_key_id(session: &Session) -> Option<<SessionKeyIndex as Table>::Id> {
-    let key = session.key.clone()?;
-    Some((session.organization.clone(), session.agent.clone(), key))
-}
-
-/// Frees the session's key, so that registering with it opens a new session. This is not done when
-/// an operator terminates the session.
-pub(crate) fn release_session_key(ctx: &mut ApplyContext<'_>, session: &mut Session) {
-    if let Some(id) = session_key_id(session) {
-        ctx.remove::<SessionKeyIndex>(&id);
-        session.key = None;
-    }
 }
 
 /// Applies a change to the agent's membership in the session's named guard and each of its
@@ -124,6 +97,7 @@ pub(crate) fn terminate(
     })?;
     update_memberships(ctx, &session, |state, guard| state.leave(guard, now))?;
     labels::retain_after_session_end(ctx, &session)?;
+    runs::leave(ctx, &mut session)?;
     let sequence = ctx.record(Entry {
         operator_id: by.to_owned(),
         reason: reason.to_owned(),
@@ -141,7 +115,7 @@ pub(crate) fn terminate(
 /// Returns the amount of work done: the number of holds that it settled if it ended the session,
 /// and otherwise 1.
 pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
-    let Some(mut session) = ctx.find::<Session>(&id)? else {
+    let Some(session) = ctx.find::<Session>(&id)? else {
         return Ok(1);
     };
     let now = ctx.now();
@@ -151,7 +125,6 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
     let next_check = match session.status {
         SessionStatus::Terminated => return Ok(1),
         SessionStatus::Stale | SessionStatus::Paused if now >= end => {
-            release_session_key(ctx, &mut session);
             return Ok(terminate(ctx, session, "", "idle timeout", limit)?.settled);
         }
         SessionStatus::Stale => end,
@@ -198,7 +171,7 @@ pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: us
 /// Deletes up to `limit` rows of an ended session, and returns how many it processed. The session's
 /// own row is deleted last.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) -> Result<usize, Fault> {
-    let Some(mut session) = ctx.find::<Session>(&id)? else {
+    let Some(session) = ctx.find::<Session>(&id)? else {
         return Ok(1);
     };
     if ties_agent_to_halt(ctx, &session)? {
@@ -222,15 +195,14 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
         ctx.schedule(ctx.now().just_after(), Timer::SessionRemoval(id));
         return Ok(limit);
     }
-    if let Some(trip) = session.trip.clone() {
-        remove_tripped(ctx, &session, &trip)?;
+    if let Some(trip) = session.own_trip() {
+        remove_tripped(ctx, &session, trip)?;
     }
     update_memberships(ctx, &session, ScopeState::forget)?;
     ctx.remove::<Account>(&AccountId::Session(id.clone()));
-    // The halt of a deleted session could never be released, and its ID is never reused.
+    // Only a session without a key has its own halt, and no later session continues its run.
     halts::remove(ctx, &Scope::Session(id.clone()))?;
     ctx.delete_key(index_key(&session));
-    release_session_key(ctx, &mut session);
     ctx.remove::<Session>(&id);
     Ok(limit.saturating_sub(row_budget))
 }

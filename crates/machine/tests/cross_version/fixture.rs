@@ -84,6 +84,7 @@ pub(crate) fn root() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -127,6 +127,7 @@ pub fn register() -> Command {
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     })
 }
@@ -138,6 +139,7 @@ pub fn root() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -148,6 +150,7 @@ fn bot() -> Principal {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

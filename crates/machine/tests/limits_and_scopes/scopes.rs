@@ -30,6 +30,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             agents,
             credential: None,
             signature: None,
+            certificate_keys: None,
         };
         let (organization, agent) = (
             OrganizationId::parse(organization).unwrap(),

@@ -70,7 +70,7 @@ impl Generator {
                 justification: String::new(),
             })
         };
-        let open_session = |agent: usize, guard: Option<&str>| {
+        let open_session = |agent: usize, guard: Option<&str>, key: Option<&str>| {
             let (organization, name) = AGENTS[agent];
             Command::Register(Register {
                 by: agent_principal(agent),
@@ -80,8 +80,9 @@ impl Generator {
                 request: None,
                 metadata: BTreeMap::new(),
                 guard: guard.map(|id| decision::GuardId::parse(id).unwrap()),
-                session_key: None,
+                session_key: key.map(|key| SessionKey::parse(key).unwrap()),
                 shared_session: false,
+                renew_daily: false,
                 software: None,
             })
         };
@@ -98,9 +99,9 @@ impl Generator {
             // Test guard 10 has no limits, and `left` becomes a child of `team`.
             put_guard("org/acme/guard/team", 10),
             put_guard("org/acme/guard/left", 10),
-            open_session(0, Some("left")),
-            open_session(1, None),
-            open_session(2, None),
+            open_session(0, Some("left"), Some("run-0")),
+            open_session(1, None, None),
+            open_session(2, None, Some("run-0")),
         ]
     }
 
@@ -149,6 +150,9 @@ impl Generator {
             if let Step::Wait(seconds) = step {
                 *now += seconds * 1_000_000_000;
             } else {
+                if let Step::Restart(session) = step {
+                    commands.extend(self.command(rows, chain, &Step::End(*session)));
+                }
                 commands.extend(self.command(rows, chain, step));
             }
         }
@@ -171,6 +175,24 @@ impl Generator {
                 self.recent_commands.get(index)?.clone()
             }
             Step::Register { .. } => Command::Register(self.register(rows, step)?),
+            Step::Restart(index) => {
+                let (id, agent) = self.session_at(*index)?;
+                let session = rows.session(id).unwrap()?;
+                Command::Register(Register {
+                    by: agent_principal(*agent),
+                    organization: session.organization,
+                    agent: session.agent,
+                    resume: None,
+                    request: None,
+                    metadata: BTreeMap::new(),
+                    // The new session leaves the named guard, which must not lift any stop.
+                    guard: None,
+                    session_key: session.key,
+                    shared_session: false,
+                    renew_daily: false,
+                    software: None,
+                })
+            }
             Step::Call(call) => Command::PreExec(self.pre_exec(rows, call)?),
             Step::FollowApproval {
                 approval,
@@ -308,6 +330,7 @@ impl Generator {
             guard,
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
             shared_session: false,
+            renew_daily: false,
             software: None,
         })
     }

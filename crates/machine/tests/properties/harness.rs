@@ -28,7 +28,7 @@ pub struct Harness {
     /// The simulated time in nanoseconds.
     now: u64,
     generator: Generator,
-    oracle: Oracle,
+    pub oracle: Oracle,
 }
 
 impl Harness {
@@ -86,6 +86,26 @@ impl Harness {
                 incident_id: String::new(),
             })])?;
         }
+        // Resume and reset the runs, because a stopped run is never deleted.
+        let latest_session = |row: &Row| match row {
+            Row::Run(run) => run.session.clone(),
+            _ => None,
+        };
+        for session in Vec::from_iter(self.rows.values().filter_map(latest_session)) {
+            let lift = |action| {
+                Command::Session(ControlSession {
+                    by: root(),
+                    session: session.clone(),
+                    action,
+                    justification: String::new(),
+                    request: request(&format!("{action:?}-{session}"), ""),
+                })
+            };
+            self.commit(vec![
+                lift(SessionAction::Resume),
+                lift(SessionAction::ResetCircuit),
+            ])?;
+        }
         // Reset the circuit breaker latches, which never expire either.
         let latched = |(key, row): (&Key, &Row)| match (key, row) {
             (Key::ScopeState(scope), Row::ScopeState(_)) => Some(scope.clone()),
@@ -100,10 +120,10 @@ impl Harness {
                 justification: String::new(),
             })])?;
         }
-        // Advance log time by 25 hours several times, so that every timer fires, including timers
+        // Advance log time by 75 hours several times, so that every timer fires, including timers
         // that earlier ones schedule.
         for _ in 0..16 {
-            self.now += 25 * 3_600 * 1_000_000_000;
+            self.now += 75 * 3_600 * 1_000_000_000;
             self.commit(vec![Command::FireTimers])?;
         }
         // Only allocations (sub-budgets) may still reserve money, and no temporary row may remain.
@@ -117,6 +137,7 @@ impl Harness {
                 (Key::Account(AccountId::Session(_)) | Key::Halt(Scope::Session(_)), _)
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
+                | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)
                 | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {
                     return Err(format!("row {key:?} was never deleted"));
                 }

@@ -26,6 +26,7 @@ use machine::{AccountId, Applied, Batch, BudgetScope, Command, GuardPath};
 
 use super::generator::Rows;
 use super::harness::session;
+use super::run_oracle::RunOracle;
 
 pub type Checked = Result<(), String>;
 
@@ -38,9 +39,11 @@ type CallKey = (String, u64);
 
 #[derive(Default)]
 pub struct Oracle {
+    pub runs: RunOracle,
     /// The end of the audit chain so far, or `None` before the first entry.
     head: Option<ChainHead>,
-    /// The scopes that have an engaged halt, with its mode.
+    /// The scopes that have an engaged halt, with its mode. The halt of a session with a session
+    /// key is listed under its run.
     halts: BTreeMap<String, HaltMode>,
     /// The session IDs and nonces of allowed calls.
     allowed: BTreeSet<(String, u64)>,
@@ -89,11 +92,13 @@ impl Oracle {
     pub fn check(&mut self, before: &Rows, rows: &Rows, batch: &Batch, applied: &Applied) -> Checked {
         let halts = self.halts.clone();
         self.record_adjustments(batch, applied);
-        labels_only_grow(before, rows, applied)?;
+        self.runs.learn_sessions(batch, applied);
+        labels_only_grow(&self.runs, before, rows, applied)?;
         let guards_unchanged = applied.entries.iter().all(|entry| entry.kind != Kind::GuardPut);
         for entry in &applied.entries {
             self.check_chain_link(entry)?;
-            let scopes = scopes(rows, entry, guards_unchanged);
+            let scopes = scopes(&self.runs, rows, entry, guards_unchanged);
+            self.runs.check_entry(entry)?;
             self.check_entry(rows, entry, &scopes)
                 .map_err(|message| format!("entry {} ({}): {message}", entry.sequence, entry.kind))?;
         }
@@ -104,6 +109,7 @@ impl Oracle {
                 self.check_allow_reply(before, &halts, applied, verdict)?;
             }
         }
+        self.runs.check_labels(rows)?;
         self.check_spending(rows)
     }
 
@@ -124,10 +130,10 @@ impl Oracle {
         match entry.kind {
             Kind::HaltEngaged | Kind::HaltReleased | Kind::HaltExpired => match detail {
                 Detail::Engaged { scope, mode, .. } => {
-                    let strongest = self.halts.entry(scope).or_insert(mode);
+                    let strongest = self.halts.entry(self.runs.resolve(scope)).or_insert(mode);
                     *strongest = mode.max(*strongest);
                 }
-                Detail::HaltLifted { scope, .. } => drop(self.halts.remove(&scope)),
+                Detail::HaltLifted { scope, .. } => drop(self.halts.remove(&self.runs.resolve(scope))),
                 other => return Err(format!("{other:?}")),
             },
             Kind::Settlement | Kind::HoldExpired => match detail {
@@ -292,7 +298,9 @@ impl Oracle {
             model.required_by_pause && model.state == ApprovalState::Undecided && !is_paused
         };
         let open = |(_, model): &(&String, &ApprovalModel)| {
-            model.session == session && model.state != ApprovalState::Finished && !withdrawn(model)
+            self.runs.is_same_run(&model.session, session)
+                && model.state != ApprovalState::Finished
+                && !withdrawn(model)
         };
         let ids: Vec<_> = self
             .approvals
@@ -329,10 +337,10 @@ impl Oracle {
         let Some(old) = session(before, &verdict.session) else {
             return Ok(());
         };
-        let reset = applied
-            .entries
-            .iter()
-            .any(|entry| entry.kind == Kind::CircuitReset && entry.session_id == verdict.session.as_str());
+        let reset = applied.entries.iter().any(|entry| {
+            entry.kind == Kind::CircuitReset
+                && self.runs.is_same_run(&entry.session_id, verdict.session.as_str())
+        });
         ensure(old.trip.is_none() || reset, || {
             "a tripped session received an ALLOW".into()
         })?;
@@ -350,9 +358,9 @@ impl Oracle {
             let lifts = applied.entries.iter().filter(lifted);
             let mut lifted = lifts.map(|entry| Detail::from_entry(entry).unwrap());
             was_engaged
-                && !lifted.any(|detail| matches!(detail, Detail::HaltLifted { scope: lifted_scope, .. } if lifted_scope == *scope))
+                && !lifted.any(|detail| matches!(detail, Detail::HaltLifted { scope: lifted_scope, .. } if self.runs.resolve(lifted_scope.clone()) == *scope))
         };
-        let scope = scopes(before, &entry, guards_unchanged)
+        let scope = scopes(&self.runs, before, &entry, guards_unchanged)
             .into_iter()
             .find(engaged_throughout);
         ensure(scope.is_none(), || {
@@ -507,13 +515,13 @@ fn budget_account(guard_path: &GuardPath, rows: &Rows, id: &SessionId) -> Option
 
 /// Returns the scopes that contain the entry's session. Guard scopes are included only if no guard
 /// changed in the batch, because the guards at the time of the entry are otherwise unknown.
-fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
+fn scopes(runs: &RunOracle, rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
     let (organization, agent) = (&entry.organization_id, &entry.agent_id);
     let mut scopes = vec![
         "global".to_owned(),
         format!("org/{organization}"),
         format!("org/{organization}/agent/{agent}"),
-        format!("session/{}", entry.session_id),
+        runs.resolve(format!("session/{}", entry.session_id)),
     ];
     let existing = SessionId::parse(&entry.session_id)
         .ok()
@@ -531,7 +539,7 @@ fn scopes(rows: &Rows, entry: &Entry, guards_unchanged: bool) -> Vec<String> {
 
 /// Checks that a session never loses a label, except through a `labels_cleared` audit entry
 /// (invariant I13 in docs/internals/specification.md).
-fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
+fn labels_only_grow(runs: &RunOracle, before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
     for (key, row) in before.range(Key::Session(SessionId::below_all())..Key::Session(SessionId::above_all()))
     {
         let (Key::Session(id), Row::Session(old_session), Some(Row::Session(new_session))) =
@@ -539,7 +547,9 @@ fn labels_only_grow(before: &Rows, rows: &Rows, applied: &Applied) -> Checked {
         else {
             continue;
         };
-        let clears = |entry: &Entry| entry.kind == Kind::LabelsCleared && entry.session_id == id.as_str();
+        let clears = |entry: &Entry| {
+            entry.kind == Kind::LabelsCleared && runs.is_same_run(&entry.session_id, id.as_str())
+        };
         let new_labels = new_session.labels.clone().unwrap_or_default();
         let labels_kept = old_session
             .labels

@@ -34,6 +34,7 @@ pub fn rare_command(number: u32) -> Command {
             ),
             secret,
             valid_for: DurationNs::from_secs(3_600),
+            shared_sessions: false,
             request,
         }),
         1 => Command::RevokeCredential(RevokeCredential {

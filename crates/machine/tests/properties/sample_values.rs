@@ -67,6 +67,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

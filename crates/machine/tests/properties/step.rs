@@ -47,6 +47,8 @@ pub enum Step {
     Report(Report),
     Heartbeat(usize),
     End(usize),
+    /// Ends a session and registers again with its session key, as an agent does when it restarts.
+    Restart(usize),
     /// Fires the timers that are due.
     FireTimers,
     /// Sets an account's limit. A `limit` of 0 suspends the account, 1 makes it unlimited, and
@@ -200,6 +202,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         9 => reports().prop_map(Step::Report),
         1 => session().prop_map(Step::Heartbeat),
         1 => session().prop_map(Step::End),
+        2 => session().prop_map(Step::Restart),
         4 => Just(Step::FireTimers),
         9 => budget_steps(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())

@@ -56,6 +56,7 @@ impl World {
             guard: Some(GuardId::parse("g").unwrap()),
             session_key: None,
             shared_session: false,
+            renew_daily: false,
             software: None,
         }));
         let Reply::Registered(registered) = registered else {
@@ -238,6 +239,7 @@ impl World {
                 agents: Vec::new(),
                 credential: None,
                 signature: None,
+                certificate_keys: None,
             },
             approval: id.clone(),
             decision: ApprovalDecision::Approve,
@@ -286,6 +288,7 @@ pub fn root() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -296,6 +299,7 @@ pub fn bot() -> Principal {
         agents: vec![AgentPattern::Exact(AgentId::parse("bot-1").unwrap())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -80,6 +80,7 @@ impl Script {
                 agents: Vec::new(),
                 credential: None,
                 signature: None,
+                certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
             },
         };
         let decision = match name {
@@ -139,11 +140,13 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             agents: Vec::new(),
             credential: None,
             signature: None,
+            certificate_keys: None,
         })
     };
     let user_organization = args.take_key("user_org").unwrap_or("acme");
     let by = Principal {
         credential: args.take_key("credential").map(CredentialId::parse).transpose()?,
+        certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
         ..operator(args.take_key("by").unwrap_or(user_organization))?
     };
     let mut id = || -> Result<CredentialId, ScriptError> {

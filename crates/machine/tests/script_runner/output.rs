@@ -208,6 +208,15 @@ impl super::Script {
                         session.labels.clone().unwrap_or_default()
                     )
                 }
+                ("runs", Key::Run(id), Row::Run(run)) => format!(
+                    "{id}: open {} halted {} paused {} tripped {} labels [{}] expires {}",
+                    run.is_open,
+                    run.halt.is_some(),
+                    run.pause.is_some(),
+                    run.trip.is_some(),
+                    run.labels.clone().unwrap_or_default(),
+                    run.expires_at.map_or("never".to_owned(), seconds),
+                ),
                 ("calls", Key::Call(_, number), Row::Call(call)) => {
                     format!("{number}: nonce {} {:?}", call.nonce, call.phase)
                 }

@@ -80,12 +80,15 @@ pub fn root() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
 /// Returns the operator of the organization in `by=`, or the cluster admin if `by` is absent.
+/// `certificate=` gives a revocation key of the caller's certificate.
 pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptError> {
-    Ok(match args.take_key("by") {
+    let certificate_keys = args.take_key("certificate").map(|key| vec![key.to_owned()]);
+    let by = match args.take_key("by") {
         None => root(),
         Some(organization) => Principal {
             name: format!("org/{organization}/operator/olga"),
@@ -93,7 +96,12 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
             agents: Vec::new(),
             credential: None,
             signature: None,
+            certificate_keys: None,
         },
+    };
+    Ok(Principal {
+        certificate_keys,
+        ..by
     })
 }
 

@@ -1,7 +1,7 @@
 //! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
 
 use decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
-use machine::row::{Key, Requester, Timer};
+use machine::row::{Key, PendingAction, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
 use proptest::prelude::*;
 
@@ -26,6 +26,22 @@ fn request() -> impl Strategy<Value = RequestId> {
 
 fn session_key() -> impl Strategy<Value = SessionKey> {
     "[!a~]{1,3}".prop_map(|text| SessionKey::parse(&text).unwrap())
+}
+
+fn run() -> impl Strategy<Value = machine::RunId> {
+    (organization(), agent(), session_key()).prop_map(|(organization, agent, key)| machine::RunId {
+        organization,
+        agent,
+        key,
+    })
+}
+
+fn pending_action() -> impl Strategy<Value = PendingAction> {
+    prop_oneof![
+        run().prop_map(|id| PendingAction::Release(Scope::Run(id))),
+        "[\u{0}a/]{0,3}".prop_map(PendingAction::Reinstatement),
+        credential().prop_map(PendingAction::ConsoleSession),
+    ]
 }
 
 fn credential() -> impl Strategy<Value = CredentialId> {
@@ -53,6 +69,7 @@ fn timer() -> impl Strategy<Value = Timer> {
         (requester(), request()).prop_map(|(requester, id)| Timer::RequestExpiry(requester, id)),
         credential().prop_map(Timer::CredentialExpiry),
         (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
+        run().prop_map(Timer::RunExpiry),
         Just(Timer::RestoredGuards),
         session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
     ]
@@ -81,8 +98,10 @@ fn key() -> impl Strategy<Value = Key> {
         (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
-        (organization(), agent(), session_key())
-            .prop_map(|(org, agent, name)| Key::SessionKeyIndex(org, agent, name)),
+        run().prop_map(Key::Run),
+        run().prop_map(|id| Key::Halt(Scope::Run(id))),
+        session().prop_map(Key::RunIndex),
+        pending_action().prop_map(Key::PendingAction),
         credential().prop_map(Key::Credential),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
@@ -142,11 +161,7 @@ fn encoding_is_stable() {
         (Key::Keys, "0d"),
         (Key::Seal(7), "0e0000000000000007"),
         (
-            Key::SessionKeyIndex(
-                OrganizationId::parse("o").unwrap(),
-                AgentId::parse("a").unwrap(),
-                SessionKey::parse("r").unwrap(),
-            ),
+            Key::Run("org/o/agent/a/run/r".parse().unwrap()),
             "136f0000610000720000",
         ),
         (Key::Credential(CredentialId::parse("k").unwrap()), "146b0000"),

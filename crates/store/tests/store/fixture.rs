@@ -150,6 +150,7 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     guard: None,
                     session_key: None,
                     shared_session: false,
+                    renew_daily: false,
                     software: None,
                 })
             })
@@ -164,6 +165,7 @@ fn sidecar_identity() -> Principal {
         agents: vec![AgentPattern::Prefix(String::new())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -214,6 +216,7 @@ fn register(number: u64) -> Command {
         guard: None,
         session_key: None,
         shared_session: false,
+        renew_daily: false,
         software: None,
     })
 }
@@ -310,6 +313,7 @@ fn operator_identity() -> Principal {
         agents: Vec::new(),
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 
@@ -320,6 +324,7 @@ fn agent_identity() -> Principal {
         agents: vec![AgentPattern::Exact(agent())],
         credential: None,
         signature: None,
+        certificate_keys: None,
     }
 }
 

@@ -57,7 +57,10 @@ pub fn check(
                 agent,
                 guard,
             },
-            Ok(Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_)) | Err(_) => {
+            Ok(
+                Scope::Global | Scope::Organization(_) | Scope::Guard(..) | Scope::Session(_) | Scope::Run(_),
+            )
+            | Err(_) => {
                 return reject("agent", "must be org/ORG/agent/AGENT");
             }
         },

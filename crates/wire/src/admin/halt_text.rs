@@ -8,6 +8,10 @@
 
 use crate::proto::haltgate::admin::v1::{HaltMode, NodeHaltEpoch};
 
+/// Explains what a halt or pause of a single session or run does not cover.
+pub const RUN_STOP_LIMIT: &str = "this also stops later sessions with the same session key, but an agent that uses a new \
+     key, or none, starts a new run that is not stopped";
+
 /// Returns the name of a mode, the state of a scope in that mode, and a description of its effect.
 pub fn describe_mode(mode: HaltMode) -> [&'static str; 3] {
     match mode {

@@ -77,7 +77,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
-            Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for))
+            Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for, request.shared_sessions))
         };
         // This command authorizes a browser key that is derived from `secret`. Anyone can derive
         // the key for an empty secret, so never sign a command that authorizes it.

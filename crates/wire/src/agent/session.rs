@@ -79,6 +79,8 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         labels: labels::counts(labels),
         log_index: *log_index,
         halted_by: text_or_empty(halted_by.as_ref()),
+        session_key: text_or_empty(session.key.as_ref()),
+        paused_by_operator: session.paused_by_operator,
         repeat_counts: HashMap::new(),
         window_counts: HashMap::new(),
         metadata: HashMap::new(),

@@ -22,6 +22,7 @@ jsonschema = pytest.importorskip("jsonschema", reason="needs jsonschema")
 
 EVALUATION_PATH, BATCH_PATH = "/access/v1/evaluation", "/access/v1/evaluations"
 RULES = """
+shared_session = true
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
   { id = "asked", effect = "ask", tools = ["asked"] },

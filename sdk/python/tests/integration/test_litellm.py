@@ -29,7 +29,10 @@ LITELLM = Path(sys.executable).with_name("litellm")
 PAGE = Path(__file__).parents[4] / "docs/integrations/litellm.md"
 pytestmark = pytest.mark.skipif(not LITELLM.exists(), reason="needs LiteLLM's proxy")
 
-RULES = 'rules = [{ id = "denied", effect = "deny", tools = ["denied"] }, { id = "asked", effect = "ask", tools = ["asked"] }]'
+RULES = """
+shared_session = true
+rules = [{ id = "denied", effect = "deny", tools = ["denied"] }, { id = "asked", effect = "ask", tools = ["asked"] }]
+"""
 Message = dict[str, Any]
 
 

@@ -8,7 +8,7 @@ use crate::args::{ApiKey, IssueApiKey, Output};
 use crate::error::CliError;
 use crate::output;
 
-const COLUMNS: &str = "id identity agents issued_at issued_by expires_at";
+const COLUMNS: &str = "id identity agents issued_at issued_by expires_at shared_sessions";
 
 pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
     match command {
@@ -18,12 +18,14 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
                 identity,
                 agents,
                 ttl,
+                shared_sessions,
             } = args;
             let request = admin::CredentialsIssueRequest {
                 request_id: request_id(),
                 identity,
                 agents,
                 ttl_seconds: u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX),
+                shared_sessions,
             };
             let issued = remote.connect()?.call(request).await?;
             let (id, expires_at) = (issued.key_id, output::utc(issued.expires_at_ns));
@@ -58,6 +60,6 @@ pub async fn run(command: ApiKey, output: Output) -> Result<(), CliError> {
 fn row(key: &admin::Credential) -> Value {
     json!({
         "id": key.key_id, "identity": key.identity, "agents": key.agents, "issued_at_ns": key.issued_at_ns,
-        "issued_by": key.issued_by, "expires_at_ns": key.expires_at_ns,
+        "issued_by": key.issued_by, "expires_at_ns": key.expires_at_ns, "shared_sessions": key.shared_sessions,
     })
 }

@@ -197,6 +197,7 @@ impl DevNode {
             identity: format!("org/{ORGANIZATION}/agent/{AGENT}"),
             agents: Vec::new(),
             ttl_seconds: API_KEY_LIFETIME_DAYS * 86_400,
+            shared_sessions: false,
         };
         let issued = remote.call(issue).await?;
         // Replace the agent's environment file. `write_private_file` fails if the file exists.

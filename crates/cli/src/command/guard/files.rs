@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
     if text.trim().is_empty() {
         return Err(GuardFileError::Empty);
     }
-    let config = toml::from_str(text)?;
+    let config = wire::guard_config::file::parse(text)?;
     wire::guard_config::guard(&config)?;
     Ok(config)
 }
@@ -69,6 +69,22 @@ mod tests {
     use decision::{Signal, Signals};
 
     use super::{Preset, parse, presets};
+
+    #[test]
+    fn prod_preset_extends_labels_and_trips_to_the_agent() {
+        let preset = presets(&[Preset::Prod]);
+        for existing in ["", "max_total_calls = 9\n[[tools]]\ntool = \"read\"\n"] {
+            let config = parse(&format!("{existing}{preset}")).unwrap();
+            let guard = wire::guard_config::guard(&config).unwrap();
+            assert_eq!(guard.label_hold, Some(decision::DurationNs::from_secs(86_400)));
+            assert_eq!(guard.latch_scope, machine::LatchScope::Agent);
+        }
+        let error = parse(&format!("latch_scope = \"session\"\n{preset}")).unwrap_err();
+        assert!(
+            error.to_string().starts_with("`latch_scope` is set both"),
+            "{error}"
+        );
+    }
 
     #[test]
     fn content_preset_has_one_rule_per_risk_signal() {

@@ -198,7 +198,7 @@ fn rates_json(
 
 fn read_guard(path: &Path) -> Result<Guard, CliError> {
     let text = input_file::read_text(path)?;
-    let config = toml::from_str(&text).map_err(file_error(path))?;
+    let config = wire::guard_config::file::parse(&text).map_err(file_error(path))?;
     wire::guard_config::guard(&config).map_err(file_error(path))
 }
 

@@ -195,6 +195,7 @@ fn affects(scope: &Scope, ids: &[SessionId], agents: &BTreeSet<(OrganizationId, 
         }
         Scope::Agent(organization, agent) => agents.contains(&(organization.clone(), agent.clone())),
         Scope::Session(id) => ids.contains(id),
+        Scope::Run(run) => agents.contains(&(run.organization.clone(), run.agent.clone())),
     }
 }
 
@@ -356,6 +357,8 @@ mod tests {
             ("org/acme/guard/research", true),
             ("org/acme/agent/bot", true),
             ("session/ses_1", true),
+            ("org/acme/agent/bot/run/job-7", true),
+            ("org/acme/agent/bot-2/run/job-7", false),
             ("org/globex", false),
             ("org/globex/guard/research", false),
             ("org/acme/agent/bot-2", false),

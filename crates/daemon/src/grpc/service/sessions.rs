@@ -11,9 +11,10 @@
 use std::sync::Arc;
 
 use machine::command::SessionAction;
-use machine::{Refusal, query};
+use machine::{Refusal, Scope, query};
 use wire::admin::{self, SessionCommand};
 use wire::agent::session::DetailLevel;
+use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{RpcError, agent};
 
@@ -51,19 +52,47 @@ pub async fn list(
     })
 }
 
+pub async fn list_runs(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsListRunsRequest,
+) -> Result<proto::SessionsListRunsResponse, RpcError> {
+    let scope = admin::owner_scope(&message.scope)?;
+    let page = page(message.page_size, &message.page_token)?;
+    if let Some(scope) = &scope {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
+    }
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| {
+            query::runs(view, &principal, scope.as_ref(), message.labeled, page)
+        })
+        .await?;
+    Ok(proto::SessionsListRunsResponse {
+        runs: listed.map_items(admin::run::to_proto),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
+        log_index,
+    })
+}
+
 pub async fn get(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::SessionsGetRequest,
 ) -> Result<proto::SessionsGetResponse, RpcError> {
-    let id = agent::session_id(&message.session_id)?;
+    let scope = admin::run::session_or_run(&message.session_id)?;
+    // The scope of a run names its organization, so access can be checked before the lookup.
+    if let Scope::Run(_) = &scope {
+        state.admission.check_role(ctx, rbac::scope_target(&scope))?;
+    }
     let (found, log_index) = state
         .cluster
-        .read_at(ctx, |view, index| query::session_view(view, &id, index))
+        .read_at(ctx, |view, index| query::session_or_run_view(view, &scope, index))
         .await?;
     let found = found.ok_or(Refusal::SessionNotFound)?;
     if !ctx.principal().may_access(&found.session.organization) {
-        return Err(state.admission.deny_foreign_session(ctx, &id));
+        return Err(state.admission.deny_foreign_session(ctx, &found.id));
     }
     Ok(proto::SessionsGetResponse {
         session: Some(wire::agent::session::state(&found, DetailLevel::Full)),

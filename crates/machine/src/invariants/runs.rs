@@ -1,0 +1,120 @@
+//! Invariants of runs and of pending actions.
+//!
+//! A run consists of all sessions that an agent opens with the same session key. A pending action
+//! is something that a user has done and that revoking the user would cancel.
+
+use decision::SessionId;
+
+use super::Check;
+use crate::row::{Key, PendingAction, Row, Run, Session, Timer};
+use crate::scope::{RunId, Scope};
+
+impl<'a> Check<'a> {
+    fn find_run(&self, id: &RunId) -> Option<&'a Run> {
+        match self.rows.get(&Key::Run(id.clone())) {
+            Some(Row::Run(run)) => Some(run),
+            _ => None,
+        }
+    }
+
+    /// Checks the rows that belong to runs, and adds the runs to the recomputed scope states.
+    pub(super) fn runs(&mut self) {
+        for (key, row) in self.rows {
+            let is_valid = match (key, row) {
+                (Key::Run(id), Row::Run(run)) => self.run(id, run),
+                (Key::RunIndex(session), Row::RunId(id)) => {
+                    let run = self.find_run(id);
+                    run.is_some_and(|run| run.session_ids().contains(session))
+                }
+                (Key::Timer(at, Timer::RunExpiry(id)), _) => {
+                    self.find_run(id).is_some_and(|run| run.expires_at == Some(*at))
+                }
+                (Key::Halt(Scope::Run(id)), _) => self.find_run(id).is_some(),
+                (Key::Session(id), Row::Session(session)) => self.agrees_with_run(id, session),
+                _ => true,
+            };
+            self.require(is_valid, || format!("{key:?} is inconsistent with its run"));
+        }
+    }
+
+    /// Returns whether a run agrees with its halt, its session, its timer and its index entries.
+    fn run(&mut self, id: &RunId, run: &Run) -> bool {
+        let agent = self.scope_states.entry(id.agent_scope()).or_default();
+        agent.stopped_runs = agent.stopped_runs.saturating_add(run.is_stopped().into());
+        agent.labeled_runs = agent.labeled_runs.saturating_add(run.labels.is_some().into());
+        let halt = self.rows.get(&Key::Halt(Scope::Run(id.clone())));
+        let session = run
+            .session
+            .as_ref()
+            .and_then(|session| self.find_session(session));
+        let has_timer = |at| {
+            self.rows
+                .contains_key(&Key::Timer(at, Timer::RunExpiry(id.clone())))
+        };
+        let is_indexed = |session: &SessionId| matches!(self.rows.get(&Key::RunIndex(session.clone())), Some(Row::RunId(found)) if found == id);
+        run.halt.is_some() == matches!(halt, Some(Row::Halt(halt)) if halt.engaged)
+            && run.is_open == session.is_some_and(|session| session.ended_at.is_none())
+            && run.expires_at.is_some() == run.retention().is_some()
+            && run.expires_at.is_none_or(has_timer)
+            && run.session_ids().into_iter().all(is_indexed)
+    }
+
+    /// Returns whether an open session is its run's latest one, and has the run's pause and trip.
+    fn agrees_with_run(&self, id: &SessionId, session: &Session) -> bool {
+        let Some(run) = session.run_id().filter(|_| session.ended_at.is_none()) else {
+            return true;
+        };
+        self.find_run(&run).is_some_and(|run| {
+            run.session.as_ref() == Some(id)
+                && run.pause.is_some() == session.paused_by_operator
+                && (run.trip.is_none() || session.trip.is_some())
+                && run.labels.is_none()
+        })
+    }
+
+    /// Checks that the table of pending actions lists exactly the granted approvals, the first
+    /// requests under the two-person rule and the console sessions.
+    pub(super) fn pending_actions(&mut self) {
+        for (key, row) in self.rows {
+            let (action, is_pending) = match (key, row) {
+                (Key::Approval(id), Row::Approval(approval)) => {
+                    (PendingAction::Approval(id.clone()), approval.status.is_granted())
+                }
+                (Key::Halt(scope), Row::Halt(halt)) => (
+                    PendingAction::Release(scope.clone()),
+                    halt.release_requested.is_some(),
+                ),
+                (Key::Revoked(key), Row::Revoked(revoked)) => (
+                    PendingAction::Reinstatement(key.clone()),
+                    revoked.reinstate_requested.is_some(),
+                ),
+                (Key::Credential(id), Row::Credential(credential)) => (
+                    PendingAction::ConsoleSession(id.clone()),
+                    credential.console.is_some(),
+                ),
+                (Key::PendingAction(action), _) => {
+                    let exists = self.rows.contains_key(&subject(action));
+                    self.require(exists, || {
+                        format!("{action:?} refers to a row that does not exist")
+                    });
+                    continue;
+                }
+                _ => continue,
+            };
+            let is_listed = self.rows.contains_key(&Key::PendingAction(action));
+            self.require(is_listed == is_pending, || {
+                format!("{key:?} and the table of pending actions disagree")
+            });
+        }
+    }
+}
+
+/// Returns the key of the row that a pending action refers to.
+fn subject(action: &PendingAction) -> Key {
+    match action.clone() {
+        PendingAction::Approval(id) => Key::Approval(id),
+        PendingAction::Release(scope) => Key::Halt(scope),
+        PendingAction::Reinstatement(key) => Key::Revoked(key),
+        PendingAction::ConsoleSession(id) => Key::Credential(id),
+    }
+}

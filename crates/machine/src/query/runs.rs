@@ -1,0 +1,88 @@
+//! Queries for runs, which outlive their sessions.
+//!
+//! A run consists of all sessions that an agent opens with the same session key. It is stopped if
+//! it has a halt, an operator's pause or a tripped circuit breaker.
+
+use std::ops::ControlFlow;
+
+use decision::SessionId;
+
+use super::{List, Listed, Page, SessionView, build_view, scan};
+use crate::principal::Principal;
+use crate::row::{Fault, Key, Read as _, Row, Rows, Run, Session};
+use crate::scope::{RunId, Scope};
+
+/// Lists the stopped runs of an organization or agent, or all that the caller may access. If
+/// `labeled` is set, idle runs with labels are included.
+pub fn runs<R: Rows>(
+    rows: &R,
+    by: &Principal,
+    scope: Option<&Scope>,
+    labeled: bool,
+    page: Page<RunId>,
+) -> Result<Listed<(RunId, Run), RunId>, Fault> {
+    let organization = scope.and_then(Scope::organization).or(by.organization.as_ref());
+    let agent = match scope {
+        Some(Scope::Agent(_, agent)) => Some(agent),
+        _ => None,
+    };
+    let (first, last) = RunId::range(organization, agent);
+    // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
+    let first = page.after.iter().cloned().fold(first, RunId::max);
+    let mut list = List::new(page.limit);
+    scan(rows, Key::Run(first), &Key::Run(last), |key, row| {
+        let (Key::Run(id), Row::Run(run)) = (key, row) else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        let wanted = by.may_access(&id.organization)
+            && page.after.as_ref() != Some(&id)
+            && (run.is_stopped() || labeled && run.labels.is_some());
+        Ok(list.push(wanted.then(|| (id.clone(), *run)), id))
+    })?;
+    Ok(list.listed())
+}
+
+/// Reads a session, or the latest session of a run. If the session has been deleted but its run is
+/// still known, the result is an ended session with the run's stops and labels.
+pub fn session_or_run_view<R: Rows>(
+    rows: &R,
+    scope: &Scope,
+    log_index: u64,
+) -> Result<Option<SessionView>, Fault> {
+    let id = match scope {
+        Scope::Session(id) => Some(id.clone()),
+        Scope::Run(run) => rows.get::<Run>(run)?.and_then(|run| run.session),
+        Scope::Global | Scope::Organization(_) | Scope::Agent(..) | Scope::Guard(..) => None,
+    };
+    let Some(id) = id else { return Ok(None) };
+    let session = match rows.session(&id)? {
+        Some(session) => Some(session),
+        None => deleted_session(rows, &id)?,
+    };
+    session
+        .map(|session| build_view(rows, id, session, log_index))
+        .transpose()
+}
+
+fn deleted_session<R: Rows>(rows: &R, id: &SessionId) -> Result<Option<Session>, Fault> {
+    let Some(run_id) = rows.get::<RunId>(id)? else {
+        return Ok(None);
+    };
+    Ok(rows.get::<Run>(&run_id)?.map(|run| run.deleted_session(&run_id)))
+}
+
+/// Gives an ended session the current pause, trip and labels of its run, because those are what an
+/// operator changes by naming that session.
+pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<Session, Fault> {
+    if let Some(id) = session.run_id().filter(|_| session.ended_at.is_some())
+        && let Some(run) = rows.get::<Run>(&id)?
+    {
+        session.paused_by_operator = run.pause.is_some();
+        session.trip = run.trip.or(session.trip);
+        session.labels = match run.session.filter(|_| run.is_open) {
+            Some(open) => rows.session(&open)?.and_then(|open| open.labels),
+            None => run.labels,
+        };
+    }
+    Ok(session)
+}

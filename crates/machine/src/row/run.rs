@@ -1,0 +1,134 @@
+//! Runs, which carry stops and labels from one session to the next (section 14 of the
+//! specification).
+//!
+//! A run consists of all sessions that an agent opens with the same session key. At most one of
+//! them is open at a time. An agent can end its session whenever it likes, so anything that must
+//! restrain it is stored with the run: a halt, an operator's pause, a tripped circuit breaker and
+//! the labels. The first three are called stops.
+//!
+//! The open session has a copy of the pause and the trip, and owns the labels, so that deciding a
+//! call does not need to read the run's row.
+
+use std::collections::BTreeSet;
+
+use decision::{DurationNs, Labels, SessionId, Timestamp};
+
+use crate::row::session::{Session, SessionStatus, Trip};
+use crate::scope::RunId;
+
+/// How long a run without stops or labels is remembered after its session has ended. During this
+/// time, an operator can still stop the run through the ID of that session.
+pub const RUN_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
+/// How long the labels of a run are retained after its session has ended. The labels of a stopped
+/// run do not expire.
+pub const RUN_LABEL_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);
+/// The number of stopped runs at which an agent cannot start new runs, if its guard sets no limit.
+pub const DEFAULT_MAX_STOPPED_RUNS: u32 = 10_000;
+/// The number of idle runs with labels at which an agent cannot start new runs, if its guard sets
+/// no limit.
+pub const DEFAULT_MAX_LABELED_RUNS: u32 = 250_000;
+/// The number of earlier session IDs that a run remembers. Half of them are its first sessions, and
+/// half are its latest ones.
+const EARLIER_SESSIONS_MAX: usize = 8;
+
+decision::stored! {
+    /// The state that outlives the sessions of one run.
+    #[derive(Default)]
+    pub struct Run {
+        /// The latest session, whose row may have been deleted. It is `None` if the run was halted
+        /// by its key before it had a session.
+        0 session: Option<SessionId>,
+        /// Whether the latest session is open.
+        1 is_open: bool,
+        /// The log time at which a session of the run last opened or ended.
+        2 changed_at: Timestamp,
+        /// The log time at which this row is deleted. It is `None` while the run is open or
+        /// stopped.
+        3 expires_at: Option<Timestamp>,
+        /// The IDs of some earlier sessions, by which an operator can still address the run.
+        4 earlier_sessions: Vec<SessionId>,
+        /// The scope with which the run's halt was first engaged, if the halt is in effect. The
+        /// halt itself is stored under [`Scope::Run`](crate::Scope::Run).
+        5 halt: Option<RunHalt>,
+        /// The operator's pause, if there is one.
+        6 pause: Option<RunPause>,
+        /// The trip of the circuit breaker, if there is one. Its `origin` is always set.
+        7 trip: Option<Trip>,
+        /// The labels, while no session is open.
+        8 labels: Option<Labels>,
+    }
+
+    /// Records that the kill switch is engaged for a run.
+    pub struct RunHalt {
+        /// The session that the operator named, or `None` if the operator named the run.
+        0 session: Option<SessionId>,
+    }
+
+    /// An operator's pause of a run.
+    pub struct RunPause {
+        /// The session that the operator named.
+        0 session: SessionId,
+        /// The cluster operator who paused the run. If this is set, a tenant cannot resume it.
+        1 cluster_operator: Option<String>,
+    }
+}
+
+impl Run {
+    /// Returns whether the run has a halt, a pause or a tripped circuit breaker.
+    pub fn is_stopped(&self) -> bool {
+        self.halt.is_some() || self.pause.is_some() || self.trip.is_some()
+    }
+
+    /// Returns how long the row is retained, or `None` if it must not expire.
+    pub fn retention(&self) -> Option<DurationNs> {
+        match self.labels {
+            _ if self.is_open || self.is_stopped() => None,
+            Some(_) => Some(RUN_LABEL_RETENTION),
+            None => Some(RUN_RETENTION),
+        }
+    }
+
+    /// Returns the session IDs that identify the run even after their rows have been deleted. They
+    /// always include the ID under which each stop was made, however many sessions have followed.
+    pub fn session_ids(&self) -> BTreeSet<&SessionId> {
+        let halted = self.halt.as_ref().and_then(|halt| halt.session.as_ref());
+        let paused = self.pause.as_ref().map(|pause| &pause.session);
+        let tripped = self.trip.as_ref().and_then(|trip| trip.origin.as_ref());
+        let named = [self.session.as_ref(), halted, paused, tripped];
+        named
+            .into_iter()
+            .flatten()
+            .chain(&self.earlier_sessions)
+            .collect()
+    }
+
+    /// Makes a new session the run's latest one.
+    pub(crate) fn advance(&mut self, session: SessionId) {
+        if self.earlier_sessions.len() >= EARLIER_SESSIONS_MAX {
+            self.earlier_sessions.remove(EARLIER_SESSIONS_MAX / 2);
+        }
+        self.earlier_sessions.extend(self.session.replace(session));
+    }
+
+    /// Returns an ended session that stands in for a session of this run that has been deleted.
+    pub(crate) fn deleted_session(&self, id: &RunId) -> Session {
+        let (organization, agent) = (id.organization.clone(), id.agent.clone());
+        Session {
+            status: SessionStatus::Terminated,
+            ended_at: Some(self.changed_at),
+            key: Some(id.key.clone()),
+            ..Session::new(organization, agent, Default::default(), self.changed_at)
+        }
+    }
+}
+
+impl Session {
+    /// Returns the run that the session belongs to, or `None` if it has no session key.
+    pub fn run_id(&self) -> Option<RunId> {
+        Some(RunId {
+            organization: self.organization.clone(),
+            agent: self.agent.clone(),
+            key: self.key.clone()?,
+        })
+    }
+}

@@ -1,0 +1,77 @@
+//! Finds the session that a registration continues, and decides whether a new session is shared.
+//!
+//! Both the Register command and the read-only lookup that precedes it use these functions, so that
+//! they always agree. A shared session represents many runs, so loop detection does not apply to
+//! it.
+
+use decision::{DurationNs, SessionId, Timestamp};
+
+use crate::command::Register;
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::session::SharedBy;
+use crate::row::{Credential, Fault, Read as _, Rows, Run, Session};
+use crate::scope::RunId;
+
+const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
+
+/// Returns the session that the request's session key refers to. That is the open session of the
+/// run, or a session that an operator has terminated and whose calls must be denied.
+pub(crate) fn by_key(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    now: Timestamp,
+) -> Result<Option<(SessionId, Session)>, Fault> {
+    let Some(key) = register.session_key.clone() else {
+        return Ok(None);
+    };
+    let run = RunId {
+        organization: register.organization.clone(),
+        agent: register.agent.clone(),
+        key,
+    };
+    let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
+        return Ok(None);
+    };
+    let has_key = |session: &Session| {
+        session.ended_at.is_none() || session.blocks_key && !session.is_past_retention(now)
+    };
+    Ok(rows.session(&id)?.filter(has_key).map(|session| (id, session)))
+}
+
+/// Returns whether a registration with `renew_daily` replaces the open session of its run. It does
+/// so on a new UTC day, and also as soon as a shared session has been permitted.
+pub(crate) fn needs_renewal(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    session: &Session,
+    now: Timestamp,
+) -> Result<bool, Fault> {
+    if !register.renew_daily || session.ended_at.is_some() {
+        return Ok(false);
+    }
+    let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());
+    if day(session.opened_at) < day(now) {
+        return Ok(true);
+    }
+    let path = GuardPath::for_session(rows, session)?;
+    Ok(!path.is_shared() && shared_by(rows, register, &path)?.is_some())
+}
+
+/// Returns what permits the shared session that a registration asks for. Returns `None` if it asks
+/// for none, if nothing permits it, or if a guard forbids it.
+pub(crate) fn shared_by(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+    path: &GuardPath,
+) -> Result<Option<SharedBy>, Fault> {
+    let setting = path.effective().shared_session;
+    if !register.shared_session || setting == Some(false) {
+        return Ok(None);
+    }
+    if let Some(id) = &register.by.credential
+        && rows.get::<Credential>(id)?.is_some_and(|key| key.shared_sessions)
+    {
+        return Ok(Some(SharedBy::ApiKey));
+    }
+    Ok(setting.map(|_| SharedBy::Guard))
+}
