@@ -313,6 +313,7 @@ async fn agent(mut client: Client) -> SimResult {
             approval: None,
             numbers: Vec::new(),
             rules: None,
+            subagent: None,
             follow_approval: false,
             attempt: None,
             model: None,

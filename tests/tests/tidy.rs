@@ -22,12 +22,12 @@ use source_file_helpers::{
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
 const LAYERS: [(&str, &[&str]); 16] = [
-    // `decision` and `machine` use `conformance` only in their tests.
+    // `decision` and `wire` use `conformance` only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
     ("audit", &["decision"]),
-    ("machine", &["audit", "decision", "conformance"]),
-    ("wire", &["machine", "audit", "decision"]),
+    ("machine", &["audit", "decision"]),
+    ("wire", &["machine", "audit", "decision", "conformance"]),
     ("store", &["wire", "machine", "audit", "decision"]),
     ("cluster", &["store", "wire", "machine", "audit", "decision"]),
     ("outbound", &[]),

@@ -304,7 +304,7 @@ fn client_waits_for_approval_and_runs_modified_call() {
             );
             let denied = guarded.run(pay(5), echo_tool).await;
             assert!(
-                matches!(&denied, Err(RunError::Denied { reason }) if reason == "hitl_transition:reject"),
+                matches!(&denied, Err(RunError::Denied { reason, .. }) if reason == "hitl_transition:reject"),
                 "{denied:?}"
             );
         });

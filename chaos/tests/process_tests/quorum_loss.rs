@@ -73,7 +73,7 @@ async fn node_without_quorum_fails_fast_and_trips_no_breaker() {
             })
             .await;
         match result {
-            Err(RunError::Denied { reason }) => assert_eq!(reason, UNAVAILABLE),
+            Err(RunError::Denied { reason, .. }) => assert_eq!(reason, UNAVAILABLE),
             other => panic!("{other:?}"),
         }
         for node in (0..3).filter(|node| *node != survivor) {

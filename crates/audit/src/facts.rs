@@ -69,6 +69,8 @@ pub struct CallMetadata<'f> {
     pub level: u32,
     /// The first meter (a usage limit per period) that the call would exceed, with its usage.
     pub exceeded_meter: Option<&'f str>,
+    /// The subagent that the agent named for the call.
+    pub subagent: Option<&'f str>,
 }
 
 /// The resource usage of a call, as recorded in its settlement.
@@ -199,7 +201,7 @@ macro_rules! maps {
 maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
-        16 exceeded_meter,
+        16 exceeded_meter, 80 subagent,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {

@@ -142,6 +142,7 @@ impl Message {
             "tool_name": tool.as_str(),
             "estimated_cost_usd": approval.estimate.to_string(),
             "reason": approval.reason.code(),
+            "rule_message": approval.rule_message(),
             "params_sha256": approval.digest.map(|digest| digest.to_string()),
             "requested_by": approval.requested_by,
             "expires_at": format_time(approval.expires_at),

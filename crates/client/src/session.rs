@@ -69,6 +69,7 @@ pub struct Call {
     secret_params: Vec<String>,
     estimate: Option<NanoUsd>,
     approval_timeout: Option<Duration>,
+    subagent: String,
 }
 
 impl Call {
@@ -80,6 +81,7 @@ impl Call {
             secret_params: Vec::new(),
             estimate: None,
             approval_timeout: None,
+            subagent: String::new(),
         }
     }
 
@@ -101,6 +103,16 @@ impl Call {
         }
     }
 
+    /// Names the subagent that makes the call. Repeats and loops are detected separately for each
+    /// subagent.
+    #[must_use]
+    pub fn subagent(self, name: impl Into<String>) -> Self {
+        Self {
+            subagent: name.into(),
+            ..self
+        }
+    }
+
     /// Sets the estimated cost. Without an estimate, the guard's default applies.
     #[must_use]
     pub fn estimated(self, cost: NanoUsd) -> Self {
@@ -116,9 +128,10 @@ impl Call {
 #[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum RunError<E> {
     /// The tool did not run. `reason` is the cluster's denial reason, [`UNAVAILABLE`] if no node
-    /// responded, or the lowercase error code if a node rejected the request.
+    /// responded, or the lowercase error code if a node rejected the request. `message` explains
+    /// the denial, and includes the `message` of the policy rule that caused it.
     #[error("denied: {reason}")]
-    Denied { reason: String },
+    Denied { reason: String, message: String },
     /// The tool did not run because the call requires approval for the given `reason`. The approval
     /// request `approval_id` is pending; retry the same call later.
     #[error("approval required: {reason}")]
@@ -136,7 +149,9 @@ impl<E> RunError<E> {
     /// Returns the reason string, or `None` if the error came from the tool itself.
     pub fn reason(&self) -> Option<&str> {
         match self {
-            Self::Denied { reason } | Self::Hitl { reason, .. } | Self::Aborted { reason } => Some(reason),
+            Self::Denied { reason, .. } | Self::Hitl { reason, .. } | Self::Aborted { reason } => {
+                Some(reason)
+            }
             Self::Tool(_) => None,
         }
     }
@@ -223,6 +238,7 @@ impl GuardedSession {
                 session_id: self.session_id.clone(),
                 call_number: self.next_number(0),
                 tool_name: call.tool,
+                subagent: call.subagent,
                 params_json: call.params.to_string().into_bytes(),
                 secret_params: call.secret_params,
                 estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
@@ -281,6 +297,7 @@ impl GuardedSession {
             let response = self.client.pre_exec(prepared.request.clone()).await;
             let response = response.map_err(|status| RunError::Denied {
                 reason: local_reason(&status),
+                message: status.message().to_owned(),
             })?;
             let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
             match (verdict, approval_timeout) {
@@ -295,7 +312,10 @@ impl GuardedSession {
                 }
                 (sp::Verdict::Hitl, None) => return Err(RunError::Hitl { reason, approval_id }),
                 // Fail closed if the verdict is missing.
-                (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => return Err(RunError::Denied { reason }),
+                (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => {
+                    let message = response.human_readable_reason;
+                    return Err(RunError::Denied { reason, message });
+                }
             }
         }
     }
@@ -314,8 +334,9 @@ impl GuardedSession {
             && let Some(successor) = decision.successor
         {
             prepared.params =
-                serde_json::from_slice(&successor.params_json).map_err(|_| RunError::Denied {
+                serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
                     reason: UNAVAILABLE.to_owned(),
+                    message: format!("The approver's parameters are not valid JSON: {error}"),
                 })?;
             prepared.request.call_number = self.next_number(successor.call_number);
             prepared.request.params_json = successor.params_json;

@@ -104,6 +104,28 @@ impl Signals {
         Signal::MailInside,
     ]);
 
+    /// The signals that report an inconclusive inspection.
+    pub const UNRESOLVED: Self = Self::from_slice(&[
+        Signal::ShellUnresolved,
+        Signal::SqlUnresolved,
+        Signal::PathUnresolved,
+        Signal::UrlUnresolved,
+        Signal::MailUnresolved,
+    ]);
+
+    /// Returns the risks that the inconclusive inspections in this set may have missed. For
+    /// `mail.unresolved`, these are all `mail.*` signals except the proof and that signal itself.
+    #[must_use]
+    pub fn possible_risks(self) -> Self {
+        let inspector = |signal: Signal| signal.as_str().split('.').next();
+        let risks_of = |unresolved: Signal| {
+            let all = Signal::ALL.iter().copied();
+            all.filter(move |signal| inspector(*signal) == inspector(unresolved))
+        };
+        let signals: Self = (self & Self::UNRESOLVED).iter().flat_map(risks_of).collect();
+        signals - Self::PROOFS - Self::UNRESOLVED
+    }
+
     /// Creates a set that contains the given signals.
     pub const fn from_slice(signals: &[Signal]) -> Self {
         match signals {

@@ -9,6 +9,11 @@
 //! Policy rules can only restrict. Every rule is evaluated, no rule overrides another, and a rule
 //! that cannot be evaluated denies the call (it fails closed).
 //!
+//! An inspector that cannot analyze an argument reports only that it is *unresolved*, so a rule on
+//! one of its risks does not match. The call must not run unchecked either, because an agent could
+//! then hide any risk in an unusual syntax. Such a rule requires approval instead. It has none of
+//! its other effects, because the risk has not been shown.
+//!
 //! Evaluation has two phases, because arguments are never written to the Raft log:
 //!
 //! 1. The node that receives the call evaluates the *call conditions*: tools, tags, signals,
@@ -52,6 +57,8 @@ pub const TOOLS_MAX: usize = 64;
 pub const TAGS_MAX: usize = 16;
 /// The maximum number of risk points that a rule can assign.
 pub const POINTS_MAX: u32 = 100;
+/// The maximum length of a rule's message, in bytes.
+pub const RULE_MESSAGE_MAX: usize = 512;
 
 /// Evaluates rules whose only conditions are tools, tags and predicates.
 pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
@@ -67,6 +74,8 @@ crate::stored! {
         0 matching: u64,
         /// The rules that could not be evaluated.
         1 unevaluable: u64,
+        /// The deny and ask rules that might match if an unresolved inspection had succeeded.
+        2 unresolved: u64,
     }
 }
 
@@ -86,20 +95,36 @@ impl Hits {
                 None => hits.unevaluable |= bit,
             }
         }
+        let risks = context.signals.possible_risks();
+        if risks != Signals::NONE {
+            for (bit, rule) in selected(rules, !(hits.matching | hits.unevaluable)) {
+                if rule.may_match_risks(risks, call, context, fuel) {
+                    hits.unresolved |= bit;
+                }
+            }
+        }
         hits
+    }
+
+    /// Adds the results of another evaluation of the same rules.
+    pub fn merge(&mut self, other: Hits) {
+        self.matching |= other.matching;
+        self.unevaluable |= other.unevaluable;
+        self.unresolved = (self.unresolved | other.unresolved) & !self.matching;
     }
 
     /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
     pub fn filter_by_state(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
         let is_met = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.is_met(tool, labels));
-        let remaining: u64 = selected(rules, self.matching | self.unevaluable)
+        let remaining: u64 = selected(rules, self.matching | self.unevaluable | self.unresolved)
             .filter(|(_, rule)| is_met(rule))
             .map(|(bit, _)| bit)
             .sum();
         Self {
             matching: self.matching & remaining,
             unevaluable: self.unevaluable & remaining,
+            unresolved: self.unresolved & remaining,
         }
     }
 
@@ -113,6 +138,11 @@ impl Hits {
         selected(rules, self.unevaluable).map(|(_, rule)| rule)
     }
 
+    /// Returns the rules that require approval because an inspection is unresolved.
+    pub fn unresolved_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        selected(rules, self.unresolved).map(|(_, rule)| rule)
+    }
+
     /// Combines the effects of the rules.
     ///
     /// A rule that could not be evaluated denies the call with `policy:error`. If the request has
@@ -124,10 +154,17 @@ impl Hits {
                 matched.apply_effect(rule);
             }
             match (self.unevaluable & bit != 0, has_params) {
-                (true, true) => matched.deny(RuleId::error(), false),
+                (true, true) => {
+                    matched.deny(RuleId::error(), false);
+                    matched.unevaluable_rule.get_or_insert_with(|| rule.id.clone());
+                }
                 (true, false) => matched.params_needed = true,
                 (false, _) => {}
             }
+        }
+        // A rule that matched is a better reason for an approval than one that might match.
+        if let Some(rule) = self.unresolved_rules(rules).next() {
+            matched.approval_rule.get_or_insert_with(|| rule.id.clone());
         }
         matched
     }
@@ -155,6 +192,8 @@ crate::stored! {
         /// Whether a rule needs arguments that the request does not contain. Such a call is denied
         /// with `policy_violation:params_required`.
         3 params_needed: bool,
+        /// The first rule that could not be evaluated, which denies the call with `policy:error`.
+        4 unevaluable_rule: Option<RuleId>,
     }
 
     /// A denial by a policy rule.
@@ -220,6 +259,10 @@ crate::stored! {
         9 points: Option<u32>,
         /// A risk level. The highest level is recorded but does not affect the verdict.
         10 level: Option<u32>,
+        /// The author's explanation for the model and the approver.
+        11 message: Option<String>,
+        /// If `Some(true)`, an unresolved inspection does not make the rule require approval.
+        12 ignore_unresolved: Option<bool>,
     }
 
     /// A condition on one of the call's tags. The caller supplies the tags, and they are not
@@ -267,6 +310,8 @@ impl Rule {
             labels: None,
             points: None,
             level: None,
+            message: None,
+            ignore_unresolved: None,
         }
     }
 
@@ -297,6 +342,36 @@ impl Rule {
             .iter()
             .flat_map(|given| &given.labels)
             .map(|test| &test.label)
+    }
+
+    /// Returns whether the rule denies a call or requires approval for it.
+    fn stops_calls(&self) -> bool {
+        matches!(self.effect, Effect::Deny { .. } | Effect::Ask)
+    }
+
+    /// Returns whether the rule could stop the call if the call also had some of these risks.
+    fn may_match_risks(
+        &self,
+        risks: Signals,
+        call: &CallInput<'_>,
+        context: &CallContext<'_>,
+        fuel: &mut Fuel,
+    ) -> bool {
+        if !self.stops_calls() || self.ignore_unresolved == Some(true) {
+            return false;
+        }
+        let mut may_match = |assumed: Signals| {
+            let signals = context.signals | assumed;
+            self.call_conditions_met(call, &CallContext { signals, ..*context }, fuel) != Some(false)
+        };
+        // An expression can require or exclude risks other than those in the rule's patterns, so
+        // try both with and without them.
+        let listed = self.matching_signals(risks);
+        let reads_signals = self
+            .expr
+            .as_ref()
+            .is_some_and(|expr| expr.text.contains("signals"));
+        listed != Signals::NONE && may_match(listed) || reads_signals && may_match(risks)
     }
 
     /// Returns whether the call conditions are met, or `None` if they cannot be evaluated.
@@ -369,6 +444,21 @@ impl Rule {
         }
         if self.level > Some(LEVEL_MAX) {
             return invalid("level", "must be at most 16");
+        }
+        if self
+            .message
+            .as_ref()
+            .is_some_and(|message| message.len() > RULE_MESSAGE_MAX)
+        {
+            return invalid("message", "must be at most 512 bytes");
+        }
+        for (field, is_set) in [
+            ("message", self.message.is_some()),
+            ("ignore_unresolved", self.ignore_unresolved.is_some()),
+        ] {
+            if is_set && !self.stops_calls() {
+                return invalid(field, "is valid only when `effect` is `deny` or `ask`");
+            }
         }
         let matches_no_signal =
             |pattern: &Pattern| !Signal::ALL.iter().any(|signal| pattern.matches(signal.as_str()));

@@ -13,7 +13,7 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 
 use crate::inspector_signal::{Signal, Signals};
-use crate::value::id::Keyword;
+use crate::value::id::{Keyword, RuleId};
 
 /// The maximum number of distinct labels that are tracked individually.
 pub const LABELS_MAX: usize = 32;
@@ -80,24 +80,45 @@ impl fmt::Display for Labels {
 }
 
 crate::stored! {
-    /// The signals and labels that explain a verdict to users and models.
+    /// The facts that explain a verdict to users and models.
     #[derive(Default)]
     pub struct Findings {
         /// The signals that inspectors found in the call.
         0 signals: Signals,
         /// The labels of the session.
         1 labels: Labels,
+        /// The message of the policy rule that decided the verdict.
+        2 message: Option<String>,
+        /// Set if a policy rule decided the verdict although it is not known to match.
+        3 inconclusive: Option<Inconclusive>,
+    }
+
+    /// A policy rule that stopped a call because its conditions could not be decided.
+    pub enum Inconclusive {
+        /// The rule could not be evaluated, so the call is denied.
+        0 Unevaluable(RuleId),
+        /// The rule tests a risk whose inspection is unresolved, so the call requires approval.
+        1 Unresolved(RuleId),
     }
 }
 
 impl Findings {
-    /// Returns `None` if there are no signals and no labels.
+    /// Returns `None` if there are no findings.
     pub fn if_any(self) -> Option<Self> {
         (self != Self::default()).then_some(self)
     }
+
+    /// Explains a verdict. `generic` is the explanation of its reason, which is used unless the
+    /// findings say more about the rule.
+    pub fn explain(&self, generic: &str) -> String {
+        match (&self.message, &self.inconclusive) {
+            (None, None) => format!("{generic} {self}"),
+            _ => self.to_string(),
+        }
+    }
 }
 
-/// Formats one sentence for each signal and each label.
+/// Formats what is known about the rule, and then one sentence for each signal and each label.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |signal: Signal| format!("The call {} ({signal}).", signal.text());
@@ -106,6 +127,19 @@ impl fmt::Display for Findings {
             1 => format!("The session is labeled {label}."),
             _ => format!("The session is labeled {label} ({count} times)."),
         });
-        f.write_str(&signals.chain(labels).collect::<Vec<_>>().join(" "))
+        let inconclusive = self.inconclusive.iter().map(|inconclusive| match inconclusive {
+            Inconclusive::Unevaluable(rule) => format!(
+                "The policy rule {rule} could not be evaluated, because an argument is missing, has the wrong \
+                 type or is too large to analyze."
+            ),
+            Inconclusive::Unresolved(rule) => {
+                format!("The policy rule {rule} may apply, but the arguments cannot be analyzed completely.")
+            }
+        });
+        let sentences = inconclusive
+            .chain(self.message.clone())
+            .chain(signals)
+            .chain(labels);
+        f.write_str(&sentences.collect::<Vec<_>>().join(" "))
     }
 }

@@ -90,6 +90,8 @@ struct ToolCall {
     session: SessionChoice,
     /// The agent ID. It is usually empty, because the API key identifies the agent.
     agent: String,
+    /// The subagent that makes the call, or an empty string.
+    subagent: String,
     framework: &'static str,
     request_id: String,
     tool: String,
@@ -133,6 +135,7 @@ async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> R
         tool_name: tool_call.tool,
         params_json: tool_call.params,
         follow_approval: true,
+        subagent: tool_call.subagent,
         ..proto::PreExecRequest::default()
     };
     if !shared_session {

@@ -17,7 +17,7 @@ use decision::{
 use crate::command::{Execution, Params, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
 use crate::step::counters_and_breaker::{
-    count_allowed_call, record_loop_denial, record_outcome, warnings_exhausted,
+    record_loop_denial, record_outcome, remember_call, warnings_exhausted,
 };
 use crate::step::facts::behavior_facts;
 
@@ -70,20 +70,22 @@ impl<'g> BreakerSimulator<'g> {
             approval: None,
             numbers: Vec::new(),
             rules: None,
+            subagent: None,
             follow_approval: false,
             attempt: None,
             model: None,
             tokens: None,
         };
-        let decision = decide(&behavior_facts(&self.session, self.guard, &call));
+        let history = &mut self.session.histories.main;
+        let decision = decide(&behavior_facts(history, self.guard, &call));
         match decision.rule {
             // A repeated call trips at once, whereas the first few loop denials are only warnings.
             Rule::R6 => self.tripped = true,
             Rule::Q6 => {
-                record_loop_denial(&mut self.session, &call, self.guard, &decision.reason);
-                self.tripped = warnings_exhausted(&self.session, self.guard);
+                record_loop_denial(history, &call, self.guard, &decision.reason);
+                self.tripped = warnings_exhausted(history, self.guard);
             }
-            _ => count_allowed_call(&mut self.session, &call, self.guard, Timestamp::ZERO),
+            _ => remember_call(history, &call, &self.guard.breakers),
         }
         let reasons = [decision.reason].into_iter().chain(decision.also);
         reasons

@@ -261,6 +261,8 @@ decision::stored! {
         12 rules: Option<RuleFacts>,
         /// The caller's token for this attempt to execute the call.
         13 attempt: Option<AttemptToken>,
+        /// The subagent that makes the call. Repeats and loops are detected separately for each.
+        14 subagent: Option<String>,
         /// Whether to use an approval that this session already has for the same tool and
         /// parameters. This is for callers that cannot remember an approval ID.
         15 follow_approval: bool,

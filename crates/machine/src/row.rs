@@ -15,6 +15,7 @@ pub mod account;
 pub mod approval;
 pub mod budget_hold;
 pub mod call;
+mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
@@ -42,6 +43,7 @@ use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
 pub use budget_hold::Hold;
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
+pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
@@ -62,8 +64,8 @@ pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZA
 pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
-    LastCall, PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session,
-    SessionStatus, Trip, WINDOW_TOOLS_MAX,
+    PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
+    Trip, WINDOW_TOOLS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
 

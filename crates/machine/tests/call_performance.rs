@@ -167,6 +167,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
+        subagent: None,
         follow_approval: false,
         attempt: None,
         model: None,

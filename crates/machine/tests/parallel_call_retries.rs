@@ -157,6 +157,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
+        subagent: None,
         follow_approval: false,
         attempt: None,
         model: None,

@@ -193,7 +193,8 @@ pub fn pre_exec(
             .flag(message.dry_run)
             .number(message.estimated_tokens)
             .flag(params == Params::HashOnly)
-            .optional_text("model", &message.model);
+            .optional_text("model", &message.model)
+            .optional_text("subagent", &message.subagent);
         match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
@@ -217,6 +218,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
+        subagent: optional_name("subagent", &message.subagent)?,
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
@@ -458,7 +460,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
             }
-            _ if let Some(findings) = &reply.findings => format!("{} {findings}", agent_reason.explanation()),
+            _ if let Some(findings) = &reply.findings => findings.explain(agent_reason.explanation()),
             Some(_) | None => agent_reason.explanation().to_owned(),
         },
         budget_remaining_usd: remaining.map_or(0.0, money::to_dollars),
@@ -483,6 +485,12 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
+        rule_message: text_or_empty(
+            reply
+                .findings
+                .as_ref()
+                .and_then(|findings| findings.message.as_ref()),
+        ),
     }
 }
 

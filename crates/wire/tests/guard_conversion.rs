@@ -149,6 +149,7 @@ fn fully_configured_guard() -> Guard {
             }),
             denials: Some(5),
             result_aware: false,
+            ignore_subagents: true,
             polling_tools: vec![tool("poll.*")],
             loops: Some(decision::Loops {
                 warnings_before_trip: 1,

@@ -228,6 +228,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.estimated_tokens = 1
             }),
             ("model", Changed, |message| message.model = text("large")),
+            ("subagent", Changed, |message| message.subagent = text("a0")),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );

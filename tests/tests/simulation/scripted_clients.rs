@@ -329,6 +329,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         approval: None,
         numbers: Vec::new(),
         rules: None,
+        subagent: None,
         follow_approval: false,
         attempt: None,
         model: None,

@@ -44,11 +44,11 @@ macro_rules! describe {
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
     CostSource, Execution => |value| value;
-    // The policy rules that matched, and those that could not be evaluated.
-    Hits => |value| match value.unevaluable {
-        0 => indexes(value.matching),
-        unevaluable => format!("{} not evaluated {}", indexes(value.matching), indexes(unevaluable)),
-    };
+    // The policy rules that matched, followed by those whose conditions could not be decided.
+    Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
+        .into_iter()
+        .filter(|(_, rules)| *rules != 0)
+        .fold(indexes(value.matching), |text, (label, rules)| text + label + &indexes(rules));
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");
     // A fraction in billionths has the same decimal format as an amount in nano-USD.

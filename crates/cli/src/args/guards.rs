@@ -73,6 +73,9 @@ pub struct PutGuard {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Preset {
+    /// Behave as the SP/1.0 protocol specifies: pause the session for an approval, trip on every
+    /// denial and allow three identical calls. These settings belong at the start of a guard file.
+    Sp1,
     /// Deny, require approval for or record each detected risk, depending on its severity.
     Content,
     /// Require approval for side effects after a session has read untrusted or private data.

@@ -17,8 +17,8 @@ use crate::error::CliError;
 use crate::output;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
-const FIELDS: &str = "approval status reason exceeded_meter findings signals labels tool params masked estimate_usd model \
-     estimated_tokens organization agent requested_by session call_number opened_at expires_at \
+const FIELDS: &str = "approval status reason rule_message exceeded_meter findings signals labels tool params \
+     masked estimate_usd model estimated_tokens organization agent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
@@ -207,6 +207,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "nonce_text": approval.nonce.to_string(),
         "estimate_usd": decision::NanoUsd::new(approval.estimate_nanos).to_string(),
         "reason": approval.reason,
+        "rule_message": approval.rule_message,
         "exceeded_meter": approval.exceeded_meter,
         "model": approval.model,
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),

@@ -280,11 +280,11 @@ fn entry_line(entry: &Entry) -> Line {
     Line::Entry(Box::new(EntryLine::from(entry)))
 }
 
-const HEADER: [&str; 7] = ["SEQUENCE", "TIME", "KIND", "ACTOR", "VERDICT", "REASON", "DETAIL"];
+const HEADER: [&str; 7] = ["VERDICT", "SEQUENCE", "TIME", "KIND", "ACTOR", "REASON", "DETAIL"];
 
 /// Formats a line of `tail`. The columns have fixed widths, because later rows are not known yet.
-fn columns([sequence, time, kind, actor, verdict, reason, detail]: [&str; 7]) -> String {
-    let line = format!("{sequence:>8}  {time:20}  {kind:21}  {actor:28}  {verdict:7}  {reason:24}  {detail}");
+fn columns([verdict, sequence, time, kind, actor, reason, detail]: [&str; 7]) -> String {
+    let line = format!("{verdict:7}  {sequence:>8}  {time:20}  {kind:21}  {actor:28}  {reason:24}  {detail}");
     line.trim_end().to_owned()
 }
 
@@ -292,11 +292,11 @@ fn row(entry: &Entry) -> String {
     let [actor, reason, detail] =
         [actor(entry), entry.reason.clone(), detail(entry)].map(|text| output::one_line(&text));
     columns([
+        entry.verdict.map_or("-", decision::Verdict::as_str),
         &entry.sequence.to_string(),
         &output::utc(entry.timestamp.nanos()),
         entry.kind.as_str(),
         &actor,
-        entry.verdict.map_or("-", decision::Verdict::as_str),
         or_dash(&reason),
         or_dash(&detail),
     ])

@@ -54,6 +54,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         "verdict": verdict.as_str_name(),
         "reason": response.reason,
         "all_reasons": response.all_reasons,
+        "explanation": response.explanation,
         "signals": response.signals,
         "labels": response.labels,
         "findings": wire::agent::labels::describe_findings(&response.signals, &response.labels),
@@ -69,8 +70,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
             serde_json::to_value(response.effective.unwrap_or_default()).map_err(display_error)?;
         output::add_fields(&mut value, json!({ "effective": effective }));
     }
-    let fields =
-        "verdict reason all_reasons blocked_by findings signals labels points level hold guards log_index";
+    let fields = "verdict reason all_reasons explanation blocked_by findings signals labels points level hold guards log_index";
     output.object(&value, fields);
     verdict_result(verdict)
 }

@@ -145,6 +145,7 @@ async fn body(
         .row("Model", &approval.model)
         .row("Tokens", tokens)
         .row("Approval reason", reason_text(&approval.reason))
+        .row("Rule message", &approval.rule_message)
         .row("Meter exceeded", &approval.exceeded_meter)
         .row("Signals and labels", findings)
         .row("Remaining budget", remaining_budget(ctx, approval).await)

@@ -80,6 +80,7 @@ fn row(approval: &admin::Approval) -> Html {
             .row("Agent", agent)
             .row("Estimated cost", dollars(approval.estimate_nanos))
             .row("Reason", reason_text(&approval.reason))
+            .row("Rule message", &approval.rule_message)
             .row("Status", status(approval))
             .row("Time left", countdown),
     ]

@@ -190,21 +190,31 @@ fn verification_error(error: impl ToString) -> RpcError {
 
 fn row(entry: &AuditEntry) -> Html {
     let target = url("/console/audit").segment(&entry.sequence.to_string());
-    let verdict = match entry.verdict() {
-        Verdict::Unspecified => "",
-        verdict => verdict.as_str_name(),
-    };
     html![
+        verdict_badge(entry),
         styled_link("name", &target, format!("{} {}", entry.sequence, kind(entry))),
         property_list()
             .row("Time", time(entry.timestamp_ns))
             .row("User", &entry.operator_id)
             .row("Agent", &entry.agent_id)
             .row("Tool", &entry.tool_name)
-            .row("Verdict", verdict)
             .row("Reason", &entry.reason),
         (!entry.detail.is_empty()).then(|| paragraph("quiet detail", &entry.detail)),
     ]
+}
+
+/// Renders an entry's verdict, followed by a space. Returns `None` if the entry has no verdict.
+fn verdict_badge(entry: &AuditEntry) -> Option<Html> {
+    let class = match entry.verdict() {
+        Verdict::Unspecified => return None,
+        Verdict::Allow => "verdict good",
+        Verdict::Deny => "verdict bad",
+        Verdict::Hitl => "verdict",
+    };
+    Some(html![
+        tag("b").class(class).children(entry.verdict().as_str_name()),
+        " "
+    ])
 }
 
 /// Formats an entry's kind for display, such as "halt engaged" for `halt_engaged`.
@@ -225,7 +235,10 @@ async fn entry_details(ctx: &PageContext, sequence: &str) -> Result<Html, RpcErr
     let entry = response.entry.ok_or_else(incomplete_response)?;
     Ok(html![
         paragraph("path", link(&url("/console/audit"), "All entries")),
-        tag("h1").children(format!("Entry {}: {}", entry.sequence, kind(&entry))),
+        tag("h1").children(html![
+            verdict_badge(&entry),
+            format!("Entry {}: {}", entry.sequence, kind(&entry))
+        ]),
         property_list()
             .row("Time", time(entry.timestamp_ns))
             .row("User", &entry.operator_id)

@@ -157,6 +157,7 @@ async fn dry_run(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError>
         tag("h2").children(format!("{verdict}: {}", fields.text("tool"))),
         property_list()
             .row("Reason", reason_text(&response.reason))
+            .row("Explanation for the agent", &response.explanation)
             .row("Matching rules", response.all_reasons.join(", "))
             .row("Signals and labels", findings)
             .row("Blocked by", &response.blocked_by_scope)

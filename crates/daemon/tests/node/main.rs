@@ -5,6 +5,7 @@
 mod certificate_expiry_and_revocation;
 mod console;
 mod console_escaping;
+mod defaults;
 mod fixture;
 mod grpc_api;
 mod guards;
@@ -14,6 +15,7 @@ mod notification_channels;
 mod oidc;
 mod protocol_adapters;
 mod resource_limits;
+mod rule_explanations;
 mod secret_params;
 mod signed_commands;
 mod stopped_runs;

@@ -70,6 +70,34 @@ pub fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Deliver
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rule_message_is_sent_to_webhooks_and_slack() {
+    let (hook, webhook_requests) = receiver(&[]);
+    let (slack, slack_requests) = receiver(&[]);
+    let secrets = std::env::temp_dir().join(format!("haltgate-message-{}", std::process::id()));
+    std::fs::write(&secrets, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
+    let secret = secrets.display();
+    let node = TestNode::start(&format!(
+        "[guard]\nrules = [{{ id = 'pay', effect = 'ask', message = 'Check the invoice.' }}]\n\
+         [[channel]]\nname = 'on-call'\n\
+         to.webhook = {{ url = '{hook}', secrets = ['{secret}'], allow_private_addresses = true }}\n\
+         [[channel]]\nname = 'chat'\n\
+         to.slack = {{ url = '{slack}', token = '{secret}', channel = 'C1', allow_private_addresses = true }}\n"
+    ))
+    .await
+    .unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(crate::fixture::call(&session, 1)).await.unwrap();
+
+    let webhook = webhook_requests.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
+    assert_eq!(webhook["data"]["rule_message"], "Check the invoice.");
+    let slack = slack_requests.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
+    assert!(slack.to_string().contains("Check the invoice."), "{slack}");
+    node.stop().await;
+    std::fs::remove_file(secrets).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhook_is_retried_until_it_succeeds() {
     let (hook, webhook_requests) = receiver(&[
         "HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n",

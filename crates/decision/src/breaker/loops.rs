@@ -262,6 +262,11 @@ impl LoopState {
             .all(|index| repeats_earlier_call(&history, index))
     }
 
+    /// Returns whether the call with this number is in the history.
+    pub fn contains(&self, number: u64) -> bool {
+        self.history.iter().any(|past| past.number == number)
+    }
+
     fn has_seen(&self, call: u64) -> bool {
         self.history.iter().any(|past| past.call == call)
     }

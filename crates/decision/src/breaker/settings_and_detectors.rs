@@ -128,6 +128,8 @@ crate::stored! {
         6 polling_tools: Vec<ToolPattern>,
         /// The result-aware loop detectors, which are the only detectors enabled by default.
         7 loops: Option<Loops>,
+        /// If true, the calls of all subagents are counted together.
+        8 ignore_subagents: bool,
     }
 }
 
@@ -248,6 +250,7 @@ impl Breakers {
             result_aware: false,
             polling_tools: Vec::new(),
             loops: None,
+            ignore_subagents: false,
         }
     }
 
@@ -337,6 +340,7 @@ impl Breakers {
             }),
             denials: min_limit(self.denials, other.denials),
             result_aware: self.result_aware && other.result_aware,
+            ignore_subagents: self.ignore_subagents || other.ignore_subagents,
             polling_tools: self
                 .polling_tools
                 .iter()

@@ -238,6 +238,7 @@ fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Resul
     Ok(ToolCall {
         session: SessionChoice::Shared(PREFIX),
         agent: subject.id,
+        subagent: String::new(),
         framework: PREFIX,
         request_id: derive_id("az", &[request_id, &index.to_string()]),
         tool: resource.id,

@@ -51,6 +51,8 @@ const INFORMATIONAL_EVENTS: [&str; 7] = [
 pub struct Event {
     hook_event_name: String,
     session_id: String,
+    /// The ID of the subagent that makes the call. It is absent for the main conversation.
+    agent_id: Option<String>,
     #[serde(default)]
     tool_name: String,
     tool_input: Option<Box<RawValue>>,
@@ -150,6 +152,7 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
     (event.hook_event_name == "PreToolUse").then(|| ToolCall {
         session: SessionChoice::PerRun(event.session_id),
         agent: String::new(),
+        subagent: event.agent_id.unwrap_or_default(),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
         tool: event.tool_name,

@@ -118,6 +118,7 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
     let tool_call = |(index, call): (usize, ModelToolCall)| ToolCall {
         session: session.clone(),
         agent: String::new(),
+        subagent: String::new(),
         framework: PREFIX,
         request_id: derive_id(
             "ll",

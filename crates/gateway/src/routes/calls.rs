@@ -52,6 +52,10 @@ pub struct Call {
     /// The model that the call uses. Rules and meters can match on it.
     #[serde(default)]
     model: String,
+    /// The name of the subagent that makes the call. Repeats and loops are detected separately for
+    /// each name.
+    #[serde(default)]
+    subagent: String,
     /// Up to 32 tags. Tags can only make the verdict stricter.
     #[serde(default, deserialize_with = "deserialize_unique_map")]
     tags: HashMap<String, String>,
@@ -126,6 +130,7 @@ impl Call {
             estimated_tokens: self.estimated_tokens.0,
             model: self.model,
             follow_approval: self.follow_approval,
+            subagent: self.subagent,
             attempt: self.attempt,
             ..proto::PreExecRequest::default()
         }
@@ -324,6 +329,10 @@ fn model_message(
             "Haltgate temporarily denied this call: {explanation} You can retry it in {} s.",
             response.retry_after_ms.div_ceil(1_000)
         ),
+        // A rule's message often suggests another way, which the generic advice would forbid.
+        _ if !response.rule_message.is_empty() => {
+            format!("Haltgate denied this call: {explanation} Do not retry it unchanged.")
+        }
         _ => format!(
             "Haltgate denied this call: {explanation} Do not retry it or try to achieve the same result in another way. Tell the user what happened."
         ),

@@ -26,7 +26,7 @@ use decision::facts::Mode;
 use decision::inspect::{INSPECTORS_VERSION, Inspectors};
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
-use decision::session_labels::Findings;
+use decision::session_labels::{Findings, Inconclusive};
 use decision::tool_catalog::Tool;
 use decision::work_limit::Fuel;
 use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
@@ -127,8 +127,10 @@ fn inspect<'p>(
                     .matching_rules(&guard.rules)
                     .map(|rule| rule.matching_signals(context.signals))
                     .collect::<Signals>();
-                hits.matching |= new_hits.matching;
-                hits.unevaluable |= new_hits.unevaluable;
+                if new_hits.unresolved != 0 {
+                    tested_signals |= context.signals & Signals::UNRESOLVED;
+                }
+                hits.merge(new_hits);
             }
         }
     }
@@ -268,18 +270,62 @@ impl RuleEvaluation {
         }
     }
 
-    /// Returns the signals and labels that the deciding policy rule tested, if there are any.
+    /// Returns what an approver sees: all signals and labels, and the deciding rule's message.
+    pub(crate) fn approver_findings(&self, path: &GuardPath, reason: &Reason) -> Findings {
+        Findings {
+            message: self
+                .tested_findings(path, reason)
+                .and_then(|findings| findings.message),
+            ..self.findings.clone()
+        }
+    }
+
+    /// Returns what the agent learns about the deciding policy rule: its message, and the signals
+    /// and labels that it tested. The result is `None` if there is nothing to say.
     pub(crate) fn tested_findings(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
         let Reason::Policy(id) = reason else { return None };
-        let guards = path.guards().iter().zip(&self.hits);
-        let rule = guards
-            .flat_map(|((_, guard), hits)| hits.matching_rules(&guard.rules))
-            .find(|rule| rule.id.as_str() == id)?;
+        let (index, guard, matched) = self.deciding_guard(path, id)?;
+        let Some(rule) = guard.rules.iter().find(|rule| rule.id.as_str() == id) else {
+            // No rule can have the ID of `policy:error`.
+            return Some(Findings {
+                inconclusive: Some(Inconclusive::Unevaluable(matched.unevaluable_rule.clone()?)),
+                ..Findings::default()
+            });
+        };
+        let hits = self.hits.get(index).copied().unwrap_or_default();
+        let is_unresolved = hits
+            .unresolved_rules(&guard.rules)
+            .any(|other| other.id == rule.id);
         let counted = |label: &Keyword| (label.clone(), self.findings.labels.count(label));
         Findings {
-            signals: rule.matching_signals(self.findings.signals),
+            signals: match is_unresolved {
+                true => self.findings.signals & Signals::UNRESOLVED,
+                false => rule.matching_signals(self.findings.signals),
+            },
             labels: Labels(rule.required_labels().map(counted).collect()),
+            message: rule.message.clone(),
+            inconclusive: is_unresolved.then(|| Inconclusive::Unresolved(rule.id.clone())),
         }
         .if_any()
+    }
+
+    /// Returns the position, the guard and the rule results of the guard whose rule `id` decided
+    /// the verdict. Several guards can have a rule with that ID, so this follows the precedence of
+    /// the verdict: a denial that trips the circuit breaker, any other denial, and then an approval.
+    fn deciding_guard<'e>(
+        &'e self,
+        path: &'e GuardPath,
+        id: &str,
+    ) -> Option<(usize, &'e Guard, &'e Matched)> {
+        let precedence = |matched: &Matched| match (&matched.denied, &matched.approval_rule) {
+            (Some(denied), _) if denied.rule.as_str() == id => Some(u8::from(!denied.trips)),
+            (_, Some(rule)) if rule.as_str() == id => Some(2),
+            _ => None,
+        };
+        let results = path.guards().iter().zip(&self.matched).enumerate();
+        results
+            .map(|(index, ((_, guard), matched))| (index, &**guard, matched))
+            .filter(|(_, guard, matched)| guard.mode == Mode::Enforce && precedence(matched).is_some())
+            .min_by_key(|(_, _, matched)| precedence(matched))
     }
 }

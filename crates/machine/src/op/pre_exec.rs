@@ -40,8 +40,8 @@ use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
-    count_allowed_call, identical_last_call, record_activity, record_loop_denial, retry_after, trip,
-    warnings, warnings_exhausted,
+    count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
+    subagent, trip, warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
     CallLookup, check_call_number, forget_request, look_up_call, move_window, nonces, store_call,
@@ -321,6 +321,8 @@ impl UnappliedDecision<'_> {
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, guard, ctx.now());
+        let history = session.histories.get_mut(subagent(self.path, self.call));
+        remember_call(history, self.call, &guard.breakers);
         let used_approval = approval.approval.filter(|_| self.decision.approved);
         let id = used_approval.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = used_approval {
@@ -347,7 +349,8 @@ impl UnappliedDecision<'_> {
         let is_transient = self.is_transient(accounts);
         // Q6 is loop detection.
         if self.decision.rule == Rule::Q6 {
-            record_loop_denial(session, self.call, self.path.effective(), &self.decision.reason);
+            let history = session.histories.get_mut(subagent(self.path, self.call));
+            record_loop_denial(history, self.call, self.path.effective(), &self.decision.reason);
         }
         // R5 denies a call because no budget is available. That does not trip the circuit breaker
         // if some of the budget is only held by other calls.
@@ -403,7 +406,9 @@ impl UnappliedDecision<'_> {
                 self.path,
                 accounts,
                 &self.decision.reason,
-                &self.evaluation.findings,
+                &self
+                    .evaluation
+                    .approver_findings(self.path, &self.decision.reason),
             ),
         };
         Outcome {
@@ -424,7 +429,8 @@ impl UnappliedDecision<'_> {
     ) -> VerdictReply {
         let (call, decision, now) = (self.call, &self.decision, ctx.now());
         let guard = self.path.effective();
-        let repeats = identical_last_call(session, call).map_or(0, |last| last.repeats);
+        let history = session.histories.get(subagent(self.path, call));
+        let repeats = identical_last_call(&history, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied;
         let meter = accounts.denying_meter(&decision.reason);
         let retry_delay = || match meter {
@@ -513,7 +519,8 @@ impl UnappliedDecision<'_> {
             // The first few denials by loop detection (Q6) are only warnings, which give the model
             // a chance to change its behavior.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {
-                warnings_exhausted(session, self.path.guard_for_trips())
+                let history = session.histories.get(subagent(self.path, self.call));
+                warnings_exhausted(&history, self.path.guard_for_trips())
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request (rule R3) is not misbehavior, and neither is a call that

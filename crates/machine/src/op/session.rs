@@ -210,12 +210,18 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
         Reason::TokenCeiling => session.tokens = 0,
         Reason::CostCeiling => session.cost = NanoUsd::ZERO,
         Reason::NameRepeatExceeded | Reason::RetryStorm | Reason::LoopDetected => {
-            session.loop_state = None;
-            session.recent.clear();
-            session.recent_numbers.clear();
+            for history in session.histories.all_mut() {
+                history.loop_state = None;
+                history.recent.clear();
+                history.recent_numbers.clear();
+            }
         }
         Reason::MaxRepeatExceeded => {
-            if let Some(last) = session.last_call.as_mut() {
+            for last in session
+                .histories
+                .all_mut()
+                .filter_map(|history| history.last_call.as_mut())
+            {
                 last.repeats = 0;
                 last.failed = false;
             }

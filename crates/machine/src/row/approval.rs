@@ -55,7 +55,7 @@ decision::stored! {
         /// The edited call that may run instead of the original. Its parameters are stored outside
         /// the state, and are deleted once it has run.
         17 successor: Option<Successor>,
-        /// The call's signals and the session's labels, if there are any.
+        /// The call's signals, the session's labels and the rule's message, if there are any.
         18 findings: Option<Findings>,
         /// What the call would add to meters.
         19 metering: Box<Metering>,
@@ -208,7 +208,16 @@ impl Approval {
             append(&self.metering.tokens.to_be_bytes());
             append(self.metering.exceeded_meter.as_bytes());
         }
+        if let Some(message) = self.rule_message() {
+            append(b"message");
+            append(message.as_bytes());
+        }
         bytes
+    }
+
+    /// Returns the message of the policy rule that required the approval.
+    pub fn rule_message(&self) -> Option<&str> {
+        self.findings.as_ref()?.message.as_deref()
     }
 
     /// Returns whether a call has the approved tool and model, and does not exceed the approved

@@ -148,7 +148,7 @@ decision::stored! {
         12 authorization: Option<Box<Authorization>>,
         /// For an exhausted rate, window or meter, the time after which a retry may succeed.
         13 retry_after: Option<DurationNs>,
-        /// The signals and labels that the deciding policy rule tested.
+        /// The message of the deciding policy rule, and the signals and labels that it tested.
         14 findings: Option<Box<Findings>>,
     }
 }

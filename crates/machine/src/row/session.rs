@@ -11,13 +11,13 @@
 
 use std::collections::BTreeMap;
 
-use decision::breaker::loops::LoopState;
 use decision::breaker::session_limits::{self, RateWindow};
 use decision::{
-    AgentId, ApprovalId, Digest, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason,
-    RecentCall, SessionId, SessionKey, Timestamp, ToolName,
+    AgentId, ApprovalId, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, SessionId,
+    SessionKey, Timestamp, ToolName,
 };
 
+use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::guard::BudgetScope;
 use crate::scope::AccountId;
@@ -69,8 +69,8 @@ decision::stored! {
         /// The log time of the first allowed call, since the session was opened or its timeout was
         /// reset.
         8 first_call_at: Option<Timestamp>,
-        /// The last allowed call.
-        9 last_call: Option<LastCall>,
+        /// The recent allowed calls of the agent and of its subagents.
+        9 histories: CallHistories,
         /// The calls in the current window of each tool, for at most [`WINDOW_TOOLS_MAX`] tools.
         10 windows: BTreeMap<ToolName, session_limits::Window>,
         /// Set while the circuit breaker is tripped.
@@ -88,8 +88,6 @@ decision::stored! {
         15 paused_by_operator: bool,
         /// The named guard that the session registered under.
         16 guard: Option<GuardId>,
-        /// The latest allowed calls, as many as the guard's breakers need.
-        17 recent: Vec<RecentCall>,
         /// The allowed calls within the sliding rate window.
         18 rate: RateWindow,
         /// The outcomes of the latest calls, for the error rate.
@@ -100,15 +98,11 @@ decision::stored! {
         21 tokens: u64,
         /// The total cost of the settled calls.
         22 cost: NanoUsd,
-        /// The call numbers of the calls in `recent`.
-        23 recent_numbers: Vec<u64>,
         /// Tickets whose verdict has an audit sequence number up to this one can no longer be
         /// redeemed.
         24 tickets_void_to: u64,
         /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
         25 paused_by_cluster_operator: Option<String>,
-        /// The state of loop detection, if a guard enables it.
-        26 loop_state: Option<LoopState>,
         /// The number of calls that were reported as paused or not started since the last completed
         /// call. See [`INCOMPLETE_CALLS_MAX`].
         27 incomplete_calls: u32,
@@ -154,7 +148,7 @@ impl Session {
             total_calls: 0,
             total_calls_base: 0,
             first_call_at: None,
-            last_call: None,
+            histories: CallHistories::default(),
             windows: BTreeMap::new(),
             trip: None,
             highest_call: 0,
@@ -162,11 +156,8 @@ impl Session {
             ended_at: None,
             paused_by_operator: false,
             guard: None,
-            recent: Vec::new(),
-            recent_numbers: Vec::new(),
             tickets_void_to: 0,
             paused_by_cluster_operator: None,
-            loop_state: None,
             incomplete_calls: 0,
             blocks_key: false,
             key: None,
@@ -260,20 +251,6 @@ decision::stored! {
         2 Terminated,
         /// The session missed its heartbeats. Its calls are denied until the agent registers again.
         3 Stale,
-    }
-
-    /// The last allowed call of a session.
-    pub struct LastCall {
-        /// The number of the call.
-        0 call_number: u64,
-        /// The tool that it used.
-        1 tool: ToolName,
-        /// The digest of its parameters.
-        2 digest: Option<Digest>,
-        /// The number of times that it ran consecutively.
-        3 repeats: u32,
-        /// Whether it reported `success = false` or a known error signal.
-        4 failed: bool,
     }
 
     /// The trip of a circuit breaker. Only the first trip is stored.

@@ -5,8 +5,8 @@
 //! operator resets it.
 //!
 //! Two mechanisms detect loops. The pattern detectors compare a call with the list
-//! `session.recent`. Result-aware loop detection, which also considers what the calls returned, has
-//! its own state in `session.loop_state`.
+//! `CallHistory::recent`. Result-aware loop detection, which also considers what the calls
+//! returned, has its own state in `CallHistory::loop_state`. Each subagent has its own history.
 //!
 //! A guard is the set of limits that applies to the session, and its `breakers` are the settings of
 //! the detectors. A report is the PostExec request in which an agent states the cost and outcome of
@@ -20,13 +20,22 @@ use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Ti
 use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
 use crate::event::Event;
+use crate::guard::applicable_guards::GuardPath;
 use crate::row::reply::Warning;
 use crate::row::session::INCOMPLETE_CALLS_MAX;
 use crate::row::{
-    Account, Call, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip, WINDOW_TOOLS_MAX,
+    Account, Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip,
+    WINDOW_TOOLS_MAX,
 };
 use crate::scope::AccountId;
 use crate::step::runs;
+
+/// Returns the subagent under which a call is counted, or `None` if it is counted with the session's
+/// main history. A guard in observe mode has no influence on this.
+pub(crate) fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
+    let is_ignored = path.guard_for_trips().breakers.ignore_subagents;
+    call.subagent.as_deref().filter(|_| !is_ignored)
+}
 
 /// Returns the view of a call that the pattern detectors compare.
 pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
@@ -38,8 +47,8 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
 }
 
 /// Returns the view of a call that result-aware loop detection uses.
-pub(crate) fn current_call(session: &Session, call: &PreExec, breakers: &Breakers) -> CurrentCall {
-    let same_tool = session
+pub(crate) fn current_call(history: &CallHistory, call: &PreExec, breakers: &Breakers) -> CurrentCall {
+    let same_tool = history
         .last_call
         .as_ref()
         .is_some_and(|last| candidate(call).uses_tool(&last.tool));
@@ -52,38 +61,41 @@ pub(crate) fn current_call(session: &Session, call: &PreExec, breakers: &Breaker
 }
 
 /// Returns the last allowed call if it has the same tool and parameters as this one.
-pub(crate) fn identical_last_call<'s>(session: &'s Session, call: &PreExec) -> Option<&'s LastCall> {
-    let last = session.last_call.as_ref();
+pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) -> Option<&'h LastCall> {
+    let last = history.last_call.as_ref();
     last.filter(|last| last.tool == call.tool && last.digest == call.digest)
 }
 
-/// Updates the counters for an allowed call.
+/// Updates the counters that all subagents share for an allowed call.
 pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
-    let repeats = identical_last_call(session, call).map_or(0, |last| last.repeats);
-    let breakers = &guard.breakers;
+    session.denials = 0;
+    count_in_window(session, call, guard, now);
+    if let Some(rate) = guard.rate {
+        session.rate.record_call(now, rate);
+    }
+}
+
+/// Adds an allowed call to the history of the agent or subagent that made it.
+pub(crate) fn remember_call(history: &mut CallHistory, call: &PreExec, breakers: &Breakers) {
+    let repeats = identical_last_call(history, call).map_or(0, |last| last.repeats);
     if breakers.loops.is_some() {
-        let current_call = current_call(session, call, breakers);
-        session
+        let current_call = current_call(history, call, breakers);
+        history
             .loop_state
             .get_or_insert_default()
             .record_allowed(call.call_number, current_call);
     }
-    let repeats = breakers.repeats(repeats, &session.recent, &candidate(call));
-    session.last_call = Some(LastCall {
+    let repeats = breakers.repeats(repeats, &history.recent, &candidate(call));
+    history.last_call = Some(LastCall {
         call_number: call.call_number,
         tool: call.tool.clone(),
         digest: call.digest,
         repeats: repeats.saturating_add(1),
         failed: false,
     });
-    session.denials = 0;
-    count_in_window(session, call, guard, now);
-    if let Some(rate) = guard.rate {
-        session.rate.record_call(now, rate);
-    }
-    remember_recent(session, call, breakers.recent_needed());
+    remember_recent(history, call, breakers.recent_needed());
 }
 
 /// Counts the call in its tool's time window. If too many tools have windows, the windows that have
@@ -104,18 +116,18 @@ fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Ti
 }
 
 /// Appends a call to the recent calls, and retains only the last `needed`.
-fn remember_recent(session: &mut Session, call: &PreExec, needed: usize) {
-    session.recent.push(RecentCall {
+fn remember_recent(history: &mut CallHistory, call: &PreExec, needed: usize) {
+    history.recent.push(RecentCall {
         tool: call.tool.clone(),
         digest: call.digest,
         outcome: Outcome::Pending,
         result: None,
         numbers: call.numbers.clone(),
     });
-    session.recent_numbers.push(call.call_number);
-    let excess = session.recent.len().saturating_sub(needed);
-    session.recent.drain(..excess);
-    session.recent_numbers.drain(..excess);
+    history.recent_numbers.push(call.call_number);
+    let excess = history.recent.len().saturating_sub(needed);
+    history.recent.drain(..excess);
+    history.recent_numbers.drain(..excess);
 }
 
 /// Returns whether the tool's window is full, or too many tools already have open windows.
@@ -197,15 +209,16 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
     session.outcomes = session.outcomes.with(outcome);
     session.incomplete_calls = 0;
     let number = report.call_number;
-    if let Some(loops) = &mut session.loop_state {
+    let history = session.histories.containing(number);
+    if let Some(loops) = &mut history.loop_state {
         loops.record_outcome(number, failed, report.result);
     }
-    let index = session.recent_numbers.iter().position(|recent| *recent == number);
-    if let Some(recent) = index.and_then(|index| session.recent.get_mut(index)) {
+    let index = history.recent_numbers.iter().position(|recent| *recent == number);
+    if let Some(recent) = index.and_then(|index| history.recent.get_mut(index)) {
         recent.outcome = outcome;
         recent.result = report.result;
     }
-    let last = session.last_call.as_mut();
+    let last = history.last_call.as_mut();
     if let Some(last) = last.filter(|last| last.call_number == number) {
         last.failed |= failed;
     }
@@ -219,14 +232,15 @@ pub(crate) fn forget_incomplete_call(session: &mut Session, call: &Record<Call>)
     }
     session.incomplete_calls = session.incomplete_calls.saturating_add(1);
     let number = call.id.1;
-    if let Some(loops) = &mut session.loop_state {
+    let history = session.histories.containing(number);
+    if let Some(loops) = &mut history.loop_state {
         loops.forget_call(number);
     }
-    if let Some(index) = session.recent_numbers.iter().position(|recent| *recent == number) {
-        session.recent.remove(index);
-        session.recent_numbers.remove(index);
+    if let Some(index) = history.recent_numbers.iter().position(|recent| *recent == number) {
+        history.recent.remove(index);
+        history.recent_numbers.remove(index);
     }
-    let last = session.last_call.as_mut();
+    let last = history.last_call.as_mut();
     if let Some(last) = last.filter(|last| last.tool == call.tool && last.digest == call.digest) {
         last.repeats = last.repeats.saturating_sub(1);
     }
@@ -254,23 +268,23 @@ pub(crate) fn trip_if_over_limit(
 
 /// Records that loop detection denied a call. The first few such denials are only warnings, and do
 /// not trip the circuit breaker.
-pub(crate) fn record_loop_denial(session: &mut Session, call: &PreExec, guard: &Guard, reason: &Reason) {
-    let current_call = current_call(session, call, &guard.breakers);
-    if let Some(loops) = &mut session.loop_state {
+pub(crate) fn record_loop_denial(history: &mut CallHistory, call: &PreExec, guard: &Guard, reason: &Reason) {
+    let current_call = current_call(history, call, &guard.breakers);
+    if let Some(loops) = &mut history.loop_state {
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
         // Clear the recent calls, so that the agent starts afresh after the warning.
         if guard.breakers.has_pattern_detectors() {
-            session.recent.clear();
-            session.recent_numbers.clear();
+            history.recent.clear();
+            history.recent_numbers.clear();
         }
     }
 }
 
 /// Returns whether loop detection has denied more calls than the guard tolerates as warnings, so
-/// that the circuit breaker must trip. Call this after `record_loop_denial`. A session without loop
+/// that the circuit breaker must trip. Call this after `record_loop_denial`. A history without loop
 /// detection state gets no warnings.
-pub(crate) fn warnings_exhausted(session: &Session, guard: &Guard) -> bool {
-    let loops = session.loop_state.as_ref();
+pub(crate) fn warnings_exhausted(history: &CallHistory, guard: &Guard) -> bool {
+    let loops = history.loop_state.as_ref();
     loops.map_or(u32::MAX, |loops| loops.denials) > guard.breakers.warnings()
 }
 

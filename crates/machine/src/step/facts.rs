@@ -28,10 +28,13 @@ use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::row::{
-    Approval, Call, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session, SessionStatus,
+    Approval, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session,
+    SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters_and_breaker::{candidate, current_call, identical_last_call, window_exceeded};
+use crate::step::counters_and_breaker::{
+    candidate, current_call, identical_last_call, subagent, window_exceeded,
+};
 
 /// A granted approval that is not bound to any nonce or digest, so that it allows no call.
 pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
@@ -381,7 +384,7 @@ impl CallFacts<'_> {
                 jitter,
             }),
             mode,
-            ..behavior_facts(session, guard, call)
+            ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
         }
     }
 
@@ -421,20 +424,21 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
         },
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
+        subagent: call.subagent.as_deref(),
         ..CallMetadata::default()
     }
 }
 
 /// Returns only the facts that depend on the session's recent calls, which are those for detecting
 /// repeats and loops.
-pub(crate) fn behavior_facts<'f>(session: &Session, guard: &Guard, call: &PreExec) -> Facts<'f> {
+pub(crate) fn behavior_facts<'f>(history: &CallHistory, guard: &Guard, call: &PreExec) -> Facts<'f> {
     let breakers = &guard.breakers;
-    let recent = session.recent.as_slice();
-    let (candidate, current_call) = (candidate(call), current_call(session, call, breakers));
-    let state = session.loop_state.as_ref().zip(breakers.loops.as_ref());
-    let identical_call = identical_last_call(session, call);
+    let recent = history.recent.as_slice();
+    let (candidate, current_call) = (candidate(call), current_call(history, call, breakers));
+    let state = history.loop_state.as_ref().zip(breakers.loops.as_ref());
+    let identical_call = identical_last_call(history, call);
     let repeats = identical_call.map_or(0, |last| last.repeats);
-    let last_call = session.last_call.as_ref();
+    let last_call = history.last_call.as_ref();
     Facts {
         max_repeat: guard.max_repeats_for(&call.tool),
         repeats: breakers.repeats(repeats, recent, &candidate),

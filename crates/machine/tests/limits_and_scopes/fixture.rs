@@ -76,6 +76,7 @@ impl World {
             approval: None,
             numbers: Vec::new(),
             rules: None,
+            subagent: None,
             follow_approval: false,
             attempt: None,
             model: None,

@@ -379,6 +379,7 @@ impl Generator {
             },
             numbers: Vec::new(),
             rules: None,
+            subagent: None,
             follow_approval: false,
             attempt: None,
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
@@ -418,6 +419,7 @@ impl Generator {
             approval: Some(id),
             numbers: Vec::new(),
             rules: None,
+            subagent: None,
             follow_approval: false,
             attempt: None,
             model: None,

@@ -237,6 +237,7 @@ fn pre_exec(index: u64) -> Command {
         approval: None,
         numbers: Vec::new(),
         rules: None,
+        subagent: None,
         follow_approval: false,
         attempt: None,
         model: None,

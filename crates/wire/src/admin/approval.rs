@@ -8,6 +8,7 @@
 //! request's fields, so that a retry can be recognized.
 
 use decision::params::secret::MarkedParams;
+use decision::session_labels::Findings;
 use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
 use machine::reply::ApprovalReply;
@@ -130,6 +131,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         model: metering.model,
         estimated_tokens: metering.tokens,
         exceeded_meter: metering.exceeded_meter,
+        rule_message: findings.message.unwrap_or_default(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
         status: status(approval.status).into(),
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
@@ -208,7 +210,11 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
-        findings: labels::parse_findings(&message.signals, &message.labels)?.if_any(),
+        findings: Findings {
+            message: Some(message.rule_message.clone()).filter(|text| !text.is_empty()),
+            ..labels::parse_findings(&message.signals, &message.labels)?
+        }
+        .if_any(),
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,

@@ -122,6 +122,7 @@ pub fn check_response(result: &CheckResult) -> proto::GuardsCheckResponse {
         hold_nanos: hold.nanos(),
         signals: evaluation.findings.signals.names(),
         labels: crate::agent::labels::counts(&evaluation.findings.labels),
+        explanation: crate::agent::pre_exec_response(reply).human_readable_reason,
         points: evaluation.points,
         level: evaluation.level,
         guards: guards.map(|(scope, _)| scope.to_string()).collect(),

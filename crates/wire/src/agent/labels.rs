@@ -41,7 +41,11 @@ pub fn parse_findings(
     let parse_label = |(label, count): (&String, &u32)| Ok((id("labels", Keyword::parse(label))?, *count));
     let labels: Result<_, ValidationError> = labels.iter().map(parse_label).collect();
     let labels = Labels(labels?);
-    Ok(Findings { signals, labels })
+    Ok(Findings {
+        signals,
+        labels,
+        ..Findings::default()
+    })
 }
 
 /// Describes signals and labels in sentences. If they cannot be parsed, for example because a newer

@@ -40,7 +40,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         log_index,
     } = view;
     let account = account.as_ref();
-    let last_call = session.last_call.as_ref();
+    let last_call = session.histories.last_call();
     let trip = session.trip.as_ref();
     let windows = open_windows(session, guard, *now);
     // Each tool has its own window, but the message has only one field for the start time. Report

@@ -32,6 +32,7 @@ pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationErr
         error_rate: above_zero(breakers.error_outcomes).map(|outcomes| ErrorRate { outcomes, ratio }),
         denials: above_zero(breakers.denials),
         result_aware: !breakers.ignore_results,
+        ignore_subagents: breakers.ignore_subagents,
         polling_tools: tools("polling_tools", &breakers.polling_tools)?,
         // If every loop setting is zero, `loops` is `None`.
         loops: Some(Loops {
@@ -97,6 +98,7 @@ pub(super) fn write(breakers: &Breakers) -> proto::Breakers {
         error_ratio: errors.map_or(0.0, |errors| money::to_ratio(errors.ratio)),
         denials: breakers.denials.unwrap_or(0),
         ignore_results: !breakers.result_aware,
+        ignore_subagents: breakers.ignore_subagents,
         polling_tools: texts(&breakers.polling_tools),
     }
 }

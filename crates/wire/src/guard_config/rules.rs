@@ -9,7 +9,8 @@
 use decision::RuleId;
 use decision::params::json::Value;
 use decision::policy::{
-    Decimal, Effect, Expr, Predicate, RULES_MAX, Rule, RuleListError, Scalar, TagTest, Test, check_rules,
+    Decimal, Effect, Expr, Predicate, RULE_MESSAGE_MAX, RULES_MAX, Rule, RuleListError, Scalar, TagTest,
+    Test, check_rules,
 };
 
 use super::catalog::{given, given_message, parse_names};
@@ -17,7 +18,7 @@ use super::setting::Setting;
 use super::{above_zero, non_empty, parse_list, pattern, patterns, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, max_items, parse_enum, reject};
+use crate::validate::{ValidationError, id, max_items, parse_enum, reject, visible_name};
 
 impl Setting<Vec<proto::Rule>> for Vec<Rule> {
     fn read(field: &'static str, wire: Vec<proto::Rule>, _: Self) -> Result<Self, ValidationError> {
@@ -38,6 +39,7 @@ impl Setting<Vec<proto::Rule>> for Vec<Rule> {
 }
 
 fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
+    visible_name("message", &rule.message, 0, RULE_MESSAGE_MAX)?;
     let parsed = Rule {
         id: id("id", RuleId::parse(&rule.id))?,
         tools: tools("tools", &rule.tools)?,
@@ -64,6 +66,8 @@ fn rule(rule: &proto::Rule) -> Result<Rule, ValidationError> {
         labels: non_empty(parse_names("labels", &rule.labels)?),
         points: above_zero(rule.points),
         level: above_zero(rule.level),
+        message: Some(rule.message.clone()).filter(|message| !message.is_empty()),
+        ignore_unresolved: rule.ignore_unresolved.then_some(true),
     };
     match parsed.check() {
         Ok(()) => Ok(parsed),
@@ -192,6 +196,8 @@ fn rule_message(rule: &Rule) -> proto::Rule {
         labels: texts(rule.labels.iter().flatten()),
         points: rule.points.unwrap_or(0),
         level: rule.level.unwrap_or(0),
+        message: rule.message.clone().unwrap_or_default(),
+        ignore_unresolved: rule.ignore_unresolved == Some(true),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::output::{self, Style};
 
-const FIELDS: &str = "sequence kind time actor signed organization agent session tool verdict reason rule \
+const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \
      explanation findings matched_rules all_reasons detail policy_digest";
 
 /// The known guards, by the digest with which audit entries refer to them.
@@ -64,6 +64,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let findings = Findings {
         signals: metadata.signals,
         labels: metadata.labels,
+        ..Findings::default()
     };
     // R5, R5b, Q1 and Q2 are the built-in rules that check the budget accounts (see
     // docs/internals/specification.md).
@@ -133,6 +134,7 @@ fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) ->
             let remark = match (hits.unevaluable >> index & 1, hits.matching >> index & 1) {
                 (1, _) => " (could not be evaluated)",
                 (_, 1) => "",
+                _ if hits.unresolved >> index & 1 == 1 => " (may apply, because an inspection is unresolved)",
                 _ => continue,
             };
             let number = index + 1;

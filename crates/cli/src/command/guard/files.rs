@@ -46,7 +46,7 @@ pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
 pub fn presets(selected: &[Preset]) -> String {
     let includes = |preset: &Preset| -> &'static [Preset] {
         match preset {
-            Preset::Content | Preset::Flow => &[],
+            Preset::Sp1 | Preset::Content | Preset::Flow => &[],
             Preset::Solo | Preset::Repo | Preset::Team => &[Preset::Content],
             Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
         }
@@ -54,6 +54,7 @@ pub fn presets(selected: &[Preset]) -> String {
     let mut all = BTreeSet::from_iter(selected.iter().copied());
     all.extend(selected.iter().flat_map(includes));
     let text = |preset: &Preset| match preset {
+        Preset::Sp1 => include_str!("../../../presets/sp1.toml"),
         Preset::Content => include_str!("../../../presets/content.toml"),
         Preset::Flow => include_str!("../../../presets/flow.toml"),
         Preset::Solo => include_str!("../../../presets/solo.toml"),
@@ -61,7 +62,20 @@ pub fn presets(selected: &[Preset]) -> String {
         Preset::Team => include_str!("../../../presets/team.toml"),
         Preset::Prod => include_str!("../../../presets/prod.toml"),
     };
+    let text = |preset: &Preset| match preset {
+        Preset::Content if all.contains(&Preset::Solo) => ignoring_unresolved(text(preset)),
+        _ => text(preset).to_owned(),
+    };
+    // `sp1` sorts first, because its top-level keys must precede the other presets' tables.
     all.iter().map(text).collect::<Vec<_>>().join("\n")
+}
+
+/// Sets `ignore_unresolved` in every deny and ask rule of a preset.
+fn ignoring_unresolved(rules: &str) -> String {
+    ["deny", "ask"].iter().fold(rules.to_owned(), |rules, effect| {
+        let line = format!("effect = \"{effect}\"\n");
+        rules.replace(&line, &format!("{line}ignore_unresolved = true\n"))
+    })
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! that the SP/1.0 protocol specifies (docs/internals/specification.md, section 7). This file calls
 //! that function "the core".
 //!
-//! Each case is converted into rows and a PreExec command. With Haltgate's extensions to SP/1.0
-//! disabled, the state machine must return the same verdict and reason as the core.
+//! Each case is converted into rows and a PreExec command. Under the preset `sp1`, the state
+//! machine must return the same verdict and reason as the core.
 //!
 //! The cases come from two sources: this file, and the 10,000 cases published with the reference
 //! implementation. A published case is skipped if the API would reject it or if rows cannot
@@ -25,6 +25,7 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use conformance::with_facts;
 use decision::params::json::Value;
@@ -34,7 +35,9 @@ use decision::{
 };
 use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Successor};
 use machine::reply::{CommitPosition, Reply, VerdictReply};
-use machine::row::{Account, Call, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip};
+use machine::row::{
+    Account, Call, CallHistories, Key, LastCall, Nonces, PendingCall, Phase, Row, Session, Trip,
+};
 use machine::row::{Approval, ApprovalStatus};
 use machine::{AccountId, Batch, Command, Guard, GuardScope, Position, VERSION, apply};
 use machine::{Change, Overlay};
@@ -48,6 +51,12 @@ type SkipReason = &'static str;
 const FRESH_NONCE: u64 = 1 << 40;
 /// The number of the call under test. Call 1 is the earlier call that requested approval, if any.
 const CALL_NUMBER: u64 = 2;
+
+/// The guard of the preset `sp1`, to which each case adds its own settings.
+static SP1: LazyLock<Guard> = LazyLock::new(|| {
+    let config = toml::from_str(include_str!("../../cli/presets/sp1.toml")).unwrap();
+    wire::guard_config::guard(&config).unwrap()
+});
 
 #[test]
 #[ignore = "needs the published conformance files; set HALTGATE_CONFORMANCE to their directory"]
@@ -231,6 +240,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
         approval: None,
         numbers: Vec::new(),
         rules: None,
+        subagent: None,
         follow_approval: false,
         attempt: None,
         model: None,
@@ -258,12 +268,20 @@ fn guard(facts: &Facts<'_>) -> Guard {
     Guard {
         max_repeat_calls: facts.max_repeat,
         hitl: facts.hitl,
-        ..Guard::unlimited()
+        ..SP1.clone()
     }
 }
 
 /// Returns a session whose circuit breaker and previous call match the facts.
 fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
+    let mut histories = CallHistories::default();
+    histories.main.last_call = facts.same_tool.then(|| LastCall {
+        call_number: 0,
+        tool: tool.clone(),
+        digest: facts.digest,
+        repeats: facts.repeats,
+        failed: false,
+    });
     Session {
         trip: facts.circuit_tripped.then_some(Trip {
             origin: None,
@@ -271,13 +289,7 @@ fn session(facts: &Facts<'_>, tool: &ToolName) -> Session {
             at: Timestamp::ZERO,
             call_number: 0,
         }),
-        last_call: facts.same_tool.then(|| LastCall {
-            call_number: 0,
-            tool: tool.clone(),
-            digest: facts.digest,
-            repeats: facts.repeats,
-            failed: false,
-        }),
+        histories,
         highest_call: 1,
         ..Session::new(organization(), agent(), BTreeMap::new(), Timestamp::ZERO)
     }
