@@ -212,7 +212,7 @@ class Authorizer:
 
     def _new_call(self, tool: str, values: Mapping[str, Any], origin: Origin) -> AnyCall:
         price = self._estimate(tool, values) if callable(self._estimate) else self._estimate
-        return self._session.call(
+        call = self._session.call(
             tool,
             values,
             estimate=price,
@@ -220,6 +220,9 @@ class Authorizer:
             follow_approval=True,
             subagent=self._subagent(origin),
         )
+        # The framework's own validation converts an approver's edit (see `_edit`).
+        call._convert_edit = lambda params, edited: edited
+        return call
 
     def _subagent(self, origin: Origin) -> str | None:
         """Names the caller. An agent that a guarded tool starts is a new subagent each time."""
@@ -456,25 +459,4 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
 
 async def _send(request: _Request) -> None:
     call = request.call
-    if isinstance(call, AsyncCall):
-        await (call._reconfirm() if request.is_reconfirmation else call._begin())
-    elif request.is_reconfirmation:
-        await asyncio.to_thread(call._reconfirm)
-    else:
-        await _begin_in_thread(call)
-
-
-async def _begin_in_thread(call: Call) -> Call:
-    """Authorizes a synchronous call on a worker thread, so that the event loop is not blocked."""
-    future = asyncio.ensure_future(asyncio.to_thread(call._begin))
-    try:
-        return await asyncio.shield(future)
-    except asyncio.CancelledError:
-
-        def report_canceled(completed: asyncio.Future[Call]) -> None:
-            if not completed.exception():
-                _report_not_started(call)
-
-        # The thread cannot be canceled. If it obtains an ALLOW, that call must still be reported.
-        future.add_done_callback(report_canceled)
-        raise
+    await (call._reconfirm_async() if request.is_reconfirmation else call._begin_async())

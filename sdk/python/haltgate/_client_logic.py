@@ -16,7 +16,7 @@ import os
 import random
 import re
 import threading
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import ROUND_CEILING, Context, Decimal, InvalidOperation
 from ssl import SSLCertVerificationError
@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 from urllib.parse import quote
 
 from haltgate._http import Endpoint, Request, Response, RetryableError
+from haltgate._network import Route
 from haltgate._params import EncodedParams, dump_json, parse_number
 from haltgate.verdict import Approval, Denied, Successor, Unavailable, Verdict
 
@@ -33,8 +34,8 @@ T = TypeVar("T")
 Money = str | Decimal
 """An amount in US dollars, such as `"0.01"`.
 
-Amounts are rounded up to nine decimal places. `float` and `int` are rejected with `TypeError`, and
-negative or non-numeric amounts with `ValueError`.
+Amounts are rounded up to nine decimal places. In an estimate, `float` and `int` are rejected with
+`TypeError`, and negative or non-numeric amounts with `ValueError`.
 """
 
 Wait = str | float
@@ -87,6 +88,10 @@ class Cluster:
             raise ValueError(
                 "no endpoints: pass at least one, such as https://haltgate.example:8443"
             )
+        self.routes = {
+            endpoint: None if endpoint.socket else Route(endpoint.host, endpoint.port)
+            for endpoint in self.endpoints
+        }
         self.timeout = timeout
         # The index of the endpoint that all requests use until an attempt on it fails.
         self._current = random.randrange(len(self.endpoints))
@@ -112,6 +117,7 @@ class Cluster:
         backoff = 0.005
         # The hint is kept across attempts, because the last attempt may simply time out.
         hint = ""
+        is_extended = False
         while True:
             index = self._current
             endpoint = self.endpoints[index]
@@ -122,8 +128,16 @@ class Cluster:
                 # The response may be stale if this process was suspended while it waited.
                 if response.elapsed > response_timeout:
                     raise RetryableError("the response arrived after the timeout")
-                return parse(parse_response(response))
+                if response.loop_delay > self.timeout:
+                    # The node is not at fault, so the request gets its time again, but only once.
+                    deadline += 0 if is_extended else response.loop_delay
+                    is_extended = True
+                    raise RetryableError("the event loop was blocked for longer than the timeout")
+                result = parse(parse_response(response))
+                request.answer_count += 1
+                return result
             except Denied:
+                request.answer_count += 1
                 raise
             except RetryableError as error:
                 failure = error
@@ -138,6 +152,8 @@ class Cluster:
                 self._current = (index + 1) % len(self.endpoints)
             backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
             if monotonic() + backoff >= deadline:
+                if (route := self.routes[endpoint]) and route.proxy:
+                    hint += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
                 detail = f"the request to {endpoint.url} failed: {failure}{hint}"
                 raise unavailable("daemon_unavailable", detail) from failure
             yield backoff
@@ -158,14 +174,8 @@ class Cluster:
         deadline = monotonic() + wait
         awaited_approvals: set[str] = set()
 
-        def parse(body: Any) -> Verdict:
-            # Count only the attempts of the current `send`, and not those before an approval wait.
-            was_retried = request.send_count > earlier_sends + 1
-            return parse_verdict(body, request.id, was_retried)
-
         while True:
-            earlier_sends = request.send_count
-            verdict = yield from self.send(request, parse)
+            verdict = yield from self.send(request, lambda body: parse_verdict(body, request.id))
             if verdict.verdict != "HITL" or not verdict.approval:
                 return verdict
             approval = verdict.approval.id
@@ -196,6 +206,30 @@ class Cluster:
                     return True
                 yield 0.5
         return False
+
+
+async def run_async(steps: Steps[T], exchange: Callable[[Attempt], Awaitable[Response]]) -> T:
+    """Executes `steps` to completion on the running event loop, and returns their result."""
+    # Synchronous agents never need asyncio, which is slow to import.
+    import asyncio
+
+    with fail_closed(steps):
+        try:
+            step = next(steps)
+            while True:
+                if not isinstance(step, Attempt):
+                    await asyncio.sleep(step)
+                    step = next(steps)
+                    continue
+                try:
+                    response = await exchange(step)
+                except Exception as error:  # noqa: BLE001 (the generator handles it)
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(response)
+        except StopIteration as stop:
+            value: T = stop.value
+            return value
 
 
 @contextmanager
@@ -256,13 +290,8 @@ def parse_strict_json(data: bytes) -> Any:
     )
 
 
-def parse_verdict(body: Any, request_id: str, was_retried: bool) -> Verdict:
-    """Checks that a response body is a verdict for `request_id`, and converts it.
-
-    The cluster sets `replayed` if it returns the stored verdict of an earlier request with this ID.
-    If `was_retried` is true, that request is assumed to be this client's own failed attempt. The
-    flag is then cleared, because it would otherwise prevent the tool from running.
-    """
+def parse_verdict(body: Any, request_id: str) -> Verdict:
+    """Checks that a response body is a verdict for `request_id`, and converts it."""
     if body["request_id"] != request_id:
         raise RetryableError("the response belongs to a different request")
     if body["verdict"] not in ("ALLOW", "DENY", "HITL"):
@@ -284,7 +313,7 @@ def parse_verdict(body: Any, request_id: str, was_retried: bool) -> Verdict:
         blocked_by=body["blocked_by"],
         ticket=body["ticket"],
         audit_sequence=body["audit_sequence"],
-        replayed=not was_retried and bool(body.get("replayed")),
+        replayed=bool(body["replayed"]),
     )
 
 
@@ -301,6 +330,11 @@ def unavailable(reason: str, detail: str) -> Unavailable:
 def new_id() -> str:
     """Returns a random call ID."""
     return f"call_{os.urandom(16).hex()}"
+
+
+def new_attempt_token() -> str:
+    """Returns a random token that identifies one attempt to execute a call."""
+    return os.urandom(16).hex()
 
 
 def validate_id(id: str) -> str:
@@ -344,7 +378,7 @@ def copy_params(params: Mapping[str, Any]) -> dict[str, Any]:
 def encode_call(params: EncodedParams, fields: Mapping[str, Any]) -> bytes:
     """Encodes the body of a verdict request."""
     body = encode_json({**fields, "secret_params": params.secret_paths or None})
-    return b'%s,"params":%s}' % (body[:-1], dump_json(params.values).encode())
+    return b'%s,"params":%s}' % (body[:-1], dump_json(params.values, sort_keys=False).encode())
 
 
 def encode_json(fields: Mapping[str, Any]) -> bytes:

@@ -101,7 +101,7 @@ def _restore(old: Any, new: Any, hint: Any) -> Any:
 
 def _restore_like(old: Any, new: Any, hints: tuple[Any, ...]) -> Any:
     """Converts `new` to the type of `old`. `hints` are the arguments of a generic annotation."""
-    kind = type(old)
+    kind: Any = type(old)
     if isinstance(old, Enum):
         return _construct(kind, new)
     if is_secret(old):
@@ -121,7 +121,7 @@ def _restore_like(old: Any, new: Any, hints: tuple[Any, ...]) -> Any:
             else:
                 key_type = type(next(iter(old))) if old else key_hint
                 members[key_type(name)] = _restore(None, item, value_hint)
-        return members if kind is dict else _checked(kind(members), encode_value(members))
+        return members if type(old) is dict else _checked(kind(members), encode_value(members))
     if isinstance(old, (list, tuple, deque, AbstractSet)):
         if not isinstance(new, list):
             raise TypeError("expected a list")
@@ -182,7 +182,7 @@ def _restore_record(old: Any, fields: dict[str, Any], new: Any) -> Any:
     return record
 
 
-def _construct(kind: type, new: Any) -> Any:
+def _construct(kind: Any, new: Any) -> Any:
     """Converts a JSON value to an instance of `kind`."""
     is_number = isinstance(new, (int, float)) and not isinstance(new, bool)
     if issubclass(kind, Enum):

@@ -2,10 +2,13 @@
 
 `HttpProtocol` encodes requests and parses responses without performing I/O, so the synchronous and
 asyncio clients can share it. `Connection` is the synchronous socket implementation.
+
+`docs/internals/architecture.md` explains why the client uses `h11` directly instead of `httpx`.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import ssl
@@ -16,12 +19,14 @@ from urllib.parse import urlsplit
 
 import h11
 
+from haltgate._network import Address, Route, authority, time_until
 from haltgate._trace import traceparent
+
+log = logging.getLogger("haltgate")
 
 StrPath = str | os.PathLike[str]
 
-# The largest legitimate response contains the parameters of a call that an approver has edited,
-# which are limited to 64 KiB.
+# The largest legitimate response contains the parameters of a call that an approver has edited.
 _MAX_BODY_BYTES = 1 << 20
 
 
@@ -45,6 +50,10 @@ class Request:
     body: bytes = field(default=b"", repr=False)
     send_count: int = 0
     """The number of times that the request has been sent."""
+    answer_count: int = 0
+    """The number of valid responses. If it is below `send_count`, a response was lost."""
+    is_abandoned: bool = False
+    """Whether the caller has given up, so that a thread that is still connecting must not send."""
 
 
 class Response(NamedTuple):
@@ -55,6 +64,8 @@ class Response(NamedTuple):
     body: bytes
     elapsed: float = 0.0
     """The time from sending the request to reading the response, in seconds."""
+    loop_delay: float = 0.0
+    """The time for which the response then waited for a busy event loop, in seconds."""
 
 
 class Endpoint(NamedTuple):
@@ -86,7 +97,7 @@ class Endpoint(NamedTuple):
     @property
     def address(self) -> str:
         """The host and port, with brackets around an IPv6 address."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return authority(self.host, self.port)
 
     @property
     def url(self) -> str:
@@ -106,14 +117,46 @@ class Credentials:
             )
         if api_key and not (api_key.isascii() and api_key.isprintable() and " " not in api_key):
             raise ValueError("invalid api_key: expected printable ASCII characters without spaces")
-        for file in filter(None, (ca, cert, key)):
-            os.stat(file)  # Unlike the ssl module's error, this one names the missing file.
-        self.tls = ssl.create_default_context(cafile=ca)
-        self.tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        self.headers = [("authorization", f"Bearer {api_key}")] if api_key else []
+        # The paths are absolute, because the process may change its directory before a reload.
+        self._paths = [os.path.abspath(path) if path else None for path in (ca, cert, key)]
+        # Unlike the ssl module's error, the error from this call names a missing file.
+        self._version = self._current_version()
+        self._tls = self._load()
+
+    def tls(self) -> ssl.SSLContext:
+        """Returns the TLS context, which is a new object if a file has changed on disk."""
+        # A renewal replaces the certificate and the key one after the other. In between, a file
+        # can be missing or the two may not match, and the previous context stays in use.
+        try:
+            version = self._current_version()
+        except OSError:
+            return self._tls
+        if version != self._version:
+            try:
+                self._tls = self._load()
+            except OSError as error:
+                log.warning(
+                    "cannot load the changed TLS files, so the old ones stay in use: %s", error
+                )
+            self._version = version
+        return self._tls
+
+    def _current_version(self) -> list[object]:
+        """Returns a value that changes whenever the context must be created again."""
+        files = [os.stat(path) for path in self._paths if path]
+        # gevent replaces `SSLContext` when it patches a process, and an older context does not work
+        # with its sockets. Under `gunicorn --preload`, that happens after the client is created.
+        return [ssl.SSLContext, *((file.st_ino, file.st_ctime_ns, file.st_size) for file in files)]
+
+    def _load(self) -> ssl.SSLContext:
+        ca, cert, key = self._paths
+        tls = ssl.create_default_context(cafile=ca)
+        tls.minimum_version = ssl.TLSVersion.TLSv1_3
         if cert:
             # The empty password stops OpenSSL from prompting for one on the terminal.
-            self.tls.load_cert_chain(cert, key, password="")
-        self.headers = [("authorization", f"Bearer {api_key}")] if api_key else []
+            tls.load_cert_chain(cert, key, password="")
+        return tls
 
 
 def verify_node_certificate(certificate: Any) -> None:
@@ -140,6 +183,11 @@ class HttpProtocol:
 
     def encode(self, request: Request) -> bytes:
         """Returns the bytes to write to the socket, and counts the request as sent."""
+        # Counting comes first, so a thread that sets the flag and then reads zero knows that the
+        # request will never be sent.
+        request.send_count += 1
+        if request.is_abandoned:
+            raise RetryableError("the request was canceled")
         headers = [*self._headers, ("content-length", str(len(request.body)))]
         if request.id:
             headers.append(("idempotency-key", request.id))
@@ -150,7 +198,6 @@ class HttpProtocol:
             h11.Data(data=request.body),
             h11.EndOfMessage(),
         )
-        request.send_count += 1
         self._sent_at = monotonic()
         return b"".join(self._h11.send(part) or b"" for part in parts)
 
@@ -207,18 +254,23 @@ class HttpProtocol:
 class Connection:
     """A blocking connection to one node, for one thread at a time. Timeouts are in seconds."""
 
-    def __init__(self, endpoint: Endpoint, credentials: Credentials, timeout: float) -> None:
-        if endpoint.socket:
-            self._socket = _connect_unix(endpoint.socket, timeout)
+    def __init__(
+        self, endpoint: Endpoint, route: Route | None, credentials: Credentials, timeout: float
+    ) -> None:
+        """Connects within `timeout`. `route` is `None` for a Unix socket."""
+        self.tls = credentials.tls()
+        self.address: Address | None = None
+        if route:
+            self._socket, self.address = _connect_tls(endpoint, route, self.tls, timeout)
         else:
-            self._socket = _connect_tls(endpoint, credentials, timeout)
+            self._socket = _connect_unix(endpoint.socket, timeout)
         self.http = HttpProtocol(endpoint, credentials.headers)
 
     def exchange(self, request: Request, timeout: float) -> Response:
         """Sends a request and waits for the complete response."""
         deadline = monotonic() + timeout
         self.send(request, timeout)
-        while not self.receive(deadline - monotonic()):
+        while not self.receive(time_until(deadline)):
             pass
         return self.http.take_response()
 
@@ -228,8 +280,6 @@ class Connection:
 
     def receive(self, timeout: float) -> bool:
         """Reads from the socket once and returns whether the response is complete."""
-        if timeout <= 0:
-            raise TimeoutError("the request timed out")
         self._socket.settimeout(timeout)
         return self.http.receive(self._socket.recv(65536))
 
@@ -237,16 +287,26 @@ class Connection:
         self._socket.close()
 
 
-def _connect_tls(endpoint: Endpoint, credentials: Credentials, timeout: float) -> socket.socket:
-    tcp = socket.create_connection((endpoint.host, endpoint.port), timeout)
-    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    tls = credentials.tls.wrap_socket(tcp, server_hostname=endpoint.host)
+def handshake_timeout(route: Route, deadline: float) -> float:
+    """Returns the time for a TLS handshake, which leaves some to try the host's next address."""
+    # The kernel accepts TCP connections even if the node's process is frozen.
+    return time_until(deadline) / (2 if route.has_alternatives else 1)
+
+
+def _connect_tls(
+    endpoint: Endpoint, route: Route, context: ssl.SSLContext, timeout: float
+) -> tuple[socket.socket, Address]:
+    deadline = monotonic() + timeout
+    stream, address = route.connect(timeout)
     try:
-        verify_node_certificate(tls.getpeercert())
-    except OSError:
-        tls.close()
+        stream.settimeout(handshake_timeout(route, deadline))
+        stream = context.wrap_socket(stream, server_hostname=endpoint.host)
+        verify_node_certificate(stream.getpeercert())
+    except BaseException:
+        stream.close()
+        route.demote(address)
         raise
-    return tls
+    return stream, address
 
 
 def _connect_unix(path: str, timeout: float) -> socket.socket:

@@ -9,37 +9,78 @@ the term also covers a request to end a session.
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import json
-import logging
 import os
 import threading
-from collections import deque
+import time
+from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from time import monotonic, sleep
 from typing import BinaryIO
 
-from haltgate._http import Request, StrPath
+from haltgate._http import Request, StrPath, log
 from haltgate.verdict import Unavailable
 
-log = logging.getLogger("haltgate")
-
-# A report is retried for this many seconds. By then the call's budget reservation has expired, and
-# the call has been charged the reserved amount.
-_RETRY_TIMEOUT = 600.0
+# An outcome is retried for this many seconds. The cluster accepts it even after the call's budget
+# reservation has expired, and then corrects the charge.
+_OUTCOME_RETRY_TIMEOUT = 24 * 3600.0
+# An end request is retried for less time, because another process may resume the session.
+_END_RETRY_TIMEOUT = 600.0
+# A call that is still on its way to the cluster arrives within this many seconds.
+_IN_FLIGHT_TIMEOUT = 3.0
+_MIN_RETRY_DELAY = 0.05
+_MAX_RETRY_DELAY = 5.0
 # Each report waits for a Raft commit, and concurrent reports can share one log entry.
 _MAX_WORKERS = 8
+# This limits the memory that a long outage can use, at about 500 bytes for a typical report.
+_MAX_REPORTS = 100_000
+# The fields that remain if the cluster rejects a report, in the order in which to try them. Labels
+# are kept if possible, because they restrict the session.
+_ESSENTIAL_FIELDS = (
+    {"ok", "cost", "execution", "attempt", "labels"},
+    {"ok", "cost", "execution", "attempt"},
+)
+
+
+@dataclass(slots=True)
+class Report:
+    """A queued request. Times are in seconds, on the `time.monotonic` clock."""
+
+    request: Request
+    queued_at: float
+    retry_delay: float = _MIN_RETRY_DELAY
+    is_withdrawn: bool = False
+
+    @property
+    def session(self) -> str:
+        # Every path starts with /v1/sessions/SESSION/.
+        return self.request.path.split("/")[3]
+
+    @property
+    def is_end(self) -> bool:
+        return self.request.path.endswith("/end")
 
 
 class Outbox:
-    """A queue of reports. Worker threads start on demand and exit when the queue is empty."""
+    """A queue of reports. Worker threads start on demand and exit when the queue is empty.
+
+    Ending a session charges the estimates of its unreported calls. An end request therefore waits
+    until the session's outcomes have been delivered.
+    """
 
     def __init__(self, send: Callable[[Request], object], journal: StrPath | None) -> None:
         self._send = send
-        # The queue holds requests with their deadlines. It needs no limit, because every report
-        # follows an ALLOW, and no calls are allowed during an outage.
-        self._queue: deque[tuple[Request, float]] = deque()
-        self._workers = 0
+        # A heap of reports, ordered by the time of their next attempt and then by arrival.
+        self._queue: list[tuple[float, int, Report]] = []
+        self._arrivals = itertools.count()
+        # The number of undelivered outcomes of each session, and the end requests that await them.
+        self._outcomes: Counter[str] = Counter()
+        self._held_ends: dict[str, Report] = {}
+        self._sending = self._workers = 0
+        self._answered_at = 0.0
         self._condition = threading.Condition()
         self._journal = Journal(Path(journal)) if journal else None
         if self._journal:
@@ -50,60 +91,170 @@ class Outbox:
         """Journals a request without queuing it.
 
         If this process exits, the next process that opens the journal sends the request. Queuing
-        another request for the same URL path replaces it.
+        another report for the same call and attempt replaces it.
         """
         if self._journal:
-            self._journal.record(request.path, request.body.decode())
+            self._journal.record(_journal_key(request), request.body.decode())
 
-    def put(self, request: Request) -> None:
-        """Queues a request for delivery."""
+    def put(self, request: Request, delay: float = 0.0) -> Report:
+        """Queues a request for delivery after `delay` seconds, or when its session ends."""
         self.write_ahead(request)
+        report = Report(request, time.monotonic())
         with self._condition:
-            self._queue.append((request, monotonic() + _RETRY_TIMEOUT))
-            if self._workers < _MAX_WORKERS:
-                try:
-                    threading.Thread(target=self._work, name="haltgate-outbox", daemon=True).start()
-                    self._workers += 1
-                except RuntimeError as error:
-                    # The tool has already run, so its caller must still receive the result.
-                    log.warning(
-                        "cannot start a thread to send %s; it stays queued: %s", request.path, error
-                    )
+            if len(self._queue) >= _MAX_REPORTS:
+                log.warning("dropping the report %s: too many reports are queued", request.path)
+            elif report.is_end and self._outcomes[report.session]:
+                self._held_ends[report.session] = report
+                self.retry_now(report.session)
+            else:
+                if not report.is_end:
+                    self._outcomes[report.session] += 1
+                self._schedule(report, delay)
+        return report
+
+    def withdraw(self, report: Report) -> bool:
+        """Cancels a report, or returns `False` if the cluster may already have received it."""
+        report.request.is_abandoned = True
+        if report.request.send_count:
+            report.request.is_abandoned = False
+            return False
+        report.is_withdrawn = True
+        if self._journal:
+            self._journal.record(_journal_key(report.request), None)
+        return True
+
+    def has_outcomes(self, session_id: str) -> bool:
+        """Returns whether any outcome of a session has not been delivered yet."""
+        return session_id in self._outcomes
+
+    def retry_now(self, session_id: str | None = None) -> None:
+        """Cancels the delays before the next attempts, for one session or for all."""
+        with self._condition:
+            for index, (_, arrival, report) in enumerate(self._queue):
+                if session_id in (None, report.session):
+                    report.retry_delay = _MIN_RETRY_DELAY
+                    self._queue[index] = 0.0, arrival, report
+            heapq.heapify(self._queue)
+            self._condition.notify_all()
 
     def flush(self, timeout: float) -> None:
         """Waits up to `timeout` seconds for the queue to drain. Delivery continues afterward."""
-        with self._condition:
-            if not self._condition.wait_for(lambda: not self._workers, timeout):
-                log.warning("%d report(s) have not been sent yet", len(self._queue) + self._workers)
+        deadline = time.monotonic() + timeout
+        self.retry_now()
+        self._drain(lambda: deadline)
+
+    def flush_at_exit(self, start: float, timeout: float, idle_timeout: float) -> None:
+        """Works like `flush`, but gives up if the cluster does not answer for `idle_timeout`."""
+        self._drain(lambda: min(start + timeout, max(start, self._answered_at) + idle_timeout))
+
+    def _drain(self, deadline: Callable[[], float]) -> None:
+        while (seconds_left := deadline() - time.monotonic()) > 0:
+            with self._condition:
+                if not self._queue and not self._sending:
+                    return
+                # There are no workers if threads cannot be started, as during interpreter shutdown.
+                report = None if self._workers else self._take_due()
+                if not report:
+                    self._condition.wait(seconds_left if self._workers else 0.05)
+                    continue
+            self._deliver(report)
+        if unsent := len(self._queue) + self._sending + len(self._held_ends):
+            log.warning("%d report(s) have not been sent yet", unsent)
+
+    def _schedule(self, report: Report, delay: float) -> None:
+        """Queues a report and makes sure that a worker will send it. The caller holds the lock."""
+        heapq.heappush(self._queue, (time.monotonic() + delay, next(self._arrivals), report))
+        self._condition.notify_all()
+        if self._workers < min(_MAX_WORKERS, len(self._queue) + self._sending):
+            try:
+                threading.Thread(target=self._work, name="haltgate-outbox", daemon=True).start()
+                self._workers += 1
+            except RuntimeError as error:
+                # The tool has already run, so its caller must still receive the result.
+                log.debug("cannot start a thread to send %s: %s", report.request.path, error)
+
+    def _take_due(self) -> Report | None:
+        """Removes the next report if its delay has passed. The caller holds the lock."""
+        if not self._queue or self._queue[0][0] > time.monotonic():
+            return None
+        self._sending += 1
+        return heapq.heappop(self._queue)[2]
 
     def _work(self) -> None:
         """Sends reports until the queue is empty. Each worker thread runs this method."""
         while True:
             with self._condition:
-                if not self._queue:
-                    self._workers -= 1
-                    self._condition.notify_all()
-                    return
-                request, deadline = self._queue.popleft()
-            try:
-                self._send(request)
-            except Unavailable as error:
-                if error.reason == "daemon_unavailable" and monotonic() < deadline:
-                    # Requeue at the back, so that one failing report does not block the others.
-                    sleep(0.5)
-                    with self._condition:
-                        self._queue.append((request, deadline))
-                    continue
-                log.warning("dropping the report %s: %s", request.path, error)
-            if self._journal:
-                self._journal.record(request.path, None)
+                while not (report := self._take_due()):
+                    if not self._queue:
+                        self._workers -= 1
+                        return
+                    self._condition.wait(self._queue[0][0] - time.monotonic())
+            self._deliver(report)
+
+    def _deliver(self, report: Report) -> None:
+        """Makes one attempt to send a report, and then queues it again or removes it."""
+        is_finished = report.is_withdrawn or self._try_send(report)
+        if is_finished and self._journal and not report.is_withdrawn:
+            self._journal.record(_journal_key(report.request), None)
+        with self._condition:
+            self._sending -= 1
+            if not is_finished:
+                report.retry_delay = min(_MAX_RETRY_DELAY, report.retry_delay * 2)
+                self._schedule(report, report.retry_delay)
+            elif not report.is_end:
+                self._outcomes[report.session] -= 1
+                if not self._outcomes[report.session]:
+                    del self._outcomes[report.session]
+                    if end := self._held_ends.pop(report.session, None):
+                        self._schedule(end, 0.0)
+            self._condition.notify_all()
+
+    def _try_send(self, report: Report) -> bool:
+        """Sends a report, and returns `False` if it must be sent again later."""
+        request, age = report.request, time.monotonic() - report.queued_at
+        if age > (_END_RETRY_TIMEOUT if report.is_end else _OUTCOME_RETRY_TIMEOUT):
+            log.warning("dropping the report %s: the cluster was unreachable", request.path)
+            return True
+        try:
+            self._send(request)
+        except Unavailable as error:
+            if error.reason in ("daemon_unavailable", "client_failed"):
+                return False
+            self._answered_at = time.monotonic()
+            return self._handle_rejection(report, error, age)
+        self._answered_at = time.monotonic()
+        return True
+
+    def _handle_rejection(self, report: Report, error: Unavailable, age: float) -> bool:
+        """Returns `False` if a report that the cluster rejected is worth sending again."""
+        request = report.request
+        fields = json.loads(request.body or b"{}")
+        if fields.get("execution") == "not_started":
+            # The client sends this report whenever a call may have been allowed, so a rejection
+            # only means that it was not. An unknown call, however, may still be on its way.
+            return error.reason != "NOT_FOUND" or age > _IN_FLIGHT_TIMEOUT
+        if error.reason in ("INVALID_REQUEST", "MESSAGE_TOO_LARGE"):
+            for names in _ESSENTIAL_FIELDS:
+                if fields.keys() - names:
+                    log.warning("sending the report %s with fewer fields: %s", request.path, error)
+                    body = json.dumps({name: fields[name] for name in fields.keys() & names})
+                    report.request = Request("POST", request.path, body=body.encode())
+                    return False
+        log.warning("dropping the report %s: %s", request.path, error)
+        return True
+
+
+def _journal_key(request: Request) -> str:
+    """Returns the URL path of a report, followed by `#` and its attempt token if it has one."""
+    attempt = json.loads(request.body or b"{}").get("attempt")
+    return f"{request.path}#{attempt}" if attempt else request.path
 
 
 class Journal:
     """An append-only file of one process's unsent reports.
 
-    Each line is a JSON array `[path, body]`, where `path` is the request's URL path and identifies
-    the report. The last line for a path wins, and a `null` body means that the report no longer
+    Each line is a JSON array `[key, body]`, where `key` is the result of `_journal_key` and
+    identifies the report. The last line for a key wins, and a `null` body means that the report no longer
     needs to be sent. The process locks its file for as long as it runs, so an unlocked file in the
     directory belongs to a process that has exited.
     """
@@ -111,7 +262,7 @@ class Journal:
     def __init__(self, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
-        # The URL paths of the unsent reports. The file is emptied whenever there are none.
+        # The keys of the unsent reports. The file is emptied whenever there are none.
         self._unsent: set[str] = set()
         self._write_lock = threading.RLock()
         name = os.urandom(8).hex()
@@ -121,14 +272,14 @@ class Journal:
         # Other processes recover only *.jsonl files, so the file must be locked before the rename.
         self._path = temporary.rename(directory / f"{name}.jsonl")
 
-    def record(self, path: str, body: str | None) -> None:
-        """Stores the request for `path`, or removes it if `body` is `None`."""
+    def record(self, key: str, body: str | None) -> None:
+        """Stores the request for `key`, or removes it if `body` is `None`."""
         with self._write_lock:
-            (self._unsent.discard if body is None else self._unsent.add)(path)
+            (self._unsent.discard if body is None else self._unsent.add)(key)
             try:
                 if self._unsent:
                     # The newline comes first in case a full disk truncated the previous line.
-                    self._file.write(b"\n" + json.dumps([path, body]).encode())
+                    self._file.write(b"\n" + json.dumps([key, body]).encode())
                 else:
                     self._file.truncate(0)
             except OSError as error:
@@ -148,9 +299,9 @@ class Journal:
                             bodies.update([json.loads(line)])
                         except ValueError:
                             pass  # The line is empty or truncated.
-                    for request_path, body in bodies.items():
+                    for key, body in bodies.items():
                         if body is not None:
-                            yield Request("POST", request_path, body=body.encode())
+                            yield Request("POST", key.partition("#")[0], body=body.encode())
                     path.unlink()
             except (BlockingIOError, FileNotFoundError):
                 pass  # The owner is still running, or another process recovered the file first.

@@ -94,10 +94,10 @@ def encode_params(params: Mapping[str, Any]) -> EncodedParams:
         raise
     except Exception as error:
         # Reading an application's objects can raise anything.
-        raise _unrepresentable("", f"raised {type(error).__name__} while being read") from error
+        raise unrepresentable("", f"raised {type(error).__name__} while being read") from error
     if encoder.details:
         if TYPES_KEY in values:
-            raise _unrepresentable(f"/{TYPES_KEY}", "has a reserved name")
+            raise unrepresentable(f"/{TYPES_KEY}", "has a reserved name")
         values[TYPES_KEY] = encoder.details
     return EncodedParams(values, tuple(encoder.secret_paths))
 
@@ -107,16 +107,19 @@ def encode_value(value: object) -> Any:
     return encode_params({"value": value}).values["value"]
 
 
-def dump_json(value: Any) -> str:
-    """Serializes an encoded value with sorted keys, so that equal values have equal text."""
+def dump_json(value: Any, sort_keys: bool = True) -> str:
+    """Serializes an encoded value. With sorted keys, equal values have equal text."""
+    if not _has_exact_number(value):
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"), sort_keys=sort_keys)
+    # The json module cannot write a number that it did not format itself.
     if isinstance(value, dict):
-        members = (f"{json.dumps(key)}:{dump_json(value[key])}" for key in sorted(value))
-        return "{" + ",".join(members) + "}"
+        keys = sorted(value) if sort_keys else value
+        return (
+            "{" + ",".join(f"{dump_json(k)}:{dump_json(value[k], sort_keys)}" for k in keys) + "}"
+        )
     if isinstance(value, list):
-        return "[" + ",".join(map(dump_json, value)) + "]"
-    if isinstance(value, ExactNumber):
-        return value.digits
-    return json.dumps(value)
+        return "[" + ",".join(dump_json(item, sort_keys) for item in value) + "]"
+    return str(value.digits)
 
 
 def parse_number(text: str) -> float:
@@ -129,9 +132,17 @@ def parse_number(text: str) -> float:
     return exact
 
 
-def is_text(value: object) -> bool:
-    """Returns whether `value` is encoded as its `str` form, as a path or a UUID is."""
-    return _is_instance(value, _TEXT_CLASSES)
+def has_path(value: Any, path: str) -> bool:
+    """Returns whether a JSON Pointer refers to something in an encoded value."""
+    for name in path.split("/")[1:]:
+        members = (
+            {str(n): item for n, item in enumerate(value)} if isinstance(value, list) else value
+        )
+        name = name.replace("~1", "/").replace("~0", "~")
+        if not isinstance(members, dict) or name not in members:
+            return False
+        value = members[name]
+    return True
 
 
 def is_secret(value: object) -> bool:
@@ -156,7 +167,7 @@ def record_fields(value: Any) -> dict[str, Any] | None:
         fields = _attributes(value)
         if fields.keys() & extra.keys():
             # This happens if a field has an alias and the input also contains the field's name.
-            raise _unrepresentable("", "contain an extra field with the name of a declared field")
+            raise unrepresentable("", "contain an extra field with the name of a declared field")
         return {**fields, **extra}
     if isinstance(value, SimpleNamespace):
         return dict(vars(value))
@@ -191,9 +202,7 @@ class _Encoder:
 
     def encode(self, value: Any, path: str, depth: int) -> Any:
         if depth > _MAX_DEPTH:
-            raise _unrepresentable(
-                path, f"is circular or nested more than {_MAX_DEPTH} levels deep"
-            )
+            raise unrepresentable(path, f"is circular or nested more than {_MAX_DEPTH} levels deep")
         if value is None or value is True or value is False:
             return value
         if isinstance(value, Enum):
@@ -202,15 +211,15 @@ class _Encoder:
         # The methods of the base classes are used, because a subclass can override its own.
         if isinstance(value, str):
             if not value.isascii() and _SURROGATE.search(value):
-                raise _unrepresentable(path, "is not valid Unicode")
+                raise unrepresentable(path, "is not valid Unicode")
             return str.__str__(value)
         if isinstance(value, int):
             if abs(value) >= _INTEGER_LIMIT:
-                raise _unrepresentable(path, f"has more than {_MAX_INTEGER_DIGITS} digits")
+                raise unrepresentable(path, f"has more than {_MAX_INTEGER_DIGITS} digits")
             return int.__int__(value)
         if isinstance(value, float):
             if not math.isfinite(value):
-                raise _unrepresentable(path, "is not a finite number")
+                raise unrepresentable(path, "is not a finite number")
             return value if isinstance(value, ExactNumber) else float.__float__(value)
         if isinstance(value, Mapping):
             return self.encode_mapping(value, path, depth)
@@ -227,10 +236,10 @@ class _Encoder:
         for key, name in key_names(mapping).items():
             member = _child_path(path, self.encode(name, path, depth))
             if name in members:
-                raise _unrepresentable(member, "is the name of two different keys")
+                raise unrepresentable(member, "is the name of two different keys")
             if type(key) is not str:
                 if encode_params({"": key}).secret_paths:
-                    raise _unrepresentable(path, "has a secret as a key")
+                    raise unrepresentable(path, "has a secret as a key")
                 self._add_detail(member, f"{type(key).__name__} key")
             members[name] = self.encode(mapping[key], member, depth + 1)
         return members
@@ -255,7 +264,7 @@ class _Encoder:
         if isinstance(value, re.Pattern):
             self._add_detail(path, f"pattern with flags {value.flags}")
             return self.encode(value.pattern, path, depth + 1)
-        if is_text(value):
+        if _is_instance(value, _TEXT_CLASSES):
             return self.encode(str(value), path, depth)
         if is_numpy(value):
             return self.encode(value.tolist(), path, depth + 1)
@@ -263,11 +272,11 @@ class _Encoder:
             return self._encode_secret(value.get_secret_value(), path, depth + 1)
         if (fields := record_fields(value)) is not None:
             return self._encode_record(value, fields, path, depth)
-        raise _unrepresentable(path, f"has the type {type(value).__name__}, which has no JSON form")
+        raise unrepresentable(path, f"has the type {type(value).__name__}, which has no JSON form")
 
     def _encode_decimal(self, value: Decimal, path: str) -> int | float:
         if not value.is_finite() or not math.isfinite(float(value)):
-            raise _unrepresentable(path, "is not a finite number in the range of a float")
+            raise unrepresentable(path, "is not a finite number in the range of a float")
         if value == int(value):
             return int(value)
         number = parse_number(str(value))
@@ -312,6 +321,12 @@ class _Encoder:
         self.details[path] = f"{self.details[path]}, {detail}" if path in self.details else detail
 
 
+def _has_exact_number(value: Any) -> bool:
+    if isinstance(value, (dict, list)):
+        return any(map(_has_exact_number, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, ExactNumber)
+
+
 def _attributes(value: object) -> dict[str, Any]:
     """Returns an object's instance attributes, except for cached properties."""
     return {
@@ -336,9 +351,11 @@ def _child_path(path: str, name: str) -> str:
     return f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
 
 
-def _unrepresentable(path: str, problem: str) -> Denied:
+def unrepresentable(path: str, problem: str) -> Denied:
+    """Builds the error for the argument at the JSON Pointer `path`."""
     # Arguments come from a model, so invalid ones are a denial and not a programming error.
     detail = f"the argument {path[1:200]} {problem}" if path else f"the arguments {problem}"
+    detail = detail.encode(errors="replace").decode()
     return Denied(
         f"the call cannot be evaluated, because {detail} (INVALID_REQUEST)",
         reason="INVALID_REQUEST",

@@ -1,8 +1,11 @@
 """The session and call logic that the synchronous and asyncio clients share.
 
-`BaseSession` opens a session and requests verdicts. `EventWatcher` reads the session's event
-stream on a background thread. `BaseCall` takes one call from authorization to its outcome report.
-`Signature` maps a function's arguments to call parameters for the clients' `guard` decorators.
+`BaseSession` opens a session and requests verdicts. `BaseCall` takes one call from authorization to
+its outcome report.
+
+Each attempt to execute a call has a random token, which it repeats on its retries. The cluster
+stores the token of the attempt that it allowed, and marks an ALLOW as `replayed` for any other. A
+tool therefore runs at most once for each call ID, even across threads, processes and crashes.
 
 Methods that need a response from the cluster return `Steps`, which each client executes with its
 own kind of I/O (see `haltgate._client_logic`). Yielding a number from such a method sleeps for that
@@ -11,27 +14,21 @@ many seconds.
 A session is one run of an agent, and a verdict is the cluster's decision about one tool call:
 ALLOW, DENY or HITL (a person must approve the call). An allowed call reserves budget, called a
 hold, until its outcome is reported. A report can add labels to the session, which record, for
-example, that it has read untrusted data. A halt is an engaged kill switch. In the names of
-decorators, "guard" means to authorize a function; elsewhere, a guard is a set of rules in the
-cluster.
+example, that it has read untrusted data. A halt is an engaged kill switch. A guard is a set of
+rules in the cluster.
 """
 
 from __future__ import annotations
 
 import copy
-import hashlib
-import inspect
-import json
 import os
 import threading
-import traceback
-import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import closing
-from random import uniform
-from time import monotonic, sleep
-from typing import Any, Generic, TypeVar
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from urllib.parse import quote
 
 from haltgate._client_logic import (
@@ -41,28 +38,52 @@ from haltgate._client_logic import (
     encode_call,
     encode_json,
     format_dollars,
+    new_attempt_token,
     new_id,
     parse_wait,
     unavailable,
     validate_id,
 )
 from haltgate._edits import apply_edit
-from haltgate._http import HttpProtocol, Request, RetryableError
-from haltgate._params import EncodedParams, encode_params
+from haltgate._http import Request
+from haltgate._outbox import Report
+from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
+from haltgate._params import EncodedParams, dump_json, encode_params, has_path
 from haltgate._trace import Span
 from haltgate._transport import Transport
+from haltgate._watcher import Watcher
 from haltgate.verdict import ApprovalPending, Denied, Unavailable, Verdict
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 # The maximum size of each collection of call or session IDs that is kept in memory.
 _MAX_REMEMBERED_IDS = 10_000
-# A node sends a keep-alive comment every 15 seconds, so a stream that is idle for this many seconds
-# is broken.
-_EVENT_STREAM_TIMEOUT = 40.0
+# If no verdict arrives for a call ID that the application chose, the application has this many
+# seconds to retry it. After that, the call is reported as not started, which is final.
+_RETRY_WINDOW = 10.0
 # The IDs of the sessions that any client in this process ended recently. End requests are sent in
 # the background, so the cluster may still consider these sessions open.
 _recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
 
+T = TypeVar("T")
 CallType = TypeVar("CallType", bound="BaseCall")
+
+
+@dataclass(slots=True)
+class CallRequest:
+    """One attempt to get a call allowed."""
+
+    id: str
+    attempt: str
+    """The attempt token."""
+    body: bytes = field(repr=False)
+    session_id: str = ""
+    """The session to which the request was last sent."""
+    is_retryable: bool = False
+    """Whether the application chose the ID, so that it can ask again with the same one."""
+    may_be_allowed: bool = False
+    """Whether the cluster may have allowed this attempt without the verdict arriving."""
 
 
 class BaseSession(Generic[CallType]):
@@ -76,19 +97,17 @@ class BaseSession(Generic[CallType]):
         self._transport = transport
         self._halt_listeners: list[Callable[[str], object]] = []
         # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
-        self._watcher = EventWatcher(self, "")
+        self._watcher = Watcher(transport, "", self)
         # The request always has a session key, so that repeating it finds the same session.
         body = encode_json({"session_key": key or new_id(), **options})
         self._register_request = Request("POST", "/v1/sessions", body=body)
         self._has_caller_key = bool(key)
-        self._open_lock = threading.Lock()
+        # One lock for each process, because a fork can copy a lock while it is held.
+        self._open_locks: dict[int, threading.Lock] = {}
         # The process that first opened the session. Only that process ends it, not a forked child.
         self._owner_pid = 0
-        # The most recent caller-supplied call IDs whose tools have started, oldest first. Each
-        # value is the marker of the thread that ran the tool (see `_claim_first_run`).
-        self._started_ids: dict[str, object] = {}
-        # The caller-supplied call IDs for which no verdict was received.
-        self._unanswered_ids: set[str] = set()
+        # The attempts whose verdict was lost, with their delayed reports, by process and call ID.
+        self._lost_attempts: dict[tuple[int, str], tuple[CallRequest, Report]] = {}
         # The IDs of the calls that are waiting for approval.
         self._pending_ids: set[str] = set()
         # Reports with labels that the cluster may not have accepted yet, by session and call ID.
@@ -150,10 +169,10 @@ class BaseSession(Generic[CallType]):
                 of each subagent separately.
 
         Raises:
-            Denied: The cluster denied the call.
+            Denied: The cluster denied the call, `params` contains a value that has no JSON form,
+                or `id` was already allowed and the tool may have run (`already_allowed`).
             ApprovalPending: The call needs approval, and no approver decided within `wait`.
-            Unavailable: No valid verdict arrived in time, the request was invalid, or `id` was
-                already allowed and the tool may have run.
+            Unavailable: No valid verdict arrived in time, or the request was invalid.
             TypeError: `estimate` is not a `str` or `Decimal`.
             ValueError: `id`, `estimate` or `wait` is invalid.
         """
@@ -166,7 +185,7 @@ class BaseSession(Generic[CallType]):
         *,
         ok: bool = True,
         error: str = "",
-        cost: Money | None = None,
+        cost: Money | float | None = None,
         tokens_in: int = 0,
         tokens_out: int = 0,
         tokens_cached: int = 0,
@@ -177,7 +196,8 @@ class BaseSession(Generic[CallType]):
         """Reports the outcome of a call that `ask` allowed.
 
         This method does not block. The report is sent in the background, and is retried for up to
-        ten minutes if the cluster is unreachable.
+        a day if the cluster is unreachable. The tool has already run, so an unusable argument does
+        not raise an exception. It is corrected or omitted, and the rest of the report is sent.
 
         Args:
             id: The `request_id` of the verdict.
@@ -192,13 +212,8 @@ class BaseSession(Generic[CallType]):
             result: The tool's result, as bytes or a JSON-serializable value. Only its SHA-256 hash
                 is sent. Loop detection uses the hash to recognize repeats that make no progress.
             labels: Labels that describe the result, such as `untrusted`. They are added to the
-                session before its next call is evaluated. Every label must be named by a guard of
-                the session; otherwise the report is rejected and all later calls raise
-                `Unavailable`.
-
-        Raises:
-            TypeError: `cost` is not a `str` or `Decimal`.
-            ValueError: `cost` is not a valid amount.
+                session before its next call is evaluated. A label that no guard of the session names
+                is ignored, and a warning is logged.
         """
         outcome = build_outcome(
             ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
@@ -218,6 +233,10 @@ class BaseSession(Generic[CallType]):
         if is_owner:
             _recently_ended.append(self.id)
             self._transport._outbox.put(end_request(self.id))
+
+    async def _run_async(self, steps: Steps[T]) -> T:
+        """Executes `steps` without blocking the event loop."""
+        return await self._transport._run_async(steps)
 
     def _add_halt_listener(self, listener: Callable[[str], object]) -> None:
         self._halt_listeners.append(listener)
@@ -241,33 +260,6 @@ class BaseSession(Generic[CallType]):
         else:
             self.end()
 
-    def _mark_unanswered(self, id: str) -> None:
-        """Records that no verdict arrived for `id`, so that `_claim_first_run` permits a retry."""
-        if len(self._unanswered_ids) >= _MAX_REMEMBERED_IDS:
-            # Forgetting is safe: a replayed ALLOW for a forgotten ID is refused.
-            self._unanswered_ids.clear()
-        self._unanswered_ids.add(id)
-
-    def _claim_first_run(self, allowed: Verdict) -> bool:
-        """Claims the right to run a call, or returns `False` if the tool may have run already.
-
-        The cluster answers a repeated call ID with its stored verdict, and marks it as `replayed`.
-        A replayed ALLOW normally means that another thread or an earlier process received the
-        original and ran the tool. The exception is an ID whose earlier request from this session
-        object went unanswered. The client then assumes that the original ALLOW was lost.
-        """
-        id, marker = allowed.request_id, object()
-        # A verdict is also replayed if a node forwards the request to the leader twice. The client
-        # cannot tell that from a real repeat, so it refuses the call although the tool has not run.
-        if allowed.replayed and id not in self._unanswered_ids:
-            return False
-        # `setdefault` is atomic, so only the first thread gets its own marker back.
-        if self._started_ids.setdefault(id, marker) is not marker:
-            return False
-        if len(self._started_ids) > _MAX_REMEMBERED_IDS:
-            self._started_ids.pop(next(iter(self._started_ids)), None)
-        return True
-
     @property
     def _is_open(self) -> bool:
         # The watcher thread does not survive a fork, so a child opens the session again.
@@ -277,15 +269,16 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary. Concurrent callers wait for a single registration."""
         deadline = monotonic() + self._transport._cluster.timeout
         while not self._is_open:
-            if self._open_lock.acquire(blocking=False):
+            lock = self._open_locks.setdefault(os.getpid(), threading.Lock())
+            if lock.acquire(blocking=False):
                 try:
                     if not self._is_open:
                         self.id = yield from self._register()
                         self._owner_pid = self._owner_pid or os.getpid()
-                        self._watcher = EventWatcher(self, session_path(self.id))
+                        self._watcher = Watcher(self._transport, session_path(self.id), self)
                         self._watcher.start()
                 finally:
-                    self._open_lock.release()
+                    lock.release()
             elif monotonic() > deadline:
                 raise unavailable("daemon_unavailable", "timed out while opening the session")
             else:
@@ -299,26 +292,49 @@ class BaseSession(Generic[CallType]):
             return id
         # The key still refers to a session whose end request is in the outbox. End that session
         # now and register a new one, so that the session does not end in the middle of this run.
+        self._transport._outbox.retry_now(id)
+        deadline = monotonic() + self._transport._cluster.timeout
+        while self._transport._outbox.has_outcomes(id) and monotonic() < deadline:
+            yield 0.005
         yield from send(end_request(id), lambda body: None)
         return (yield from send(self._register_request, _parse_session_id))
 
-    def _ask(
+    def _new_request(
         self,
         id: str | None,
-        wait: Wait | None,
-        estimate: Money | None,
         params: EncodedParams,
-        **fields: Any,
-    ) -> Steps[Verdict]:
-        # This method is not a generator, so that invalid arguments raise TypeError or ValueError
-        # immediately and are not converted to Unavailable.
-        fields["estimate"] = None if estimate is None else format_dollars(estimate)
-        return self._decide(
-            validate_id(id or new_id()), encode_call(params, fields), parse_wait(wait)
-        )
+        estimate: Money | None,
+        fields: Mapping[str, Any],
+        is_retryable: bool,
+    ) -> CallRequest:
+        """Builds a verdict request, or raises `TypeError` or `ValueError`."""
+        call = CallRequest(validate_id(id or new_id()), new_attempt_token(), b"")
+        price = None if estimate is None else format_dollars(estimate)
+        if is_retryable and not fields.get("dry_run"):
+            call.is_retryable = True
+            # An attempt whose verdict was lost did not run its tool, so a retry may continue it.
+            # Only one caller can remove it, and a forked child cannot.
+            lost = self._lost_attempts.pop((os.getpid(), call.id), None)
+            if lost and self._transport._outbox.withdraw(lost[1]):
+                call = lost[0]
+        call.body = encode_call(params, {**fields, "estimate": price, "attempt": call.attempt})
+        return call
 
-    def _decide(self, id: str, body: bytes, wait: float) -> Steps[Verdict]:
-        """Opens the session if necessary, and returns the verdict for the call `id`."""
+    def _ask(self, call: CallRequest, wait: float) -> Steps[Verdict]:
+        """Returns the verdict for a call, and releases an ALLOW that the caller did not receive."""
+        try:
+            verdict = yield from self._request(call, wait)
+        except BaseException as error:
+            if call.may_be_allowed:
+                self._report_not_started(call, may_retry=isinstance(error, Denied))
+            raise
+        # A halt that follows a lost ALLOW turns the retry into a denial, but the hold remains.
+        if call.may_be_allowed and verdict.verdict == "DENY":
+            self._report_not_started(call, may_retry=True)
+        return verdict
+
+    def _request(self, call: CallRequest, wait: float) -> Steps[Verdict]:
+        """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         # Deliver labels first, or this call could be evaluated without them. The outbox also sends
         # these reports, but the cluster ignores duplicates.
@@ -332,99 +348,45 @@ class BaseSession(Generic[CallType]):
         # Remember the current watcher. If another thread reopens the session during the request,
         # the code below must stop this watcher and not the new one.
         watcher = self._watcher
-        request = Request("POST", f"{session_path(self.id)}/calls", id, body)
-        verdict = yield from self._transport._cluster.decide(request, wait)
-        if verdict.verdict == "HITL":
-            self._pending_ids.add(id)
-        else:
-            self._pending_ids.discard(id)
+        verdict = yield from self._decide(call, wait)
         if verdict.reason != "session_stale":
             return verdict
         # The session missed its heartbeats, for example while this machine was suspended. Stopping
         # the watcher makes `_open` register the session again, which reactivates it.
         watcher.stopped = True
         yield from self._open()
-        return (yield from self._transport._cluster.decide(request, wait))
+        return (yield from self._decide(call, wait))
 
+    def _decide(self, call: CallRequest, wait: float) -> Steps[Verdict]:
+        call.session_id = self.id
+        request = Request("POST", f"{session_path(self.id)}/calls", call.id, call.body)
+        try:
+            verdict = yield from self._transport._cluster.decide(request, wait)
+        except BaseException as error:
+            # A cancellation can also discard a response that has already arrived.
+            call.may_be_allowed |= not isinstance(error, Exception)
+            raise
+        finally:
+            request.is_abandoned = True
+            call.may_be_allowed |= request.send_count > request.answer_count
+        if verdict.verdict != "HITL":
+            self._pending_ids.discard(call.id)
+        elif len(self._pending_ids) < _MAX_REMEMBERED_IDS:
+            self._pending_ids.add(call.id)
+        return verdict
 
-class EventWatcher(threading.Thread):
-    """A thread that reads a session's server-sent events and tracks whether it is halted.
-
-    The open stream also serves as the session's heartbeat.
-    """
-
-    def __init__(self, session: BaseSession[Any], path: str) -> None:
-        super().__init__(name="haltgate-session", daemon=True)
-        self.halted: str | None = None
-        self.stopped = False
-        self._transport, self._path = session._transport, path
-        # The reference is weak so that an abandoned session is garbage collected, even if its own
-        # listeners refer to it.
-        self._session = weakref.ref(session)
-        # The listeners that have been called for the current halt, keyed by their `id()`.
-        self._notified: dict[int, object] = {}
-
-    def notify(self, listener: Callable[[str], object]) -> None:
-        """Calls `listener` if the session is halted, at most once for each halt."""
-        # A listener can be added while this thread is processing a halt. The atomic setdefault
-        # resolves that race without a lock, which a fork could leave locked.
-        if reason := self.halted:
-            token = object()
-            if self._notified.setdefault(id(listener), token) is token:
-                listener(reason)
-
-    def _set_halted(self, halted: str | None) -> None:
-        """Stores the reason to stop, or `None`, and calls the listeners if a halt has begun."""
-        if halted and not self.halted:
-            self._notified = {}
-            self.halted = halted
-            session = self._session()
-            for listener in list(session._halt_listeners) if session else []:
-                self.notify(listener)
-        self.halted = halted
-
-    def run(self) -> None:
-        backoff = 0.5
-        while not self.stopped:
-            try:
-                with closing(self._transport._connect()) as connection:
-                    connection.send(Request("GET", f"{self._path}/events"), _EVENT_STREAM_TIMEOUT)
-                    # A halt comes from the kill switch, and a later pause replaces it. An abort
-                    # stops only this session. It takes precedence, and a pause does not clear it.
-                    halted = aborted = None
-                    stream_ended = False
-                    while not stream_ended:
-                        stream_ended = connection.receive(_EVENT_STREAM_TIMEOUT)
-                        if self.stopped:
-                            return
-                        for event, reason in _take_events(connection.http):
-                            if event == "halt":
-                                halted = reason or event
-                            elif event == "abort":
-                                aborted = reason or event
-                            elif event == "pause":
-                                # New calls need approval, but running tools may continue.
-                                halted = None
-                            elif event == "resume":
-                                halted = aborted = None
-                            self._set_halted(aborted or halted)
-                        backoff = 0.5
-            except Exception:  # noqa: BLE001 (every failure is handled by reconnecting)
-                # No state is lost, because a new stream starts with the current state.
-                backoff = min(30.0, backoff * uniform(1, 3))
-            sleep(backoff)
-
-
-def _take_events(http: HttpProtocol) -> Iterator[tuple[str, str | None]]:
-    """Removes the complete events from the response buffer, and yields their names and reasons."""
-    if http.status and (http.status, http.content_type) != (200, "text/event-stream"):
-        raise RetryableError(f"expected an event stream, got HTTP status {http.status}")
-    while (end := http.body.find(b"\n\n")) >= 0:
-        lines = http.body[:end].decode().splitlines()
-        del http.body[: end + 2]
-        fields = dict(line.split(": ", 1) for line in lines if not line.startswith(":"))
-        if fields:
-            yield fields["event"], json.loads(fields["data"]).get("reason")
+    def _report_not_started(self, call: CallRequest, may_retry: bool = False) -> None:
+        """Releases the hold of a call, if the cluster has allowed this attempt of it."""
+        outcome = {"execution": "not_started", "attempt": call.attempt}
+        request = outcome_request(call.session_id, call.id, outcome)
+        if not (may_retry and call.is_retryable):
+            self._transport._outbox.put(request)
+            return
+        if len(self._lost_attempts) >= _MAX_REMEMBERED_IDS:
+            # Forgetting is safe, because a retry with a new token never runs an allowed call.
+            self._lost_attempts.clear()
+        report = self._transport._outbox.put(request, _RETRY_WINDOW)
+        self._lost_attempts[os.getpid(), call.id] = call, report
 
 
 class BaseCall:
@@ -438,15 +400,19 @@ class BaseCall:
         estimate: Money | None,
         wait: Wait | None,
         fields: Mapping[str, Any],
+        copy_params: bool = True,
     ) -> None:
-        self._has_generated_id = id is None
+        self._has_caller_id = bool(id)
         self.id = validate_id(id or new_id())
         """The call's ID. It changes to the successor's ID if an approver edits the parameters."""
         # The JSON form of `params`, which is what the cluster evaluates.
         self._encoded = encode_params(params)
         # Whether an approver has edited `params`.
         self._is_edited = False
-        self.params = _snapshot(params)
+        copied = _deep_copy(params) if copy_params else None
+        # Whether other code can change the objects in `params` while this call waits.
+        self._is_shared = copied is None
+        self.params = dict(params) if copied is None else copied
         """The authorized parameters, including an approver's edits. Run the tool with these."""
         self.verdict: Verdict | None = None
         """The cluster's verdict, or `None` until one has been received."""
@@ -455,6 +421,13 @@ class BaseCall:
         self._estimate = None if estimate is None else format_dollars(estimate)
         self._wait = parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
+        self._convert_edit: Callable[[dict[str, Any], dict[str, Any]], dict[str, Any]] = apply_edit
+        # The JSON form that `params` must still have when the tool starts.
+        self._expected = self._encoded.values
+        # The request that the cluster allowed, until its outcome has been reported.
+        self._allowed: CallRequest | None = None
+        # This is held from the start of authorization, and is released only if that fails.
+        self._in_use = threading.Lock()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._fields['tool']}>"
@@ -464,7 +437,7 @@ class BaseCall:
         *,
         ok: bool = True,
         error: str = "",
-        cost: Money | None = None,
+        cost: Money | float | None = None,
         tokens_in: int = 0,
         tokens_out: int = 0,
         tokens_cached: int = 0,
@@ -475,14 +448,15 @@ class BaseCall:
         """Sets the outcome that is reported when the `with` block exits.
 
         Calling this method is optional, and a later call replaces an earlier one. If the block
-        raises an exception, the call is reported as failed. The arguments and exceptions are those
-        of `Session.report`.
+        raises an exception, the call is reported as failed. The arguments are those of
+        `Session.report`.
         """
         self._outcome = build_outcome(
             ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
         )
+        self._write_ahead()
 
-    def paused(self, *, cost: Money | None = None) -> None:
+    def paused(self, *, cost: Money | float | None = None) -> None:
         """Records that the tool paused, for example to ask its user a question.
 
         The pause is reported when the `with` block exits, even if it exits with an exception. The
@@ -491,7 +465,12 @@ class BaseCall:
         Args:
             cost: The cost in US dollars of the work that the tool did before it paused.
         """
-        self._outcome = {"execution": "paused", "cost": cost and format_dollars(cost)}
+        # What the tool read or spent before the pause still counts.
+        self._outcome = {
+            "execution": "paused",
+            "cost": self._outcome.get("cost") if cost is None else report_cost(cost),
+            "labels": self._outcome.get("labels"),
+        }
 
     def not_started(self) -> None:
         """Records that the tool was allowed but did not start, so that the call is not charged.
@@ -501,94 +480,124 @@ class BaseCall:
         """
         self._outcome = {"execution": "not_started"}
 
+    async def _begin_async(self) -> Self:
+        """Returns if the tool may run, and raises `Denied` otherwise. It works with any session."""
+        with self._entering():
+            await self._session._run_async(self._enter())
+        return self
+
+    async def _reconfirm_async(self) -> None:
+        """Raises `Denied` unless this call, which is allowed and unreported, may still run."""
+        await self._session._run_async(self._replay())
+
+    @contextmanager
+    def _entering(self) -> Iterator[None]:
+        """Surrounds authorization, and releases an ALLOW if anything then prevents the start."""
+        if not self._in_use.acquire(blocking=False):
+            raise _already_allowed_error(self.id)
+        try:
+            yield
+        except BaseException:
+            allowed, self._allowed = self._allowed, None
+            self._in_use.release()
+            if allowed:
+                self._session._report_not_started(allowed)
+            raise
+
     def _enter(self) -> Steps[None]:
-        if self.verdict is not None and self.verdict.allowed:
-            raise unavailable("INVALID_REQUEST", "this call has already run; create a new one")
         self._span = Span(self._fields["tool"], self.id)
         with self._span.authorizing():
             yield from self._authorize()
 
     def _authorize(self) -> Steps[None]:
         """Returns if the tool may run, and raises `Denied` otherwise."""
-        try:
-            verdict = yield from self._session._ask(
-                self.id, self._wait, self._estimate, self._encoded, **self._fields
-            )
-        except BaseException as error:
-            # The cluster may have allowed the call even though no response arrived.
-            if not self._has_generated_id:
-                self._session._mark_unanswered(self.id)
-            elif self._session.id and isinstance(error, Unavailable):
-                # A generated ID is never retried, so release the budget hold if there is one.
-                not_run = {"ok": False, "error": "not run: no verdict was received", "cost": "0"}
-                self._session._report(self._session.id, self.id, not_run)
-            raise
+        verdict = yield from self._request_verdict(self._wait)
         if successor := verdict.successor:
             # An approver edited the parameters, which creates a replacement call (the successor).
             # Submit it once, without waiting for another approval or following another successor.
-            self.params = apply_edit(self.params, successor.params)
-            self._encoded = EncodedParams(successor.params, encode_params(self.params).secret_paths)
-            self.id, self._is_edited = successor.request_id or new_id(), True
-            fields = {"nonce": successor.nonce, **self._fields}
-            verdict = yield from self._session._ask(
-                self.id, None, self._estimate, self._encoded, **fields
+            self.params = self._convert_edit(self.params, copy.deepcopy(successor.params))
+            self._expected, secret_paths = encode_params(self.params)
+            paths = dict.fromkeys((*self._encoded.secret_paths, *secret_paths))
+            self._encoded = EncodedParams(
+                successor.params, tuple(path for path in paths if has_path(successor.params, path))
             )
-        self.verdict = verdict
+            self.id, self._is_edited = successor.request_id or new_id(), True
+            self._fields = {**self._fields, "nonce": successor.nonce}
+            verdict = yield from self._request_verdict(0)
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
             raise _denial_error(verdict)
-        # A generated ID is unique, so only a caller-supplied ID can have run before.
-        if not self._has_generated_id and not self._session._claim_first_run(verdict):
-            self.verdict = None
-            raise _may_have_run_error(self.id)
-        # Store a failure report in the journal, if there is one. The real report replaces it, so
-        # the next process sends it only if this process exits while the tool is running.
-        crashed = {"ok": False, "error": "the process exited while the tool was running"}
-        self._session._transport._outbox.write_ahead(
-            outcome_request(verdict.session, self.id, crashed)
+        self._check_unchanged()
+        self._write_ahead()
+
+    def _request_verdict(self, wait: float) -> Steps[Verdict]:
+        request = self._session._new_request(
+            self.id, self._encoded, self._estimate, self._fields, self._has_caller_id
         )
+        self.verdict = verdict = yield from self._session._ask(request, wait)
+        self._allowed = request if verdict.allowed else None
+        return verdict
+
+    def _replay(self) -> Steps[None]:
+        """Repeats the allowed request, which the cluster checks against the current halts."""
+        if not self._allowed:
+            raise _already_allowed_error(self.id)
+        verdict = yield from self._session._request(self._allowed, 0)
+        if not verdict.allowed:
+            raise _denial_error(verdict)
+        self._check_unchanged()
+
+    def _check_unchanged(self) -> None:
+        """Raises `Denied` if other code has changed an argument since it was evaluated."""
+        if not self._is_shared:
+            return
+        if dump_json(encode_params(self.params).values) != dump_json(self._expected):
+            problem = "its arguments changed while it was being authorized"
+            raise Denied(
+                f"call {self.id} did not run, because {problem} (arguments_changed)",
+                reason="arguments_changed",
+                model_message=f"This call did not run, because {problem}. You can retry it.",
+            )
+
+    def _write_ahead(self) -> None:
+        """Stores a failure report in the journal, if there is one.
+
+        The real report replaces it, so the next process sends it only if this process exits while
+        the tool is running.
+        """
+        if (allowed := self._allowed) and self._session._transport._journal:
+            crashed = {"ok": False, "error": "the process exited while the tool was running"}
+            outcome = {**self._outcome, **crashed, "attempt": allowed.attempt}
+            self._session._transport._outbox.write_ahead(
+                outcome_request(allowed.session_id, self.id, outcome)
+            )
+
+    def _enter_span(self) -> None:
+        """Makes the call's span current. This is the last step before a `with` block starts."""
+        try:
+            self._span_context = self._span.current()
+            self._span_context.__enter__()
+        except BaseException:
+            self.not_started()
+            self._exit(None)
+            raise
+
+    def _exit_span(self) -> None:
+        self._span_context.__exit__(None, None, None)
 
     def _exit(self, error: BaseException | None) -> None:
         """Reports the outcome and ends the span. `error` is the exception that the tool raised."""
+        allowed, self._allowed = self._allowed, None
+        if not allowed:
+            return
         if "execution" in self._outcome:
             # Frameworks signal a pause with an exception, which is not a failure of the tool.
             error = None
         if error is not None:
-            # KeyboardInterrupt and CancelledError are not subclasses of Exception.
-            message = (
-                "".join(traceback.format_exception_only(error))
-                if isinstance(error, Exception)
-                else "cancelled"
-            )
-            self._outcome |= {"ok": False, "error": _sanitize_error(message.strip())}
-        assert self.verdict is not None
-        self._session._report(self.verdict.session, self.id, self._outcome)
+            self._outcome |= {"ok": False, "error": describe_error(error)}
+        outcome = {**self._outcome, "attempt": allowed.attempt}
+        self._session._report(allowed.session_id, self.id, outcome)
         self._span.end(error, self._outcome.get("ok", True))
-
-
-class Signature:
-    """Converts between a guarded function's arguments and a call's named parameters."""
-
-    def __init__(self, function: Callable[..., Any], is_async: bool) -> None:
-        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        if is_generator or inspect.iscoroutinefunction(function) != is_async:
-            # The body of a generator or of an unawaited coroutine would run after its report.
-            raise TypeError(
-                "cannot guard this function: use Session.guard for regular functions and "
-                "AsyncSession.guard for async functions; generators are not supported"
-            )
-        self._signature = inspect.signature(function)
-
-    def to_params(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return bound.arguments
-
-    def to_arguments(self, params: dict[str, Any]) -> inspect.BoundArguments:
-        if unknown := params.keys() - self._signature.parameters.keys():
-            names = ", ".join(sorted(unknown))
-            raise TypeError(f"an approver added parameters that the tool does not accept: {names}")
-        return inspect.BoundArguments(self._signature, params)
 
 
 def call_fields(
@@ -603,10 +612,10 @@ def call_fields(
     """Returns the fields of a verdict request, except for its parameters and cost estimate."""
     return {
         "tool": tool,
-        "tags": tags,
+        "tags": None if tags is None else dict(tags),
         "follow_approval": follow_approval or None,
         "model": model,
-        "estimated_tokens": estimated_tokens,
+        "estimated_tokens": None if estimated_tokens is None else token_count(estimated_tokens),
         "subagent": subagent or None,
         "dry_run": dry_run or None,
     }
@@ -625,37 +634,12 @@ def outcome_request(session_id: str, call_id: str, outcome: Mapping[str, Any]) -
     return Request("POST", path, body=encode_json(outcome))
 
 
-def build_outcome(
-    ok: bool,
-    error: str,
-    cost: Money | None,
-    tokens_in: int,
-    tokens_out: int,
-    tokens_cached: int,
-    model: str,
-    result: object,
-    labels: Collection[str],
-) -> dict[str, Any]:
-    """Returns the fields of an outcome report."""
-    return {
-        "ok": ok,
-        "error": _sanitize_error(error),
-        "cost": None if cost is None else format_dollars(cost),
-        "tokens_in": tokens_in,
-        "tokens_out": tokens_out,
-        "tokens_cached": tokens_cached or None,
-        "labels": [labels] if isinstance(labels, str) else sorted(labels) or None,
-        "model": model,
-        "result_hash": _hash_result(result),
-    }
-
-
-def _snapshot(params: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a deep copy of `params`, or a shallow one if they cannot be copied deeply."""
+def _deep_copy(params: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns a deep copy of `params`, or `None` if they cannot be copied."""
     try:
         return copy.deepcopy(dict(params))
     except Exception:  # noqa: BLE001 (an object can hold a lock or define its own copying)
-        return dict(params)
+        return None
 
 
 def _parse_session_id(body: Any) -> str:
@@ -663,43 +647,25 @@ def _parse_session_id(body: Any) -> str:
 
 
 def _denial_error(verdict: Verdict) -> Denied:
+    if verdict.verdict == "ALLOW":
+        return _already_allowed_error(verdict.request_id)
+    message = verdict.message or verdict.reason
+    if verdict.approval and verdict.approval.id not in message:
+        message = f"{message.rstrip('.')}; the call is waiting for approval {verdict.approval.id}"
     error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
     return error_type(
-        f"{verdict.message or verdict.reason} ({verdict.reason})",
+        f"{message} ({verdict.reason})",
         reason=verdict.reason,
         model_message=verdict.model_message,
         verdict=verdict,
     )
 
 
-def _may_have_run_error(id: str) -> Unavailable:
-    """Builds the error for a call ID that was already allowed."""
-    return Unavailable(
+def _already_allowed_error(id: str) -> Denied:
+    return Denied(
         f"call {id} was already allowed, so the tool may have run; check whether it did, and if "
-        "not, retry with a new id (INVALID_REQUEST)",
-        reason="INVALID_REQUEST",
+        "not, retry with a new id (already_allowed)",
+        reason="already_allowed",
         model_message="This call may have run already, so it was not run again. "
         "Do not repeat it until you know whether it ran; tell the user.",
     )
-
-
-def _sanitize_error(text: str) -> str:
-    """Fits an error message to the API's limit of 4,096 bytes of valid UTF-8."""
-    return text.encode(errors="replace")[:4096].decode(errors="ignore")
-
-
-def _hash_result(result: object) -> str | None:
-    """Returns the SHA-256 hash of a result, or `None` if it has no stable encoding.
-
-    There is no fallback to `repr`, whose output can contain memory addresses and so differ for
-    equal results.
-    """
-    if result is None:
-        return None
-    try:
-        encoded = (
-            result if isinstance(result, bytes) else json.dumps(result, sort_keys=True).encode()
-        )
-    except Exception:  # noqa: BLE001 (a tool can return any object)
-        return None
-    return hashlib.sha256(encoded).hexdigest()

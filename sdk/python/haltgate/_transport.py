@@ -17,16 +17,20 @@ import sys
 import threading
 import time
 import weakref
+from contextlib import suppress
 from typing import Any, TypeVar
 
-from haltgate._client_logic import Attempt, Cluster, Steps, fail_closed
-from haltgate._http import Connection, Credentials, Endpoint, Request, Response, StrPath
+from haltgate._client_logic import Attempt, Cluster, Steps, fail_closed, run_async
+from haltgate._http import Connection, Credentials, Endpoint, Request, Response, StrPath, log
 from haltgate._outbox import Outbox
+from haltgate._threads import run_in_thread
 
 T = TypeVar("T")
 
-# The total time, in seconds, for which an exiting process waits for unsent reports.
-_EXIT_FLUSH_TIMEOUT = 2.0
+# An exiting process sends its remaining reports for up to this many seconds in total.
+_EXIT_TIMEOUT = 30.0
+# It stops earlier if the cluster has not answered for this many seconds, which outlasts an election.
+_EXIT_IDLE_TIMEOUT = 4.0
 
 
 class Transport:
@@ -46,7 +50,8 @@ class Transport:
         """Waits for queued reports to be sent, and closes idle connections.
 
         The client remains usable, and keeps trying to send any remaining reports. When the process
-        exits normally, it closes all clients automatically and waits up to two seconds in total.
+        exits normally, it sends the reports of all clients for up to 30 seconds, or until the
+        cluster has not answered for four seconds.
 
         Args:
             timeout: The maximum time to wait, in seconds.
@@ -61,6 +66,8 @@ class Transport:
         self._cluster.reset_process_state()
         self._idle: dict[Endpoint, list[Connection]] = {}
         self._lazy_outbox: Outbox | None = None
+        # The watchers that are polling because they have no event stream.
+        self._polling: weakref.WeakSet[object] = weakref.WeakSet()
         # The lock is reentrant because a signal handler may report an outcome.
         self._outbox_lock = threading.RLock()
 
@@ -76,7 +83,12 @@ class Transport:
             return self._lazy_outbox
 
     def _send(self, request: Request) -> None:
-        self._run(self._cluster.send(request, lambda body: None))
+        for warning in (
+            self._run(self._cluster.send(request, lambda body: body.get("warnings"))) or ()
+        ):
+            log.warning(
+                "the cluster accepted the report %s with a warning: %s", request.path, warning
+            )
 
     def _run(self, steps: Steps[T]) -> T:
         """Executes `steps` to completion with blocking I/O, and returns their result."""
@@ -98,34 +110,66 @@ class Transport:
                 value: T = stop.value
                 return value
 
+    async def _run_async(self, steps: Steps[T]) -> T:
+        """Executes `steps` without blocking the event loop or a thread of its executor."""
+
+        def exchange_now(attempt: Attempt) -> tuple[Response, float]:
+            return self._exchange(attempt), time.monotonic()
+
+        async def exchange(attempt: Attempt) -> Response:
+            response, received_at = await run_in_thread(lambda: exchange_now(attempt))
+            return response._replace(loop_delay=time.monotonic() - received_at)
+
+        return await run_async(steps, exchange)
+
     def _exchange(self, attempt: Attempt) -> Response:
         """Performs one attempt on a pooled connection. Test doubles override this method."""
-        idle = self._idle.setdefault(attempt.endpoint, [])
-        try:
-            connection = idle.pop()
-        except IndexError:
-            connection = Connection(attempt.endpoint, self._credentials, attempt.time_to_connect())
+        endpoint, route = attempt.endpoint, self._cluster.routes[attempt.endpoint]
+        connection = self._take_idle(endpoint) or Connection(
+            endpoint, route, self._credentials, attempt.time_to_connect()
+        )
         try:
             response = connection.exchange(attempt.request, attempt.time_to_respond())
         except BaseException:
-            # The other idle connections to this endpoint are probably broken too.
-            connection.close()
-            self._close_idle(attempt.endpoint)
+            self._discard(endpoint, connection)
             raise
-        if connection.http.try_reuse():
-            idle.append(connection)
+        if response.status >= 500 and route and route.has_alternatives:
+            self._discard(endpoint, connection)
+        elif connection.http.try_reuse():
+            self._idle.setdefault(endpoint, []).append(connection)
         else:
             connection.close()
         return response
 
+    def _take_idle(self, endpoint: Endpoint) -> Connection | None:
+        """Returns a pooled connection that uses the current certificates, if there is one."""
+        tls = self._credentials.tls()
+        with suppress(IndexError):
+            while (connection := self._idle.get(endpoint, []).pop()).tls is not tls:
+                connection.close()
+            return connection
+        return None
+
+    def _discard(self, endpoint: Endpoint, connection: Connection) -> None:
+        """Closes a connection that has failed, and makes the next one prefer another address."""
+        connection.close()
+        # The other idle connections to this endpoint are probably broken too.
+        self._close_idle(endpoint)
+        if (route := self._cluster.routes[endpoint]) and connection.address:
+            route.demote(connection.address)
+
     def _close_idle(self, endpoint: Endpoint) -> None:
-        for connection in self._idle.pop(endpoint, []):
-            connection.close()
+        # Another thread may take a connection from the list at the same time.
+        idle = self._idle.pop(endpoint, [])
+        with suppress(IndexError):
+            while True:
+                idle.pop().close()
 
     def _connect(self) -> Connection:
         """Opens a dedicated connection to a random node, for an event stream."""
         endpoint = random.choice(self._cluster.endpoints)
-        return Connection(endpoint, self._credentials, self._cluster.timeout)
+        route = self._cluster.routes[endpoint]
+        return Connection(endpoint, route, self._credentials, self._cluster.timeout)
 
 
 # The references are weak, but a transport with unsent reports is kept alive by its worker threads.
@@ -139,9 +183,15 @@ def _reset_after_fork() -> None:
 
 @atexit.register
 def _flush_at_exit() -> None:
-    deadline = time.monotonic() + _EXIT_FLUSH_TIMEOUT
+    start = time.monotonic()
+    outboxes = [transport._lazy_outbox for transport in _transports if transport._lazy_outbox]
+    for outbox in outboxes:
+        outbox.retry_now()
+    for outbox in outboxes:
+        outbox.flush_at_exit(start, _EXIT_TIMEOUT, _EXIT_IDLE_TIMEOUT)
     for transport in list(_transports):
-        transport.close(deadline - time.monotonic())
+        for endpoint in list(transport._idle):
+            transport._close_idle(endpoint)
 
 
 if hasattr(os, "register_at_fork"):

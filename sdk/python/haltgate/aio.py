@@ -8,13 +8,14 @@ outcome afterward. A halt is an engaged kill switch. The logic that both clients
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from time import monotonic
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Attempt, Money, Steps, Wait, fail_closed
+from haltgate._client_logic import Attempt, Money, Steps, Wait, parse_wait, run_async
+from haltgate._guard import guard_decorator
 from haltgate._http import (
     Credentials,
     Endpoint,
@@ -22,19 +23,21 @@ from haltgate._http import (
     Request,
     Response,
     StrPath,
+    handshake_timeout,
+    log,
     verify_node_certificate,
 )
-from haltgate._outbox import log
+from haltgate._network import Address, Route
 from haltgate._params import encode_params
-from haltgate._session import BaseCall, BaseSession, Signature, call_fields
+from haltgate._session import BaseCall, BaseSession, call_fields
+from haltgate._threads import run_in_thread
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-P = ParamSpec("P")
-R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 
@@ -87,7 +90,7 @@ class AsyncHaltgate:
         for idle in self._pool().values():
             while idle:
                 idle.pop().close()
-        await asyncio.to_thread(self._transport.close, timeout)
+        await run_in_thread(lambda: self._transport.close(timeout))
 
     async def __aenter__(self) -> Self:
         return self
@@ -97,42 +100,40 @@ class AsyncHaltgate:
 
     async def _run(self, steps: Steps[T]) -> T:
         """Executes `steps` to completion on the running event loop, and returns their result."""
-        with fail_closed(steps):
-            try:
-                step = next(steps)
-                while True:
-                    if not isinstance(step, Attempt):
-                        await asyncio.sleep(step)
-                        step = next(steps)
-                        continue
-                    try:
-                        response = await self._exchange(step)
-                    except Exception as error:  # noqa: BLE001 (the generator handles it)
-                        step = steps.throw(error)
-                    else:
-                        step = steps.send(response)
-            except StopIteration as stop:
-                value: T = stop.value
-                return value
+        return await run_async(steps, self._exchange)
 
     async def _exchange(self, attempt: Attempt) -> Response:
         """Performs one attempt on a pooled connection. Test doubles override this method."""
-        idle = self._pool().setdefault(attempt.endpoint, [])
+        endpoint, credentials = attempt.endpoint, self._transport._credentials
+        route = self._transport._cluster.routes[endpoint]
+        idle = self._pool().setdefault(endpoint, [])
+        while idle and idle[-1].tls is not credentials.tls():
+            idle.pop().close()
         if idle:
             connection = idle.pop()
         else:
-            connection = await _AsyncConnection.open(
-                attempt.endpoint, self._transport._credentials, attempt.time_to_connect()
-            )
-        try:
-            response = await connection.exchange(attempt.request, attempt.time_to_respond())
-        except BaseException:
+            connection = _AsyncConnection(endpoint, credentials)
+            await connection.open(route, attempt.time_to_connect())
+
+        def discard() -> None:
             # The other idle connections to this endpoint are probably broken too.
             for broken in [connection, *idle]:
                 broken.close()
             idle.clear()
+            if route and connection.address:
+                route.demote(connection.address)
+
+        try:
+            response = await connection.exchange(attempt.request, attempt.time_to_respond())
+        except asyncio.CancelledError:
+            connection.close()
             raise
-        if connection.http.try_reuse():
+        except BaseException:
+            discard()
+            raise
+        if response.status >= 500 and route and route.has_alternatives:
+            discard()
+        elif connection.http.try_reuse():
             idle.append(connection)
         else:
             connection.close()
@@ -156,18 +157,19 @@ class AsyncCall(BaseCall):
     _session: AsyncSession
 
     async def _begin(self) -> Self:
-        await self._session._run(self._enter())
-        return self
+        return await self._begin_async()
+
+    async def _reconfirm(self) -> None:
+        await self._reconfirm_async()
 
     async def __aenter__(self) -> Self:
-        await self._begin()
-        self._span_context = self._span.current()
-        self._span_context.__enter__()
+        await self._begin_async()
+        self._enter_span()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._exit(error)
-        self._span_context.__exit__(None, None, None)
+        self._exit_span()
 
 
 class AsyncSession(BaseSession[AsyncCall]):
@@ -181,7 +183,7 @@ class AsyncSession(BaseSession[AsyncCall]):
 
     def __init__(self, client: AsyncHaltgate, key: str | None, options: Mapping[str, Any]) -> None:
         super().__init__(client._transport, key, options)
-        self._run = client._run
+        self._client = client
         self._callback_tasks: set[asyncio.Task[None]] = set()
 
     def guard(
@@ -190,33 +192,16 @@ class AsyncSession(BaseSession[AsyncCall]):
         *,
         estimate: Money | Callable[..., Money] | None = None,
         wait: Wait | None = None,
-    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Awaitable[R]]]:
+        exclude: Collection[str] = (),
+    ) -> Callable[[F], F]:
         """Returns a decorator that wraps every invocation of an async function in `call`.
 
-        The arguments are those of `Session.guard`.
+        The function can also be an async generator. The arguments are those of `Session.guard`.
 
         Raises:
-            TypeError: The decorator is applied to a regular function or a generator.
+            TypeError: The decorator is applied to a regular function or generator.
         """
-
-        def decorator(function: Callable[P, Awaitable[R]]) -> Callable[P, Awaitable[R]]:
-            signature = Signature(function, is_async=True)
-
-            @functools.wraps(function)
-            async def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-                price = estimate(*args, **kwargs) if callable(estimate) else estimate
-                params = signature.to_params(args, kwargs)
-                async with self.call(
-                    tool or function.__name__, params, estimate=price, wait=wait
-                ) as call:
-                    bound = signature.to_arguments(call.params)
-                    result = await function(*bound.args, **bound.kwargs)
-                    call.done(result=result)
-                    return result
-
-            return wrapper
-
-        return decorator
+        return guard_decorator(self, tool, estimate, wait, exclude, supports_blocking=False)
 
     async def ask(
         self,
@@ -237,7 +222,8 @@ class AsyncSession(BaseSession[AsyncCall]):
         fields = call_fields(
             tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
         )
-        return await self._run(self._ask(id, wait, estimate, encode_params(params), **fields))
+        request = self._new_request(id, encode_params(params), estimate, fields, bool(id))
+        return await self._run_async(self._ask(request, parse_wait(wait)))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted. See `Session.on_halt`.
@@ -273,8 +259,11 @@ class AsyncSession(BaseSession[AsyncCall]):
 
         self._add_halt_listener(listener)
 
+    async def _run_async(self, steps: Steps[T]) -> T:
+        return await self._client._run(steps)
+
     async def __aenter__(self) -> Self:
-        await self._run(self._open())
+        await self._run_async(self._open())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -284,20 +273,36 @@ class AsyncSession(BaseSession[AsyncCall]):
 class _AsyncConnection:
     """A connection to one node that belongs to one event loop. Timeouts are in seconds."""
 
-    def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, http: HttpProtocol
-    ) -> None:
-        self._reader, self._writer, self.http = reader, writer, http
+    def __init__(self, endpoint: Endpoint, credentials: Credentials) -> None:
+        self._endpoint = endpoint
+        self.tls = credentials.tls()
+        self.http = HttpProtocol(endpoint, credentials.headers)
+        self.address: Address | None = None
 
-    @classmethod
-    async def open(
-        cls, endpoint: Endpoint, credentials: Credentials, timeout: float
-    ) -> _AsyncConnection:
-        connecting = asyncio.ensure_future(
-            asyncio.open_unix_connection(endpoint.socket)
-            if endpoint.socket
-            else asyncio.open_connection(endpoint.host, endpoint.port, ssl=credentials.tls)
+    async def open(self, route: Route | None, timeout: float) -> None:
+        """Connects within `timeout`. `route` is `None` for a Unix socket."""
+        if not route:
+            await self._open_streams(asyncio.open_unix_connection(self._endpoint.socket), timeout)
+            return
+        deadline = monotonic() + timeout
+        tcp, self.address = await run_in_thread(
+            lambda: route.connect(timeout), discard=lambda result: result[0].close()
         )
+        try:
+            timeout = handshake_timeout(route, deadline)
+        except TimeoutError:
+            tcp.close()
+            raise
+        try:
+            host = self._endpoint.host
+            streams = asyncio.open_connection(sock=tcp, ssl=self.tls, server_hostname=host)
+            await self._open_streams(streams, timeout)
+        except OSError:
+            route.demote(self.address)
+            raise
+
+    async def _open_streams(self, opening: Awaitable[Any], timeout: float) -> None:
+        connecting = asyncio.ensure_future(opening)
         try:
             # Before Python 3.12, asyncio.wait_for can swallow a cancellation, which would let a
             # canceled task run its tool.
@@ -306,15 +311,12 @@ class _AsyncConnection:
                 raise TimeoutError("the connection attempt timed out")
         finally:
             connecting.cancel()
-        reader, writer = connecting.result()
-        connection = cls(reader, writer, HttpProtocol(endpoint, credentials.headers))
+        self._reader, self._writer = connecting.result()
         try:
-            if not endpoint.socket:
-                verify_node_certificate(writer.get_extra_info("peercert"))
+            verify_node_certificate(self._writer.get_extra_info("peercert"))
         except OSError:
-            connection.close()
+            self.close()
             raise
-        return connection
 
     async def exchange(self, request: Request, timeout: float) -> Response:
         """Sends a request and waits for the complete response. A timeout closes the connection."""

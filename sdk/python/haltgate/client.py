@@ -11,26 +11,24 @@ replacement call that an approver creates by editing a call's parameters.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Cluster, Money, Wait
-from haltgate._http import Credentials, StrPath
-from haltgate._outbox import log
+from haltgate._client_logic import Cluster, Money, Wait, parse_wait
+from haltgate._guard import guard_decorator
+from haltgate._http import Credentials, StrPath, log
 from haltgate._params import encode_params
-from haltgate._session import BaseCall, BaseSession, Signature, call_fields
+from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._transport import Transport
 from haltgate.verdict import Verdict
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-P = ParamSpec("P")
-R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Haltgate(Transport):
@@ -53,6 +51,9 @@ class Haltgate(Transport):
     ) -> None:
         """Creates a client. Connections are opened when they are first needed.
 
+        The client uses the proxy in `HTTPS_PROXY`, except for the hosts in `NO_PROXY`. It loads
+        `cert`, `key` and `ca` again whenever the files change.
+
         Args:
             endpoints: The URLs of the nodes, as a sequence or a comma-separated string. Each is
                 `https://HOST:PORT`, or `unix:///PATH` for a node's Unix socket.
@@ -69,7 +70,8 @@ class Haltgate(Transport):
                 that uses the directory sends them. This option is not available on Windows.
 
         Raises:
-            ValueError: An endpoint is invalid, or the credentials are missing or malformed.
+            ValueError: An endpoint or the proxy is invalid, or the credentials are missing or
+                malformed.
             OSError: A certificate or key cannot be loaded, or the journal cannot be created.
         """
         cluster = Cluster(endpoints, timeout)
@@ -126,18 +128,23 @@ class Call(BaseCall):
     """One tool call, as a context manager. Create it with `Session.call`."""
 
     def _begin(self) -> Self:
-        self._session._transport._run(self._enter())
+        """Returns if the tool may run, and raises `Denied` otherwise."""
+        with self._entering():
+            self._session._transport._run(self._enter())
         return self
+
+    def _reconfirm(self) -> None:
+        """Raises `Denied` unless this call, which is allowed and unreported, may still run."""
+        self._session._transport._run(self._replay())
 
     def __enter__(self) -> Self:
         self._begin()
-        self._span_context = self._span.current()
-        self._span_context.__enter__()
+        self._enter_span()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._exit(error)
-        self._span_context.__exit__(None, None, None)
+        self._exit_span()
 
 
 class Session(BaseSession[Call]):
@@ -158,41 +165,31 @@ class Session(BaseSession[Call]):
         *,
         estimate: Money | Callable[..., Money] | None = None,
         wait: Wait | None = None,
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        exclude: Collection[str] = (),
+    ) -> Callable[[F], F]:
         """Returns a decorator that wraps every invocation of a function in `call`.
 
-        The function's arguments, including defaults, become the call's parameters by name. The
-        function receives JSON copies of them, so a tuple arrives as a list. The decorated function
-        raises the same exceptions as `call`.
+        The function's arguments, including defaults and the contents of `**kwargs`, become the
+        call's parameters by name. The `self` or `cls` of a method is not included. The function
+        receives its original objects, except for those that an approver edited. The decorated
+        function raises the same exceptions as `call`.
+
+        The function can be async, in which case waiting does not block the event loop. It can also
+        be a generator, which is authorized when its first item is requested and is reported when it
+        ends.
 
         Args:
             tool: The name of the tool. The default is the name of the function.
             estimate: The expected cost in US dollars, or a callable that computes it from the
                 function's arguments.
             wait: How long to wait for an approver if a call needs approval.
+            exclude: The names of parameters that the application supplies, such as a database
+                connection. They are not sent, so rules and approvers do not see them.
 
         Raises:
-            TypeError: The decorator is applied to an async function or a generator.
+            ValueError: `exclude` names a parameter that the function does not have.
         """
-
-        def decorator(function: Callable[P, R]) -> Callable[P, R]:
-            signature = Signature(function, is_async=False)
-
-            @functools.wraps(function)
-            def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-                price = estimate(*args, **kwargs) if callable(estimate) else estimate
-                params = signature.to_params(args, kwargs)
-                with self.call(
-                    tool or function.__name__, params, estimate=price, wait=wait
-                ) as call:
-                    bound = signature.to_arguments(call.params)
-                    result = function(*bound.args, **bound.kwargs)
-                    call.done(result=result)
-                    return result
-
-            return wrapper
-
-        return decorator
+        return guard_decorator(self, tool, estimate, wait, exclude, supports_blocking=True)
 
     def ask(
         self,
@@ -213,13 +210,13 @@ class Session(BaseSession[Call]):
 
         This is the low-level alternative to `call`, and it takes the same arguments. Run the tool
         only if `verdict.allowed` is true, and then pass `verdict.request_id` to `report`. Unlike
-        `call`, this method does not submit a successor and does not prevent a second run with the
-        same `id`; check `verdict.replayed` for that.
+        `call`, this method does not submit a successor.
 
         Args:
             dry_run: Evaluate the call without recording it. A dry run never returns ALLOW.
 
         Raises:
+            Denied: `params` contains a value that has no JSON form.
             Unavailable: No valid verdict arrived in time, or the request was invalid.
             TypeError: `estimate` is not a `str` or `Decimal`.
             ValueError: `id`, `estimate` or `wait` is invalid.
@@ -227,7 +224,8 @@ class Session(BaseSession[Call]):
         fields = call_fields(
             tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
         )
-        return self._transport._run(self._ask(id, wait, estimate, encode_params(params), **fields))
+        request = self._new_request(id, encode_params(params), estimate, fields, bool(id))
+        return self._transport._run(self._ask(request, parse_wait(wait)))
 
     def on_halt(self, callback: Callable[[str], object]) -> None:
         """Registers a callback for when the session is halted.

@@ -47,12 +47,12 @@ class Verdict:
     audit_sequence: str | None = None
     """The sequence number of the audit log entry that records this verdict."""
     replayed: bool = False
-    """Whether an earlier request with this ID got the same verdict, so the tool may have run."""
+    """Whether an earlier attempt with this ID got the same verdict, so the tool may have run."""
 
     @property
     def allowed(self) -> bool:
-        """Whether the verdict is ALLOW."""
-        return self.verdict == "ALLOW"
+        """Whether the verdict is ALLOW and is not `replayed`, so that the tool may run."""
+        return self.verdict == "ALLOW" and not self.replayed
 
     def __bool__(self) -> NoReturn:
         raise TypeError("a Verdict cannot be used as a boolean; test verdict.allowed instead")

@@ -24,6 +24,8 @@ class ReceivedRequest(NamedTuple):
     path: str
     headers: dict[str, str]
     body: Any
+    attempt: str | None = None
+    """The attempt token, which is random and therefore removed from `body`."""
 
 
 # A handler returns the raw bytes of the response. Empty bytes close the connection, and None leaves
@@ -73,6 +75,17 @@ def verdict_response(request: ReceivedRequest, verdict: str = "ALLOW", **fields:
     return http_response(json.dumps(verdict_body(request, verdict, **fields)).encode())
 
 
+def allow_once() -> Callable[[ReceivedRequest], bytes]:
+    """Returns a handler that allows every call, and marks replays by their attempt token."""
+    attempts: dict[str, str | None] = {}
+
+    def handler(request: ReceivedRequest) -> bytes:
+        first = attempts.setdefault(request.headers["idempotency-key"], request.attempt)
+        return verdict_response(request, replayed=first != request.attempt)
+
+    return handler
+
+
 def problem_response(
     code: str = "INVALID_REQUEST", status: int = 400, retry_after_ms: int = 0
 ) -> bytes:
@@ -90,7 +103,8 @@ class FakeNode:
     """A server that opens sessions and passes verdict and approval requests to `handler`.
 
     It records those requests in `calls`, and session and outcome requests in `other_requests`. Each
-    event stream receives the contents of `events`.
+    event stream receives the contents of `events`. `other_handler` can override the response to
+    the other requests, and polls of a session's state receive `state`.
     """
 
     def __init__(
@@ -98,16 +112,23 @@ class FakeNode:
         directory: Path,
         handler: Handler = verdict_response,
         name: str = "spiffe://test/node/1",
+        address: tuple[str, int] = ("127.0.0.1", 0),
     ) -> None:
         self.handler = handler
         self.calls: list[ReceivedRequest] = []
         self.other_requests: list[ReceivedRequest] = []
-        self.events: list[bytes] = []
+        self.events = [b"event: ready\ndata: {}\n\n"]
+        self.state: dict[str, Any] = {"status": "ACTIVE", "halted_by": None, "circuit": None}
+        self.other_handler: Handler = lambda request: None
         self.ca = directory / "ca.pem"
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self._tls.load_cert_chain(write_certificates(directory, name))
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"https://127.0.0.1:{self._listener.getsockname()[1]}"
+        # Nodes in the same directory share their certificates.
+        if not self.ca.exists():
+            write_certificates(directory, name)
+        self._tls.load_cert_chain(directory / "node.pem")
+        self._listener = socket.create_server(address)
+        self.port = self._listener.getsockname()[1]
+        self.url = f"https://127.0.0.1:{self.port}"
         threading.Thread(target=self._accept, daemon=True).start()
 
     def stop(self) -> None:
@@ -135,8 +156,10 @@ class FakeNode:
                         for name, _, text in (line.partition(":") for line in lines)
                     }
                     body = file.read(int(headers.get("content-length", 0)))
+                    fields = json.loads(body or b"null")
+                    attempt = fields.pop("attempt", None) if fields else None
                     response = self._respond(
-                        ReceivedRequest(method, path, headers, json.loads(body or b"null"))
+                        ReceivedRequest(method, path, headers, fields, attempt)
                     )
                     if response is None:
                         # Block until the client gives up and closes the connection.
@@ -157,20 +180,23 @@ class FakeNode:
             return b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n" + b"".join(
                 self.events
             )
+        if request.method == "GET":
+            return http_response(json.dumps(self.state).encode())
         self.other_requests.append(request)
-        return http_response(
+        return self.other_handler(request) or http_response(
             b'{"session": "ses_1", "call": "1", "halted": false, "halt_reason": null}'
         )
 
 
-def write_certificates(directory: Path, name: str) -> Path:
-    """Writes a new CA to `ca.pem`, and returns the path of a node's certificate and key."""
+def write_certificates(directory: Path, name: str) -> None:
+    """Writes a new CA to `ca.pem`, and a node's certificate and key to `node.pem`."""
     now = datetime.datetime.now(datetime.timezone.utc)
     ca_key, node_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     ca_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test CA")])
     node_name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "node")])
     names: list[x509.GeneralName] = [
         x509.IPAddress(ipaddress.ip_address("127.0.0.1")),
+        x509.DNSName("haltgate.test"),
         x509.UniformResourceIdentifier(name),
     ]
     certificates = []
@@ -205,4 +231,3 @@ def write_certificates(directory: Path, name: str) -> Path:
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     (directory / "node.pem").write_bytes(certificates[1] + private_key)
-    return directory / "node.pem"

@@ -67,17 +67,6 @@ def test_call_object_cannot_be_entered_twice(session: Session) -> None:
         raise AssertionError("the tool ran")
 
 
-def test_guard_rejects_coroutines_and_generators(session: Session) -> None:
-    async def coroutine() -> None: ...
-
-    def generator() -> Any:
-        yield
-
-    for function in coroutine, generator:
-        with pytest.raises(TypeError):
-            session.guard()(function)
-
-
 def test_task_canceled_while_connecting_stays_canceled(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,11 +22,13 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pytest
 from test_session import until
 
 from haltgate import ApprovalPending, AsyncHaltgate, Denied, Haltgate, Unavailable
-from haltgate._http import Request
+from haltgate._client_logic import Attempt
+from haltgate._http import Request, Response
 from haltgate.testing import Node
 
 BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
@@ -355,3 +357,113 @@ def test_no_tool_starts_after_the_node_is_killed() -> None:
             Path(f"/dev/shm/haltgate-dev-{node.info['grpc'].rpartition(':')[2]}"),
             ignore_errors=True,
         )
+
+
+def test_rules_and_approvals_cover_every_digit_of_a_decimal(
+    real_node: Node, client: Haltgate
+) -> None:
+    rule = '{ id = "large", effect = "ask", tools = ["pay"], expression = "args.amount > 100" }'
+    put_guard(real_node, "org/acme/guard/decimals", f'agents = ["*"]\nrules = [{rule}]\n')
+    # The nearest float to both amounts is 100.0.
+    first, second = Decimal("100.000000000000000001"), Decimal("100.000000000000000002")
+    with client.session(guard="decimals") as session:
+        assert session.ask("pay", {"amount": Decimal("100.00")}, estimate="0").allowed
+        assert session.ask("pay", {"amount": first}, follow_approval=True).reason == "policy:large"
+        decide(real_node, "approve")
+        assert not session.ask("pay", {"amount": second}, follow_approval=True).allowed
+        assert session.ask("pay", {"amount": first}, follow_approval=True).allowed
+    client.close(timeout=30)
+
+
+def test_odd_fields_do_not_change_the_charge(real_node: Node, client: Haltgate) -> None:
+    before = spent(real_node)
+    odd_fields: list[dict[str, Any]] = [
+        {"tokens_in": 3, "tokens_cached": 12_000},
+        {"model": "m" * 300},
+        {"tokens_out": numpy.int64(5), "error": "\udcff" * 9000},
+        {"labels": ["not a label"]},
+    ]
+    with client.session() as session:
+        for number, fields in enumerate(odd_fields):
+            with session.call("chat", {"number": number}, estimate="0.001") as call:
+                call.done(cost=0.05, **fields)
+    client.close(timeout=30)
+    assert spent(real_node) - before == Decimal("0.20")
+
+
+def test_canceled_tasks_are_not_charged(real_node: Node) -> None:
+    before, ran = spent(real_node), []
+
+    async def main() -> None:
+        async with AsyncHaltgate(
+            real_node.url, api_key=real_node.api_key, ca=real_node.ca, timeout=20
+        ) as client:
+            exchange = client._exchange
+
+            async def cancel_after_verdict(attempt: Attempt) -> Response:
+                response = await exchange(attempt)
+                if b'"canceled"' in attempt.request.body and (task := asyncio.current_task()):
+                    task.cancel()
+                    await asyncio.sleep(0)
+                return response
+
+            client._exchange = cancel_after_verdict  # type: ignore[method-assign]
+            async with client.session() as session:
+
+                @session.guard(estimate="0.01")
+                async def search(query: int, fate: str) -> None:
+                    ran.append(query)
+
+                calls = (search(n, "canceled" if n >= 6 else "completed") for n in range(66))
+                await asyncio.gather(*calls, return_exceptions=True)
+            await client.close(timeout=60)
+
+    asyncio.run(main())
+    assert len(ran) == 6 and spent(real_node) - before == Decimal("0.06")
+
+
+def test_restart_with_a_failed_first_request_does_not_repeat_a_call(
+    real_node: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exchange = client._exchange
+
+    def lose_first_response(attempt: Attempt) -> Response:
+        response = exchange(attempt)
+        if attempt.request.send_count == 1:
+            return Response(503, "text/html", b"")
+        return response
+
+    monkeypatch.setattr(client, "_exchange", lose_first_response)
+    with client.session("restarted") as session, session.call("send", {}, id="1"):
+        restarted = client.session("restarted")
+        with pytest.raises(Denied, match="already_allowed"), restarted.call("send", {}, id="1"):
+            raise AssertionError("the tool ran again")
+    client.close(timeout=30)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_renewed_client_certificate_is_used(
+    real_node: Node, tmp_path: Path, is_async: bool
+) -> None:
+    def install(user: str) -> None:
+        for suffix in "crt", "key":
+            shutil.copy(real_node.directory / f"clients/{user}.{suffix}", tmp_path / suffix)
+
+    async def ask() -> bool:
+        if is_async:
+            return (await client.session().ask("search", {}, estimate="0")).allowed
+        return client._transport.session().ask("search", {}, estimate="0").allowed
+
+    async def main() -> None:
+        # An approver may not make calls, but its connection stays in the pool.
+        with pytest.raises(Unavailable):
+            await ask()
+        install("agent")
+        assert await ask()
+        await client.close()
+
+    install("approver")
+    client = AsyncHaltgate(
+        real_node.url, cert=tmp_path / "crt", key=tmp_path / "key", ca=real_node.ca, timeout=20
+    )
+    asyncio.run(main())

@@ -22,7 +22,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_node import FakeNode, ReceivedRequest, http_response, problem_response, verdict_response
+from fake_node import (
+    FakeNode,
+    ReceivedRequest,
+    allow_once,
+    http_response,
+    problem_response,
+    verdict_response,
+)
 
 from haltgate import (
     Approval,
@@ -157,6 +164,7 @@ def test_undecided_call_raises_approval_pending(node: FakeNode, session: Session
     node.handler = lambda request: verdict_response(request, "HITL", **PENDING)
     with pytest.raises(ApprovalPending) as pending, session.call("pay", {}):
         raise AssertionError("the tool ran")
+    assert "apr_1" in str(pending.value)
     assert pending.value.verdict is not None and pending.value.verdict.approval == Approval(
         "apr_1", None
     )
@@ -217,7 +225,7 @@ def test_guarded_function_receives_authorized_params(node: FakeNode, session: Se
 
     assert send("bob", "ann", n=1) == "sent"
     assert sent == [("bob", ("ann",), "hello", {"n": 1})]
-    params = {"to": "bob", "more": ["ann"], "body": "hello", "rest": {"n": 1}}
+    params = {"to": "bob", "more": ["ann"], "body": "hello", "n": 1}
     assert node.calls[0].body == {"tool": "mail.send", "params": params, "estimate": "0.002000000"}
 
     node.handler = lambda request: verdict_response(request, "DENY")
@@ -229,7 +237,7 @@ def test_guarded_function_receives_authorized_params(node: FakeNode, session: Se
         if len(node.calls) == 3
         else verdict_response(request)
     )
-    with pytest.raises(TypeError, match="bcc"):
+    with pytest.raises(Denied, match="was removed"):
         send("bob")
     assert len(sent) == 1
 
@@ -506,12 +514,14 @@ def test_invalid_endpoints_are_rejected(url: str) -> None:
 
 
 def test_call_id_runs_at_most_once(node: FakeNode, session: Session) -> None:
+    node.handler = allow_once()
     for should_run in True, False:
         try:
             with session.call("pay", {}, id="pay-1"):
                 assert should_run, "the tool ran again"
         except Denied as denied:
-            assert not should_run and denied.reason == "INVALID_REQUEST"
+            assert not should_run and denied.reason == "already_allowed"
+            assert not isinstance(denied, Unavailable)
 
 
 def replayed(request: ReceivedRequest) -> bytes:
@@ -535,22 +545,6 @@ def test_replayed_allow_from_another_process_does_not_run(node: FakeNode, sessio
     asyncio.run(main())
 
 
-def test_replayed_allow_after_a_lost_response_runs(
-    node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node.handler = lambda request: b"" if len(node.calls) == 1 else replayed(request)
-    with session.call("pay", {}, id="pay-1") as call:
-        assert call.verdict is not None and not call.verdict.replayed
-    # The same applies if the application retries the call itself.
-    node.handler = lambda request: b""
-    with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr(session._transport._cluster, "timeout", 0.5)
-        session.call("pay", {}, id="pay-2").__enter__()
-    node.handler = replayed
-    with session.call("pay", {}, id="pay-2"):
-        pass
-
-
 def test_session_with_a_pending_call_stays_open_after_its_block(
     node: FakeNode, client: Haltgate
 ) -> None:
@@ -566,12 +560,3 @@ def test_session_with_a_pending_call_stays_open_after_its_block(
         pass
     until(lambda: any(request.path.endswith("/end") for request in node.other_requests))
     assert sum(request.path.endswith("/end") for request in node.other_requests) == 1
-
-
-def test_call_without_a_verdict_is_reported_at_zero_cost(node: FakeNode, client: Haltgate) -> None:
-    session = client.session("run-1")
-    assert session.ask("a", {}).allowed
-    node.handler = lambda request: b""
-    with pytest.raises(Denied), session.call("pay", {}) as call:
-        raise AssertionError(f"{call} ran unexpectedly")
-    until(lambda: any(reported.get("cost") == "0" for reported in outcomes(node).values()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import shutil
@@ -11,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from haltgate._client_logic import Attempt
+from haltgate._client_logic import Attempt, unavailable
 from haltgate._http import Response
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
@@ -37,27 +38,40 @@ class Scripted(Haltgate):
             tools: The verdict for each tool name, from `allow`, `deny`, `require_approval` or
                 `down`. Tools that are not listed are allowed.
         """
-        # The short timeout keeps tests of a simulated outage fast.
-        super().__init__("https://scripted.invalid", api_key="hg_scripted", timeout=0.05)
+        # The long timeout keeps a slow test machine from causing an outage.
+        super().__init__("https://scripted.invalid", api_key="hg_scripted", timeout=60)
         self.tools = dict(tools or {})
         """The verdict for each tool name. A test can change it at any time."""
         self.asked: list[tuple[str, dict[str, Any]]] = []
         """The tool name and parameters of each verdict request, in order."""
         self.outcomes: list[dict[str, Any]] = []
         """The reported outcomes. The list is complete after the client has been closed."""
+        # The attempt token with which each call was allowed, by session and call ID.
+        self._attempts: dict[str, dict[str, str]] = {}
 
     def _exchange(self, attempt: Attempt) -> Response:
         request = attempt.request
         body = json.loads(request.body or b"{}")
+        if request.path == "/v1/sessions":
+            digest = hashlib.sha256(body["session_key"].encode(errors="replace")).hexdigest()
+            return _json_response({"session": f"ses_{digest[:32]}"})
+        # The other paths start with /v1/sessions/SESSION or /v1/approvals/APPROVAL.
+        session = request.path.split("/")[3]
         if request.path.endswith("/outcome"):
+            body.pop("attempt", None)
             self.outcomes.append(body)
+        if request.path.endswith("/end"):
+            self._attempts.pop(session, None)
         if not request.path.endswith("/calls"):
-            return _json_response({"session": "ses_scripted", "halted": False, "status": "pending"})
+            return _json_response({"session": session, "halted": False, "status": "pending"})
         self.asked.append((body["tool"], body["params"]))
         verdict = self.tools.get(body["tool"], allow())
         if not verdict:
-            raise ConnectionRefusedError("the test scripted an outage for this tool")
-        return _verdict_response(request.id, "ses_scripted", verdict)
+            raise unavailable("daemon_unavailable", "the test scripted an outage for this tool")
+        if verdict["verdict"] == "ALLOW" and not body.get("dry_run"):
+            first = self._attempts.setdefault(session, {}).setdefault(request.id, body["attempt"])
+            verdict = {"replayed": first != body["attempt"], **verdict}
+        return _verdict_response(request.id, session, verdict)
 
     def _connect(self) -> NoReturn:
         raise ConnectionRefusedError("a scripted client has no event stream")
@@ -114,7 +128,9 @@ def _verdict_response(id: str, session: str, verdict: ScriptedVerdict) -> Respon
     """Returns a node's response to the call `id`, with defaults for the omitted fields."""
     nulls = dict.fromkeys(("budget", "blocked_by", "ticket", "audit_sequence"))
     defaults: dict[str, Any] = {"message": "", "retry_after_ms": 0, "warnings": [], **nulls}
-    return _json_response({**defaults, "session": session, "request_id": id, **verdict})
+    return _json_response(
+        {**defaults, "replayed": False, "session": session, "request_id": id, **verdict}
+    )
 
 
 class Node:

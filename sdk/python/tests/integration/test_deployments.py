@@ -1,0 +1,172 @@
+"""Tests the SDK behind real proxies and inside a real application server.
+
+The tests need `nginx` and `tinyproxy` on `PATH` (Debian: nginx-light and tinyproxy-bin), and the
+Python packages gunicorn and gevent. A halt is an engaged kill switch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from decimal import Decimal
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from cluster import ZERO, DevNode, until
+from fake_node import write_certificates
+
+from haltgate import AsyncHaltgate, Haltgate, Unavailable
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+@contextmanager
+def serving(port: int, *command: str | Path, env: dict[str, str] | None = None) -> Iterator[None]:
+    """Runs a server for the duration of the block, which starts when `port` accepts connections."""
+    program = shutil.which(command[0]) or shutil.which(command[0], path="/usr/sbin")
+    assert program, f"{command[0]} is not installed"
+
+    def is_listening() -> bool:
+        assert process.poll() is None, f"{command[0]} exited"
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen([program, *command[1:]], env=os.environ | (env or {})) as process:
+        try:
+            until(is_listening)
+            yield
+        finally:
+            process.terminate()
+
+
+NGINX = """
+daemon off; master_process off; pid {directory}/pid; events {{}}
+http {{
+    access_log off;
+    client_body_temp_path {directory}; proxy_temp_path {directory}; fastcgi_temp_path {directory};
+    uwsgi_temp_path {directory}; scgi_temp_path {directory};
+    server {{
+        listen 127.0.0.1:{port} ssl;
+        ssl_protocols TLSv1.3;
+        ssl_certificate {directory}/node.pem; ssl_certificate_key {directory}/node.pem;
+        location / {{ proxy_pass {upstream}; proxy_ssl_protocols TLSv1.3; {extra} }}
+    }}
+}}
+"""
+
+
+@pytest.mark.parametrize(
+    "extra", ["", "proxy_ignore_headers X-Accel-Buffering;"], ids=["default", "always buffering"]
+)
+def test_halt_reaches_a_session_behind_nginx(dev_node: DevNode, tmp_path: Path, extra: str) -> None:
+    port = free_port()
+    write_certificates(tmp_path, "https://proxy.test")
+    config = tmp_path / "nginx.conf"
+    config.write_text(
+        NGINX.format(directory=tmp_path, port=port, upstream=dev_node.url, extra=extra)
+    )
+    url, ca = f"https://127.0.0.1:{port}", tmp_path / "ca.pem"
+    with (
+        serving(port, "nginx", "-c", config, "-e", "stderr"),
+        Haltgate(url, api_key=dev_node.api_key, ca=ca, timeout=20) as client,
+        client.session() as session,
+    ):
+        reasons: list[str] = []
+        was_called = threading.Event()
+        session.on_halt(lambda reason: (reasons.append(reason), was_called.set()))
+        for _ in range(3):
+            was_called.clear()
+            dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
+            start = time.monotonic()
+            try:
+                # A buffered stream would deliver nothing for minutes.
+                assert was_called.wait(10)
+                print(f"on_halt was called after {time.monotonic() - start:.2f} s")
+            finally:
+                dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+            until(lambda: not session.halted)
+        assert reasons == ["run_halted:organization"] * 3
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_requests_use_the_proxy_unless_no_proxy_exempts_them(
+    dev_node: DevNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    def is_allowed(timeout: float = 20) -> bool:
+        options = {"api_key": dev_node.api_key, "ca": dev_node.ca, "timeout": timeout}
+        if is_async:
+            return asyncio.run(
+                AsyncHaltgate(dev_node.url, **options).session().ask("a", {})
+            ).allowed
+        return Haltgate(dev_node.url, **options).session().ask("a", {}).allowed
+
+    port, config, log = free_port(), tmp_path / "tinyproxy.conf", tmp_path / "log"
+    config.write_text(f'Port {port}\nListen 127.0.0.1\nBasicAuth ann secret\nLogFile "{log}"\n')
+    with serving(port, "tinyproxy", "-d", "-c", config):
+        monkeypatch.setenv("HTTPS_PROXY", f"http://ann:secret@127.0.0.1:{port}")
+        assert is_allowed()
+        until(lambda: f"CONNECT {dev_node.info['https']}" in log.read_text())
+        monkeypatch.setenv("HTTPS_PROXY", f"http://ann:wrong@127.0.0.1:{port}")
+        with pytest.raises(Unavailable, match="the proxy refused the connection"):
+            is_allowed(timeout=2)
+        monkeypatch.setenv("NO_PROXY", "localhost,127.0.0.0/8")
+        assert is_allowed()
+
+
+APPLICATION = """
+from haltgate import Haltgate
+
+client = Haltgate.from_env(timeout=20)
+session = client.session()
+{preload}
+
+def application(environ, start_response):
+    tool = environ["PATH_INFO"][1:]
+    with session.call(tool, {{"query": environ["QUERY_STRING"]}}, estimate="0.01", wait="2m"):
+        start_response("200 OK", [])
+        return [b"ran"]
+"""
+
+
+@pytest.mark.parametrize("preload", ["", "session.__enter__()"], ids=["unused", "already open"])
+def test_client_works_in_a_preloaded_gevent_worker(
+    dev_node: DevNode, tmp_path: Path, preload: str
+) -> None:
+    def get(path: str) -> bytes:
+        connection = HTTPConnection("127.0.0.1", port, timeout=60)
+        connection.request("GET", path)
+        with connection.getresponse() as response:
+            return response.read()
+
+    dev_node.put_guard(
+        'pause_scope = "call"\nrules = [{ id = "pay", effect = "ask", tools = ["pay"] }]'
+    )
+    (tmp_path / "app.py").write_text(APPLICATION.format(preload=preload))
+    port, (spent, _) = free_port(), dev_node.balance()
+    env = {
+        "HALTGATE_URL": dev_node.url,
+        "HALTGATE_API_KEY": dev_node.api_key,
+        "HALTGATE_CA": dev_node.ca,
+    }
+    gunicorn = f"-m gunicorn -k gevent --preload -b 127.0.0.1:{port} --chdir {tmp_path} app"
+    with serving(port, sys.executable, *gunicorn.split(), env=env), ThreadPoolExecutor(10) as pool:
+        payment = pool.submit(get, "/pay")
+        (approval,) = until(lambda: payment.done() or dev_node.pending_approvals())
+        # The only worker keeps serving other requests while one waits for approval.
+        assert list(pool.map(get, [f"/search?{n}" for n in range(9)])) == [b"ran"] * 9
+        dev_node.cli("approvals", "approve", approval, user="approver")
+        assert payment.result() == b"ran"
+        until(lambda: dev_node.balance() == (spent + Decimal("0.10"), ZERO))
