@@ -119,9 +119,9 @@ def _restore_like(old: Any, new: Any, hints: tuple[Any, ...]) -> Any:
             elif key_hint in (str, Any) and all(type(key) is str for key in old):
                 members[name] = _restore(None, item, value_hint)
             else:
-                key_type = type(next(iter(old))) if old else key_hint
+                key_type: Any = type(next(iter(old))) if old else key_hint
                 members[key_type(name)] = _restore(None, item, value_hint)
-        return members if type(old) is dict else _checked(kind(members), encode_value(members))
+        return members if kind is dict else _checked(kind(members), encode_value(members))
     if isinstance(old, (list, tuple, deque, AbstractSet)):
         if not isinstance(new, list):
             raise TypeError("expected a list")

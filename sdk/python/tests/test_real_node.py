@@ -362,7 +362,7 @@ def test_no_tool_starts_after_the_node_is_killed() -> None:
 def test_rules_and_approvals_cover_every_digit_of_a_decimal(
     real_node: Node, client: Haltgate
 ) -> None:
-    rule = '{ id = "large", effect = "ask", tools = ["pay"], expression = "args.amount > 100" }'
+    rule = '{ id = "large", effect = "ask", tools = ["pay"], expr = "args.amount > 100" }'
     put_guard(real_node, "org/acme/guard/decimals", f'agents = ["*"]\nrules = [{rule}]\n')
     # The nearest float to both amounts is 100.0.
     first, second = Decimal("100.000000000000000001"), Decimal("100.000000000000000002")
@@ -449,6 +449,11 @@ def test_renewed_client_certificate_is_used(
         for suffix in "crt", "key":
             shutil.copy(real_node.directory / f"clients/{user}.{suffix}", tmp_path / suffix)
 
+    install("approver")
+    client = AsyncHaltgate(
+        real_node.url, cert=tmp_path / "crt", key=tmp_path / "key", ca=real_node.ca, timeout=20
+    )
+
     async def ask() -> bool:
         if is_async:
             return (await client.session().ask("search", {}, estimate="0")).allowed
@@ -462,8 +467,4 @@ def test_renewed_client_certificate_is_used(
         assert await ask()
         await client.close()
 
-    install("approver")
-    client = AsyncHaltgate(
-        real_node.url, cert=tmp_path / "crt", key=tmp_path / "key", ca=real_node.ca, timeout=20
-    )
     asyncio.run(main())
