@@ -18,6 +18,7 @@ import re
 import threading
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from decimal import ROUND_CEILING, Context, Decimal, InvalidOperation
 from ssl import SSLCertVerificationError
 from time import monotonic
@@ -173,9 +174,12 @@ class Cluster:
         """Returns the verdict for a call, waiting up to `wait` seconds if it needs approval."""
         deadline = monotonic() + wait
         awaited_approvals: set[str] = set()
+        last_approval = None
 
         while True:
             verdict = yield from self.send(request, lambda body: parse_verdict(body, request.id))
+            if verdict.successor:
+                return replace(verdict, approval=last_approval)
             if verdict.verdict != "HITL" or not verdict.approval:
                 return verdict
             approval = verdict.approval.id
@@ -186,6 +190,7 @@ class Cluster:
             if not (yield from self._wait_for_approval(approval, deadline)):
                 return verdict
             awaited_approvals.add(approval)
+            last_approval = verdict.approval
 
     def _wait_for_approval(self, approval: str, deadline: float) -> Steps[bool]:
         """Polls an approval, and returns whether the caller should request a verdict again.

@@ -26,8 +26,9 @@ log = logging.getLogger("haltgate")
 
 StrPath = str | os.PathLike[str]
 
-# The largest legitimate response contains the parameters of a call that an approver has edited.
-_MAX_BODY_BYTES = 1 << 20
+# The largest legitimate response contains the parameters of a call that an approver has edited,
+# which are limited to 1 MiB.
+_MAX_BODY_BYTES = 2 << 20
 
 
 class RetryableError(Exception):

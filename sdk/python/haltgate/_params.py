@@ -281,8 +281,8 @@ class _Encoder:
             return int(value)
         number = parse_number(str(value))
         if isinstance(number, ExactNumber):
-            # Rules compare every digit of a number, but the digest to which an approval is bound
-            # covers only its nearest float. The digest covers this text completely.
+            # The digest to which an approval is bound covers only the nearest float of a number,
+            # but it covers this text completely.
             self._add_detail(path, number.digits)
         return number
 

@@ -340,7 +340,7 @@ class BaseSession(Generic[CallType]):
         # these reports, but the cluster ignores duplicates.
         for key, report in self._label_reports.copy().items():
             try:
-                yield from self._transport._cluster.send(report, lambda body: None)
+                yield from self._transport._report_steps(report)
             except Unavailable as error:
                 if error.reason != "SESSION_NOT_FOUND":
                     raise
@@ -417,7 +417,7 @@ class BaseCall:
         self.verdict: Verdict | None = None
         """The cluster's verdict, or `None` until one has been received."""
         self._session = session
-        self._fields = fields
+        self._fields = dict(fields)
         self._estimate = None if estimate is None else format_dollars(estimate)
         self._wait = parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
@@ -522,7 +522,12 @@ class BaseCall:
                 successor.params, tuple(path for path in paths if has_path(successor.params, path))
             )
             self.id, self._is_edited = successor.request_id or new_id(), True
-            self._fields = {**self._fields, "nonce": successor.nonce}
+            self._fields["nonce"] = successor.nonce
+            # The cluster finds the approval by its ID, or else by the tool and parameters.
+            if verdict.approval and not self._fields["follow_approval"]:
+                self._fields["approval"] = verdict.approval.id
+            else:
+                self._fields["follow_approval"] = True
             verdict = yield from self._request_verdict(0)
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
@@ -650,7 +655,7 @@ def _denial_error(verdict: Verdict) -> Denied:
     if verdict.verdict == "ALLOW":
         return _already_allowed_error(verdict.request_id)
     message = verdict.message or verdict.reason
-    if verdict.approval and verdict.approval.id not in message:
+    if verdict.verdict == "HITL" and verdict.approval and verdict.approval.id not in message:
         message = f"{message.rstrip('.')}; the call is waiting for approval {verdict.approval.id}"
     error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
     return error_type(

@@ -83,12 +83,13 @@ class Transport:
             return self._lazy_outbox
 
     def _send(self, request: Request) -> None:
-        for warning in (
-            self._run(self._cluster.send(request, lambda body: body.get("warnings"))) or ()
-        ):
-            log.warning(
-                "the cluster accepted the report %s with a warning: %s", request.path, warning
-            )
+        self._run(self._report_steps(request))
+
+    def _report_steps(self, request: Request) -> Steps[None]:
+        """Sends a report, and logs the cluster's warnings about it."""
+        warnings = yield from self._cluster.send(request, lambda body: body.get("warnings"))
+        for warning in warnings or ():
+            log.warning("the report %s was accepted with a warning: %s", request.path, warning)
 
     def _run(self, steps: Steps[T]) -> T:
         """Executes `steps` to completion with blocking I/O, and returns their result."""

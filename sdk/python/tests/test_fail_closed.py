@@ -53,7 +53,7 @@ INVALID_ALLOWS: dict[str, Handler] = {
     "excessive nesting": lambda request: http_response(
         allow_body(request)[:-1] + b', "x": ' + b"[" * 200_000 + b"]" * 200_000 + b"}"
     ),
-    "oversized body": lambda request: http_response(allow_body(request) + b" " * (1 << 20)),
+    "oversized body": lambda request: http_response(allow_body(request) + b" " * (2 << 20)),
     "wrong request ID": lambda request: verdict_response(request, request_id="call_other"),
     "null request ID": lambda request: verdict_response(request, request_id=None),
     "lowercase verdict": lambda request: verdict_response(request, "allow"),

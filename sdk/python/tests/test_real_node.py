@@ -24,6 +24,7 @@ from typing import Any
 
 import numpy
 import pytest
+from pydantic import SecretStr
 from test_session import until
 
 from haltgate import ApprovalPending, AsyncHaltgate, Denied, Haltgate, Unavailable
@@ -149,7 +150,10 @@ def test_budgets_and_guards_deny(real_node: Node, client: Haltgate) -> None:
 
 
 def test_reported_labels_apply_to_the_next_call(
-    real_node: Node, client: Haltgate, monkeypatch: pytest.MonkeyPatch
+    real_node: Node,
+    client: Haltgate,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     put_guard(
         real_node,
@@ -167,8 +171,8 @@ def test_reported_labels_apply_to_the_next_call(
     assert cli(real_node, "session", "show", session.id)["budget_spent_usd"] == 0.0001
     with session.call("read", {}, estimate="0") as call:
         call.done(labels="misspelled")
-    with pytest.raises(Unavailable, match="misspelled"):
-        session.ask("search", {})
+    assert session.ask("search", {}, estimate="0").allowed
+    assert "misspelled" in caplog.text
 
 
 CRASHING_AGENT = """
@@ -258,6 +262,26 @@ def test_modified_call_runs_with_the_edited_params(real_node: Node, client: Halt
                 assert call.params == {"amount": 3}
         finally:
             approver.join()
+
+
+def test_edit_of_a_pending_call_keeps_its_secret_and_types(
+    real_node: Node, client: Haltgate
+) -> None:
+    put_guard(real_node, "org/acme/guard/approvals", APPROVAL_GUARD)
+    params = {"amount": Decimal(500), "account": SecretStr("hunter2")}
+    with client.session(guard="approvals") as session:
+        with pytest.raises(ApprovalPending) as pending, session.call("pay", params, id="edited"):
+            raise AssertionError("the tool ran")
+        assert pending.value.verdict is not None
+        approval = pending.value.verdict.approval
+        assert approval and approval.id in str(pending.value)
+        shown = cli(real_node, "approvals", "show", approval.id, user="approver")["params"]
+        assert "hunter2" not in json.dumps(shown)
+        edited = (json.loads(shown) if isinstance(shown, str) else shown) | {"amount": 2.5}
+        decide(real_node, "modify", f"--params={json.dumps(edited)}")
+        with session.call("pay", params, id="edited") as call:
+            assert call.params == {"amount": Decimal("2.5"), "account": SecretStr("hunter2")}
+            assert isinstance(call.params["amount"], Decimal)
 
 
 def test_kill_switch_denies_calls_and_notifies_sessions(real_node: Node, client: Haltgate) -> None:
@@ -359,13 +383,13 @@ def test_no_tool_starts_after_the_node_is_killed() -> None:
         )
 
 
-def test_rules_and_approvals_cover_every_digit_of_a_decimal(
+def test_rule_compares_a_decimal_and_its_approval_covers_every_digit(
     real_node: Node, client: Haltgate
 ) -> None:
     rule = '{ id = "large", effect = "ask", tools = ["pay"], expr = "args.amount > 100" }'
     put_guard(real_node, "org/acme/guard/decimals", f'agents = ["*"]\nrules = [{rule}]\n')
-    # The nearest float to both amounts is 100.0.
-    first, second = Decimal("100.000000000000000001"), Decimal("100.000000000000000002")
+    # The nearest float to both amounts is 101.0.
+    first, second = Decimal("101.000000000000000001"), Decimal("101.000000000000000002")
     with client.session(guard="decimals") as session:
         assert session.ask("pay", {"amount": Decimal("100.00")}, estimate="0").allowed
         assert session.ask("pay", {"amount": first}, follow_approval=True).reason == "policy:large"

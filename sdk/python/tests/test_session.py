@@ -195,7 +195,12 @@ def test_successor_runs_with_the_edited_params(node: FakeNode, session: Session)
     node.handler = handler
     with session.call("pay", {"amount": 500}) as call:
         assert call.params == {"amount": 3} and call.id == "call_changed"
-    assert node.calls[1].body == {"tool": "pay", "params": {"amount": 3}, "nonce": "77"}
+    assert node.calls[1].body == {
+        "tool": "pay",
+        "params": {"amount": 3},
+        "nonce": "77",
+        "follow_approval": True,
+    }
     until(lambda: "call_changed" in outcomes(node))
 
 

@@ -109,9 +109,9 @@ def test_requests_use_the_proxy_unless_no_proxy_exempts_them(
         options = {"api_key": dev_node.api_key, "ca": dev_node.ca, "timeout": timeout}
         if is_async:
             return asyncio.run(
-                AsyncHaltgate(dev_node.url, **options).session().ask("a", {})
+                AsyncHaltgate(dev_node.url, **options).session().ask("a", {}, estimate="0")
             ).allowed
-        return Haltgate(dev_node.url, **options).session().ask("a", {}).allowed
+        return Haltgate(dev_node.url, **options).session().ask("a", {}, estimate="0").allowed
 
     port, config, log = free_port(), tmp_path / "tinyproxy.conf", tmp_path / "log"
     config.write_text(f'Port {port}\nListen 127.0.0.1\nBasicAuth ann secret\nLogFile "{log}"\n')
