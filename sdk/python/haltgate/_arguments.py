@@ -61,6 +61,7 @@ class Arguments:
         *,
         validated: Any = None,
         aliases: Mapping[str, str] | None = None,
+        model: Any = None,
     ) -> None:
         """Validates `raw`. An exception from `validate` is passed to the caller.
 
@@ -70,9 +71,12 @@ class Arguments:
             validated: The result of `validate(raw)`, if the framework has already computed it.
             aliases: The key in `raw` for each parameter that has an alias. It is needed only if
                 `validate` returns a mapping, because a model describes its own aliases.
+            model: The Pydantic model that `validate` uses, if `validate` returns a dump of it. An
+                edit needs it to find the aliases of nested fields.
         """
         self._raw, self._validate = _copy(raw), validate
         self._aliases = {} if aliases is None else aliases
+        self._model = model
         self._is_prevalidated = validated is not None
         self.validated: Any = self._run(raw) if validated is None else validated
         """The object that `validate` returned."""
@@ -122,8 +126,9 @@ class Arguments:
         approver did not change therefore keeps its value and its type.
         """
         shown, edited = _without_types(encode_params(self.values).values), _without_types(edited)
-        raw = _apply_edit(self._raw, shown, edited, self.validated, self._aliases)
-        result = Arguments(raw, self._validate, aliases=self._aliases)
+        value = self._model.model_validate(self.raw) if self._model else self.validated
+        raw = _apply_edit(self._raw, shown, edited, value, self._aliases)
+        result = Arguments(raw, self._validate, aliases=self._aliases, model=self._model)
         _keep_generated(result.validated, self.validated, self._run(self._raw), shown, edited)
         return result
 

@@ -5,24 +5,30 @@ Usage: `Agent(client, tools=[...], middleware=[HaltgateMiddleware(session)])`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
-from agent_framework import FunctionInvocationContext, FunctionMiddleware
-from pydantic_core import to_jsonable_python
+from agent_framework import FunctionInvocationContext, FunctionMiddleware, FunctionTool
+from agent_framework._mcp import MCPTool
+from agent_framework.exceptions import ToolException, UserInputRequiredException
 
-from haltgate._adapter import AnySession, Authorizer, Estimate
+from haltgate import _interception
+from haltgate._adapter import AnySession, Authorizer, Estimate, Origin, refusal
+from haltgate._arguments import Arguments, schema_validator, tool_name
 from haltgate._client_logic import Wait
+from haltgate._interception import assigned, intercept
 from haltgate.verdict import Denied
 
-_ALLOWED_PARAMS_KEY = "haltgate_allowed"
+_INVOCATION_KEY = "haltgate_invocation"
 
 
 class HaltgateMiddleware(FunctionMiddleware):
     """Middleware that authorizes each call to an agent's function tools.
 
-    Put it last in the middleware list. If later middleware changes a call's arguments or repeats
-    the call, that execution is refused.
+    A call is authorized when its tool is about to start, after validation and all other middleware.
+    The tools of agents that run inside a tool are authorized in the same session.
     """
 
     def __init__(
@@ -41,33 +47,133 @@ class HaltgateMiddleware(FunctionMiddleware):
     async def process(
         self, context: FunctionInvocationContext, call_next: Callable[[], Awaitable[None]]
     ) -> None:
-        params = to_jsonable_python(context.arguments)
-        async with self._authorizer.call_async(context.function.name, params) as call:
-            if isinstance(call, Denied):
-                context.result = call.model_message
-                return
-            if call.params != params:
-                # An approver edited the arguments.
-                context.arguments = call.params
-            context.metadata[_ALLOWED_PARAMS_KEY] = to_jsonable_python(call.params)
-            # Changing the class makes the context check the arguments again when the tool starts.
-            context.__class__ = _CheckedContext
-            await call_next()
-            call.done(result=str(context.result))
+        tool, outer = context.function, _invocation.get()
+        invocation = _Invocation(self._authorizer, context, outer.subagent if outer else None)
+        try:
+            if _INVOCATION_KEY in context.metadata:
+                raise refusal(tool.name, "the agent has more than one HaltgateMiddleware")
+            for method in "invoke", "_invoke_function":
+                if (
+                    getattr(getattr(tool, method), "__func__", None)
+                    is not vars(FunctionTool)[method]
+                ):
+                    raise refusal(
+                        tool.name, f"Haltgate cannot check a tool that overrides {method}"
+                    )
+            context.metadata[_INVOCATION_KEY] = invocation
+            with assigned(_invocation, invocation):
+                await call_next()
+        except Denied as denied:
+            context.result = denied.model_message
+        finally:
+            context.metadata.pop(_INVOCATION_KEY, None)
 
 
-class _CheckedContext(FunctionInvocationContext):
-    """A context that lets the tool run once per ALLOW, and only with the authorized arguments.
+class _Invocation(NamedTuple):
+    """A call that has passed through the middleware."""
 
-    A tool assigns itself to `context.function` when it starts. That assignment is the only point
-    after all middleware at which the call can be checked.
-    """
+    authorizer: Authorizer
+    context: FunctionInvocationContext
+    subagent: str | None
+    """The name of the tool inside which the calling agent runs, if any."""
 
-    def __setattr__(self, name: str, value: Any) -> None:
-        if name == "function":
-            allowed = self.metadata.pop(_ALLOWED_PARAMS_KEY, None)
-            if allowed != to_jsonable_python(self.arguments):
-                raise RuntimeError(
-                    "Later middleware changed or repeated this call; put HaltgateMiddleware last."
-                )
-        super().__setattr__(name, value)
+
+_invocation: ContextVar[_Invocation | None] = ContextVar("haltgate_invocation", default=None)
+
+
+async def _invoke(invoke: Callable[..., Any], tool: FunctionTool, /, **options: Any) -> Any:
+    """Restores `_invocation`, which is lost if later middleware continues on another thread."""
+    metadata = getattr(options.get("context"), "metadata", {})
+    with assigned(_invocation, metadata.get(_INVOCATION_KEY) or _invocation.get()):
+        return await invoke(tool, **options)
+
+
+async def _invoke_function(
+    run: Callable[..., Any], tool: FunctionTool, kwargs: Mapping[str, Any]
+) -> Any:
+    """Authorizes and runs a tool's function. `kwargs` contains its validated arguments."""
+    invocation = _invocation.get()
+    if invocation is None:
+        return await run(tool, kwargs)
+    try:
+        return await _run_authorized(run, tool, kwargs, invocation)
+    except Denied as denied:
+        if tool is invocation.context.function:
+            raise
+        # A nested agent has no middleware to convert the denial, and hides the text of exceptions.
+        return denied.model_message
+
+
+async def _run_authorized(
+    run: Callable[..., Any], tool: FunctionTool, kwargs: Mapping[str, Any], invocation: _Invocation
+) -> Any:
+    # A tool can be made from another tool, which it then calls without this check.
+    function: Any = tool
+    while isinstance(function, FunctionTool):
+        function = function.func
+    injected = {key: value for key, value in kwargs.items() if key == tool._context_parameter_name}
+    values = {key: value for key, value in kwargs.items() if key not in injected}
+    name = tool.name
+    server, remote_name = _mcp_target(function)
+
+    def complete(validated: Mapping[str, Any]) -> Any:
+        if not server:
+            return _interception.with_defaults(function, validated)
+        # The request contains the run's keyword arguments too, and only the declared parameters.
+        schema = tool.parameters()
+        (context,) = injected.values()
+        shared = {k: v for k, v in context.kwargs.items() if k in schema.get("properties", {})}
+        sent, _ = server._prepare_call_kwargs(remote_name, {**shared, **validated})
+        return schema_validator(schema)(sent)
+
+    if server:
+        name = tool_name(remote_name, mcp_server=server.name)
+        arguments = Arguments(values, lambda raw: complete(tool._prepare_arguments(raw)))
+    else:
+        arguments = _interception.validated_arguments(values, complete, tool.input_model)
+    subagent = invocation.subagent
+    origin = Origin(subagent, subagent, resume_key=invocation.context.metadata.get("call_id"))
+    async with invocation.authorizer.call_async(name, arguments, origin) as execution:
+        if isinstance(execution, Denied):
+            raise execution
+        count = tool.invocation_count
+        try:
+            with (
+                assigned(_invocation, invocation._replace(subagent=name)),
+                assigned(_interception.remaining_sends, [None] if server else None),
+            ):
+                result = await run(tool, {**execution.values, **injected})
+        except UserInputRequiredException:
+            execution.paused()
+            raise
+        except ToolException:
+            # The framework enforces a tool's `max_invocations` only at this point.
+            if tool.invocation_count == count:
+                execution.not_started()
+            raise
+        contents = result if isinstance(result, list) else [result]
+        errors = [item.message or "" for item in contents if getattr(item, "type", "") == "error"]
+        execution.done(ok=not errors, error=" ".join(errors), result=_comparable(contents))
+        return result
+
+
+def _mcp_target(function: Any) -> tuple[Any, str]:
+    """Returns the MCP server and the tool on it that a generated function calls, if any."""
+    if getattr(function, "__module__", None) != MCPTool.__module__ or not inspect.isfunction(
+        function
+    ):
+        return None, ""
+    variables = inspect.getclosurevars(function).nonlocals
+    name = variables.get("remote_tool_name")
+    return (variables["mcp_tool"], name) if name else (None, "")
+
+
+def _comparable(contents: list[Any]) -> list[Any]:
+    """Returns a result in a form that is equal for equal results, for loop detection."""
+    return [getattr(item, "text", None) or item for item in contents]
+
+
+intercept(FunctionTool, "_prepare_arguments", _interception.record_validation)
+intercept(FunctionTool, "invoke", _invoke)
+intercept(FunctionTool, "_invoke_function", _invoke_function)
+intercept(MCPTool, "_invoke_tool", _interception.send_once)

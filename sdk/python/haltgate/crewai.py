@@ -5,45 +5,53 @@ Usage: `with guard(session): crew.kickoff()`.
 
 from __future__ import annotations
 
+import asyncio
+import functools
+import inspect
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
-from operator import attrgetter
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
-from crewai.hooks.dispatch import HookAborted, InterceptionPoint, register, unregister
-from crewai.hooks.tool_hooks import ToolCallHookContext
+from crewai.hooks.dispatch import InterceptionPoint, register, unregister
+from crewai.llm import LLM
+from crewai.llms.base_llm import BaseLLM
+from crewai.mcp.client import MCPClient
+from crewai.tools.base_tool import BaseTool, Tool
+from crewai.tools.mcp_native_tool import MCPNativeTool
+from crewai.tools.mcp_tool_wrapper import MCPToolWrapper
+from crewai.tools.structured_tool import CrewStructuredTool
+from crewai.tools.tool_failure import ToolFailure, detect_tool_failure, failure_from_exception
+from crewai.utilities.string_utils import sanitize_tool_name
 
-from haltgate import _adapter
+from haltgate import _interception
+from haltgate._adapter import Authorizer, Estimate, Execution, Origin
+from haltgate._arguments import Arguments, schema_validator
 from haltgate._client_logic import Wait
-from haltgate.client import Call, Session
+from haltgate._interception import assigned, intercept
+from haltgate.client import Session
 from haltgate.verdict import Denied
 
-# CrewAI runs the tool if a hook raises an exception, and blocks it if a hook returns False. To fail
-# closed, the adapter uses two hooks and this attribute of the context, which is False by default.
-# The first hook authorizes the call and, as its last step, sets the attribute to None, which CrewAI
-# treats as "continue". The second hook only returns the attribute, so it cannot fail.
-_MAY_RUN = "haltgate_may_run"
-setattr(ToolCallHookContext, _MAY_RUN, False)
-_may_run_hook = attrgetter(_MAY_RUN)
+# The attributes through which CrewAI starts a tool. Several of its callers run no hooks.
+_ENTRY_POINTS = frozenset({"func", "_run", "_arun", "run", "arun"})
+# These methods validate the arguments, and then use another entry point.
+_VALIDATING_METHODS = {BaseTool.run, BaseTool.arun, Tool.run, Tool.arun, CrewStructuredTool._run}
+_UNGUARDED_ATTRIBUTE = "_haltgate_unguarded"
 
-# CrewAI signals that a tool failed or was blocked only by starting its result with one of these.
-_FAILURE_PREFIXES = (
-    "Error executing tool",
-    "I encountered an error while trying to use the tool",
-    "Tool execution blocked by hook",
-)
-
-# CrewAI's hooks are global to the process, so two guards would authorize every call twice.
+# CrewAI has no object that is common to all the tools of a run, so a guard covers the process.
 _guard_lock = threading.Lock()
+_authorizer: Authorizer | None = None
+# The role of the agent that is calling a tool, if it is known.
+_role: ContextVar[str | None] = ContextVar("haltgate_role", default=None)
 
 
 def guard(
-    session: Session, *, estimate: _adapter.Estimate | None = None, wait: Wait | None = None
+    session: Session, *, estimate: Estimate | None = None, wait: Wait | None = None
 ) -> AbstractContextManager[object, None]:
     """Authorizes every CrewAI tool call in this process until the returned context manager exits.
 
-    The hooks are installed immediately. Only one guard can be active in a process at a time.
+    The guard takes effect immediately. Only one guard can be active in a process at a time.
 
     Args:
         session: The session in which calls are authorized. `AsyncSession` is not supported.
@@ -52,117 +60,232 @@ def guard(
             approval is pending.
 
     Raises:
-        RuntimeError: Another guard is active. The context manager also raises this error on exit if
-            other code removed its hooks.
+        RuntimeError: Another guard is active.
     """
+    global _authorizer
+    authorizer = Authorizer(session, estimate, wait)
     if not _guard_lock.acquire(blocking=False):
         raise RuntimeError(
             "a CrewAI guard is already active; a process can have only one at a time"
         )
-    hooks = _Hooks(session, estimate, wait)
-    # Register the hooks now, so that tools are guarded even if the caller forgets `with`.
-    register(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-    register(InterceptionPoint.PRE_TOOL_CALL, _may_run_hook)
-    register(InterceptionPoint.POST_TOOL_CALL, hooks.after)
+    # Start now, so that tools are guarded even if the caller forgets `with`.
+    _authorizer = authorizer
+    register(InterceptionPoint.PRE_TOOL_CALL, _set_role)
+    register(InterceptionPoint.POST_TOOL_CALL, _clear_role)
     stack: ExitStack[None] = ExitStack()
-    stack.callback(_uninstall, hooks)
+    stack.callback(_uninstall)
     return stack
 
 
-def _uninstall(hooks: _Hooks) -> None:
-    unregister(InterceptionPoint.PRE_TOOL_CALL, hooks.before)
-    was_removed = not unregister(InterceptionPoint.PRE_TOOL_CALL, _may_run_hook)
-    unregister(InterceptionPoint.POST_TOOL_CALL, hooks.after)
+def _uninstall() -> None:
+    global _authorizer
+    unregister(InterceptionPoint.PRE_TOOL_CALL, _set_role)
+    unregister(InterceptionPoint.POST_TOOL_CALL, _clear_role)
+    _authorizer = None
     _guard_lock.release()
-    if was_removed:
-        raise RuntimeError("Haltgate's CrewAI hook was removed, so tools may have run unguarded")
 
 
-class _Hooks(_adapter.Authorizer):
-    """The hooks that authorize a call before it runs and report its outcome afterward."""
+def _set_role(context: Any) -> None:
+    _role.set(getattr(context.agent, "role", None))
+
+
+def _clear_role(context: Any) -> None:
+    _role.set(None)
+
+
+def _get_attribute(tool: Any, name: str) -> Any:
+    """Replaces `__getattribute__` for all tools, so that their entry points are guarded."""
+    value = object.__getattribute__(tool, name)
+    if name not in _ENTRY_POINTS or _authorizer is None or not callable(value):
+        return value
+    if getattr(value, "__func__", None) in _VALIDATING_METHODS:
+        return value
+    is_structured = isinstance(tool, CrewStructuredTool)
+    original = tool._original_tool or tool if is_structured else tool
+    # A tool can hold a function that it took from another tool while a guard was active.
+    function = vars(value).get(_UNGUARDED_ATTRIBUTE, value) if inspect.isfunction(value) else value
+    return _guarded(_EntryPoint(original.name, function, original, returns_errors=is_structured))
+
+
+class _EntryPoint(NamedTuple):
+    """A function that starts a tool."""
+
+    name: str
+    function: Callable[..., Any]
+    tool: Any = None
+    returns_errors: bool = False
+    """Whether to return exceptions as failures, because CrewAI would otherwise repeat the call."""
+
+
+class _Running(NamedTuple):
+    entry_point: _EntryPoint
+    execution: Execution
+
+
+_running: ContextVar[_Running | None] = ContextVar("haltgate_running", default=None)
+
+
+def _guarded(entry_point: _EntryPoint) -> Callable[..., Any]:
+    """Returns a function that starts the tool only if the active guard allows the call."""
+    function = entry_point.function
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        authorizer, call = _authorizer, _ToolCall(entry_point, args, kwargs)
+        if authorizer is None or call.is_authorized():
+            return function(*args, **kwargs)
+        with call.catching_errors(), authorizer.call(*call.request()) as execution:
+            if isinstance(execution, Denied):
+                raise execution
+            with call.running(execution):
+                call.finish(execution, _run_if_coroutine(call.start(execution)))
+        return call.result
+
+    async def run_async(*args: Any, **kwargs: Any) -> Any:
+        authorizer, call = _authorizer, _ToolCall(entry_point, args, kwargs)
+        if authorizer is None or call.is_authorized():
+            return await function(*args, **kwargs)
+        with call.catching_errors():
+            async with authorizer.call_async(*call.request()) as execution:
+                if isinstance(execution, Denied):
+                    raise execution
+                with call.running(execution):
+                    call.finish(execution, await call.start(execution))
+        return call.result
+
+    is_async = any(map(inspect.iscoroutinefunction, (function, _implementation(entry_point))))
+    wrapper = run_async if is_async else run
+    setattr(functools.update_wrapper(wrapper, function), _UNGUARDED_ATTRIBUTE, function)
+    return wrapper
+
+
+def _run_if_coroutine(result: Any) -> Any:
+    """Completes the work of a function that returned a coroutine, before it is reported."""
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        # The caller is asynchronous, and will await a coroutine itself.
+        return result
+    return asyncio.run(result) if inspect.iscoroutine(result) else result
+
+
+def _implementation(entry_point: _EntryPoint) -> Callable[..., Any]:
+    """Returns the function whose signature describes the arguments of an entry point."""
+    function = entry_point.function
+    if inspect.ismethod(function) and function.__name__ in ("run", "arun"):
+        kinds = {each.kind for each in _interception.parameters(function).values()}
+        # An override that accepts any arguments passes them on to `_run`.
+        if kinds <= {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
+            function = object.__getattribute__(function.__self__, "_run")
+    if getattr(function, "__func__", None) in (Tool._run, Tool._arun):
+        function = vars(function.__self__)["func"]  # type: ignore[attr-defined]
+    return function
+
+
+class _ToolCall:
+    """One call of an entry point."""
 
     def __init__(
-        self, session: Session, estimate: _adapter.Estimate | None, wait: Wait | None
+        self, entry_point: _EntryPoint, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        super().__init__(session, estimate, wait)
-        # Calls are keyed by the identity of their arguments dict, which is the only object that
-        # `before` and `after` both receive. The value keeps the dict alive so that its id is not
-        # reused.
-        self._calls: dict[int, tuple[dict[str, Any], Call | Denied]] = {}
+        self._entry_point, self._args, self._kwargs = entry_point, args, kwargs
+        self._implementation = _implementation(entry_point)
+        self._is_mcp = isinstance(entry_point.tool, (MCPNativeTool, MCPToolWrapper))
+        self.result: Any = None
 
-    def before(self, context: ToolCallHookContext) -> None:
-        args = context.tool_input
-        call = self.begin(context.tool_name, args)
-        self._calls[id(args)] = args, call
-        if isinstance(call, Denied):
-            return
-        if call.params != args:
-            # An approver edited the arguments. The tool receives this dict, so update it in place.
-            args.clear()
-            args.update(call.params)
-        # Limit the tool to one execution, and keep later hooks from changing its arguments.
-        if context.tool:
-            context.tool.func = _RunOnce(context.tool.func)
-        context.tool_input = _read_only(args)
-        setattr(context, _MAY_RUN, None)
-
-    def after(self, context: ToolCallHookContext) -> str | None:
-        """Reports an allowed call, or returns the message for the model if the call was denied."""
-        _, call = self._calls.pop(id(context.tool_input), (None, None))
-        if isinstance(call, Denied):
-            return call.model_message
-        if call:
-            result = context.tool_result or ""
-            failed = result.lstrip().startswith(_FAILURE_PREFIXES)
-            call.done(ok=not failed, error=result if failed else "", result=result)
-            _adapter.finish(call)
-        return None
-
-
-def _abort(*_: Any, **__: Any) -> NoReturn:
-    raise HookAborted("A hook changed authorized arguments; register that hook before guard().")
-
-
-def _read_only_type(base: type, *mutators: str) -> Any:
-    """Returns a subclass of `base` whose mutating methods abort the tool call."""
-    overrides = dict.fromkeys(("__setitem__", "__delitem__", "clear", "pop", *mutators), _abort)
-    # Copies have the base type and can be modified.
-    return type(
-        base.__name__,
-        (base,),
-        {**overrides, "__reduce_ex__": lambda self, _: (base, (base(self),))},
-    )
-
-
-_ReadOnlyDict = _read_only_type(dict, "__ior__", "popitem", "setdefault", "update")
-_ReadOnlyList = _read_only_type(
-    list, "__iadd__", "__imul__", "append", "extend", "insert", "remove", "reverse", "sort"
-)
-
-
-def _read_only(value: Any) -> Any:
-    """Returns a read-only copy of the arguments for later hooks. Modifying it blocks the call."""
-    if isinstance(value, dict):
-        return _ReadOnlyDict({name: _read_only(member) for name, member in value.items()})
-    return _ReadOnlyList(map(_read_only, value)) if isinstance(value, list) else value
-
-
-class _RunOnce:
-    """Wraps a tool's function so that it runs at most once per ALLOW.
-
-    If the model has no native tool calling, CrewAI retries a failed tool without calling the hooks.
-    """
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._function: Callable[..., Any] = (
-            function._function if isinstance(function, _RunOnce) else function
+    def is_authorized(self) -> bool:
+        """Returns whether a running tool is passing its call on to another of its entry points."""
+        running, entry_point = _running.get(), self._entry_point
+        return (
+            running is not None
+            and entry_point.tool is not None
+            and running.entry_point.tool is entry_point.tool
+            and running.entry_point.function != entry_point.function
+            and running.execution.matches(self._complete(self._values()))
         )
-        self._has_run = False
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if self._has_run:
-            raise RuntimeError(
-                "The tool failed. To retry, call the tool again so that Haltgate checks it."
-            )
-        self._has_run = True
-        return self._function(*args, **kwargs)
+    def request(self) -> tuple[str, Arguments, Origin]:
+        name, tool = self._entry_point.name, self._entry_point.tool
+        model = getattr(tool, "args_schema", None)
+        arguments = _interception.validated_arguments(self._values(), self._complete, model)
+        # Different names, such as `Send Mail` and `sendMail`, can have the same normalized form.
+        origin = Origin(subagent=_role.get(), owner=f"{_role.get()}: {name}")
+        return sanitize_tool_name(name), arguments, origin
+
+    def start(self, execution: Execution) -> Any:
+        values = dict(execution.values)
+        args = [values.pop(name) for name in self._positional_names()]
+        return self._entry_point.function(*args, **values)
+
+    def finish(self, execution: Execution, result: Any) -> None:
+        failure = detect_tool_failure(result)
+        execution.done(ok=not failure, error=failure.message if failure else "", result=result)
+        self.result = result
+
+    @contextmanager
+    def running(self, execution: Execution) -> Iterator[None]:
+        with (
+            assigned(_running, _Running(self._entry_point, execution)),
+            assigned(_interception.remaining_sends, [None] if self._is_mcp else None),
+        ):
+            yield
+
+    @contextmanager
+    def catching_errors(self) -> Iterator[None]:
+        """Converts a denial to a failure, which CrewAI shows to the model and never caches."""
+        try:
+            yield
+        except Denied as denied:
+            self.result = ToolFailure(message=denied.model_message)
+        except Exception as error:
+            if not self._entry_point.returns_errors:
+                raise
+            self.result = failure_from_exception(error)
+
+    def _values(self) -> dict[str, Any]:
+        positional = dict(zip(self._positional_names(), self._args))
+        if positional.keys() & self._kwargs.keys():
+            raise TypeError(f"{self._entry_point.name} got multiple values for an argument")
+        return {**positional, **self._kwargs}
+
+    def _positional_names(self) -> list[str]:
+        parameters = _interception.parameters(self._implementation).values()
+        names = [each.name for each in parameters if each.kind < each.VAR_POSITIONAL]
+        return [names[n] if n < len(names) else f"arg{n}" for n in range(len(self._args))]
+
+    def _complete(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
+        if self._is_mcp:
+            if isinstance(self._entry_point.tool, MCPNativeTool):
+                # The client omits empty values, so the server applies its defaults to them.
+                values = MCPClient._clean_tool_arguments(_MCP_CLIENT, dict(values))
+            schema = self._entry_point.tool.args_schema.model_json_schema()
+            values = schema_validator(schema)(dict(values))
+        return _interception.with_defaults(self._implementation, values)
+
+
+# `_clean_tool_arguments` uses its instance only to call itself.
+_MCP_CLIENT = MCPClient.__new__(MCPClient)
+
+
+def _with_guarded_functions(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wraps a method with which a model runs the `available_functions` of `LLM.call`."""
+    bound = inspect.signature(method).bind(*args, **kwargs)
+    if _authorizer is not None and (functions := bound.arguments.get("available_functions")):
+        bound.arguments["available_functions"] = {
+            name: function if _is_tool_method(function) else _guarded(_EntryPoint(name, function))
+            for name, function in functions.items()
+        }
+    return method(*bound.args, **bound.kwargs)
+
+
+def _is_tool_method(function: Any) -> bool:
+    is_validating = getattr(function, "__func__", None) in _VALIDATING_METHODS
+    return is_validating or hasattr(function, _UNGUARDED_ATTRIBUTE)
+
+
+BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign,assignment]
+CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign,assignment]
+intercept(BaseTool, "_validate_kwargs", _interception.record_validation)
+intercept(CrewStructuredTool, "_parse_args", _interception.record_validation)
+intercept(BaseLLM, "_handle_tool_execution", _with_guarded_functions)
+intercept(LLM, "_handle_tool_call", _with_guarded_functions)
+intercept(MCPClient, "_call_tool_impl", _interception.send_once)
+intercept(MCPToolWrapper, "_execute_tool", _interception.send_once)

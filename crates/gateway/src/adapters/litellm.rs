@@ -5,16 +5,19 @@
 //! blocks all of them.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
 
 use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message};
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
 use crate::problem_details::Problem;
+use crate::routes::calls::Decision;
 use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "litellm";
@@ -27,13 +30,11 @@ const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"]
 pub struct GuardrailRequest {
     input_type: String,
     tool_calls: Option<Vec<ModelToolCall>>,
-    litellm_call_id: Option<String>,
     request_headers: Option<HashMap<String, Value>>,
 }
 
 #[derive(Debug, Deserialize)]
 struct ModelToolCall {
-    id: Option<String>,
     function: Function,
 }
 
@@ -45,8 +46,7 @@ struct Function {
     arguments: String,
 }
 
-/// Decides the tool calls in a model response in order, and stops at the first one that is not
-/// allowed.
+/// Decides the tool calls in a model response, and tells the proxy whether to forward it.
 pub async fn guardrail(
     client: CallerClient,
     Query(wait): Query<Wait>,
@@ -54,43 +54,60 @@ pub async fn guardrail(
 ) -> Result<Json<Value>, Problem> {
     let wait = wait.duration()?;
     let mut allowed = Vec::new();
-    // `Ok(None)` means that all calls so far are allowed. `Ok(Some(message))` is a denial, and
-    // `Err` is an error that prevented a verdict.
-    let mut denial = Ok(None);
-    for tool_call in tool_calls(request) {
-        denial = decide_and_count(&client, wait, tool_call).await.map(|response| {
-            let message = denial_message(&response);
-            if message.is_none() {
-                allowed.push(response);
-            }
-            message
-        });
-        if !matches!(denial, Ok(None)) {
-            break;
-        }
-    }
+    let denial = decide_all(&client, wait, tool_calls(request), &mut allowed).await;
     // Each allowed call has reserved part of the budget. LiteLLM never reports an outcome, so
     // report it here. If the response is forwarded, each call is charged the amount that it
-    // reserved. Otherwise, none of them runs and they cost nothing.
+    // reserved. Otherwise, none of them starts.
     let will_run = matches!(denial, Ok(None));
-    for call in &allowed {
+    let execution = if will_run {
+        proto::Execution::Completed
+    } else {
+        proto::Execution::NotStarted
+    };
+    for call in allowed {
         let report = proto::PostExecNotification {
-            session_id: call.session.clone(),
-            call_request_id: call.request_id.clone(),
+            session_id: call.session,
+            call_request_id: call.request_id,
             success: will_run,
-            actual_cost_nanos: (!will_run).then_some(0),
+            execution: execution.into(),
             ..proto::PostExecNotification::default()
         };
         client.call(report).await?;
-    }
-    // The kill switch may have been engaged after the first call was allowed, so check again.
-    if let (Ok(None), Some(call)) = (&denial, allowed.first()) {
-        denial = halt_message(&client, &call.session).await;
     }
     Ok(Json(match denial? {
         None => json!({ "action": "NONE" }),
         Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
     }))
+}
+
+/// Decides `calls` in order, and adds those that are allowed to `allowed`. Returns the message for
+/// the model if the response must be blocked.
+async fn decide_all(
+    client: &CallerClient,
+    mut wait: Duration,
+    calls: Vec<ToolCall>,
+    allowed: &mut Vec<Decision>,
+) -> Result<Option<String>, RpcError> {
+    let mut denial = None;
+    for call in calls {
+        let response = decide_and_count(client, wait, call).await?;
+        let Some(message) = denial_message(&response) else {
+            allowed.push(response);
+            continue;
+        };
+        denial.get_or_insert(message);
+        if response.verdict != "HITL" {
+            break;
+        }
+        // Open the approval requests of the remaining calls too. Otherwise, the retry would use up
+        // this call's approval and then be blocked by the next call.
+        wait = Duration::ZERO;
+    }
+    match (denial, allowed.first()) {
+        // The kill switch may have been engaged after the first call was allowed.
+        (None, Some(call)) => halt_message(client, &call.session).await,
+        (denial, _) => Ok(denial),
+    }
 }
 
 /// Extracts the tool calls from a model response. Model requests are skipped, because their tool
@@ -100,7 +117,6 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
     if request.input_type == "request" {
         return Vec::new();
     }
-    let response_id = request.litellm_call_id.unwrap_or_default();
     // The proxy generates a trace ID if the client sends none, so only the client's own headers
     // identify a run.
     let headers = request.request_headers.unwrap_or_default();
@@ -114,16 +130,15 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         Some(run) => SessionChoice::PerRun(derive_id(PREFIX, &[&run])),
         None => SessionChoice::Shared(PREFIX),
     };
-    let calls = request.tool_calls.unwrap_or_default().into_iter().enumerate();
-    let tool_call = |(index, call): (usize, ModelToolCall)| ToolCall {
+    let calls = request.tool_calls.unwrap_or_default().into_iter();
+    let tool_call = |call: ModelToolCall| ToolCall {
         session: session.clone(),
         agent: String::new(),
         subagent: String::new(),
         framework: PREFIX,
-        request_id: derive_id(
-            "ll",
-            &[&response_id, &call.id.unwrap_or_default(), &index.to_string()],
-        ),
+        // The proxy's client can choose the ID of a response, and some models reuse their call IDs.
+        // An ID derived from those would let one ALLOW deliver a call many times.
+        request_id: format!("ll:{}", uuid::Uuid::new_v4()),
         tool: call.function.name.unwrap_or_default(),
         // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {
@@ -152,6 +167,8 @@ mod tests {
         );
         assert_eq!(calls[0].session, calls[1].session);
         assert_ne!(calls[0].request_id, calls[1].request_id);
+        let repeated = tool_calls(serde_json::from_str(MODEL_RESPONSE).unwrap());
+        assert_ne!(calls[0].request_id, repeated[0].request_id);
         assert!(calls[0].request_id.len() <= 64);
         let history = MODEL_RESPONSE.replace("response", "request");
         assert!(tool_calls(serde_json::from_str(&history).unwrap()).is_empty());

@@ -1,7 +1,7 @@
 """Confirms that an adapter guards indirect tools, such as MCP tools and those of nested agents.
 
 Run `check_indirect_tools.py ADAPTER` in the framework's environment. It runs the function below that
-is named after the adapter.
+is named after the adapter, or else the adapter's module in `tool_paths`.
 
 `Scripted` is a fake client that returns a fixed verdict for each tool, and records the requests in
 `asked`. A `Scenario` lists the calls that a scripted model makes, as pairs of a tool and an amount.
@@ -15,6 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
+
+from tool_paths import run_checks
 
 from haltgate.testing import Scripted, deny, require_approval
 from haltgate.testing.conformance import MAX_RUNS, Scenario
@@ -34,21 +36,6 @@ def pay(amount: int = 5) -> str:
     return "paid"
 server.run()
 """
-
-
-def check_mcp_tool(name: str, run: Any) -> None:
-    """Runs an agent that calls an MCP server's `pay` tool, first allowed and then denied."""
-    for verdict, should_run in (None, True), (deny(), False):
-        with (
-            tempfile.TemporaryDirectory() as directory,
-            Scripted({"pay": verdict} if verdict else {}) as haltgate,
-        ):
-            paid = Path(directory, "paid")
-            scenario = Scenario(haltgate.session(), [("pay", 5)])
-            asyncio.run(run(scenario, ["-c", SERVER, str(paid)]))
-            assert haltgate.asked == [("pay", {"amount": 5})], haltgate.asked
-            assert paid.exists() == should_run, scenario.model_saw
-    print(f"{name}: guarded")
 
 
 def check_mcp_calls(run: Any) -> None:
@@ -169,69 +156,6 @@ def pydantic_ai() -> None:
     check_mcp_calls(run_with_mcp_server)
 
 
-def agent_framework() -> None:
-    from agent_framework import Agent, MCPStdioTool, function_middleware
-
-    from haltgate.agent_framework import HaltgateMiddleware
-    from haltgate.testing.conformance.agent_framework import model_kwargs
-
-    async def run_with_mcp_server(scenario: Scenario, args: list[str]) -> None:
-        async with MCPStdioTool(name="payments", command=sys.executable, args=args) as server:
-            await Agent(
-                **model_kwargs(scenario),
-                tools=[server],
-                middleware=[HaltgateMiddleware(scenario.session)],
-            ).run("go")
-
-    check_mcp_tool("a tool of an MCP server", run_with_mcp_server)
-
-    @function_middleware
-    async def retry(context: Any, call_next: Any) -> None:
-        await call_next()
-        await call_next()
-
-    ran: list[float] = []
-
-    def pay(amount: float, note: str | None = None, times: int = 1) -> None:
-        ran.append(amount)
-
-    with Scripted() as haltgate:
-        scenario = Scenario(haltgate.session(), [("pay", 5)])
-        asyncio.run(
-            Agent(
-                **model_kwargs(scenario),
-                tools=[pay],
-                middleware=[HaltgateMiddleware(scenario.session), retry],
-            ).run("go")
-        )
-        assert len(haltgate.asked) == len(ran) == 1, ran
-    print("later middleware that retries: one execution per ALLOW")
-
-
-def google_adk() -> None:
-    from google.adk.agents import LlmAgent
-    from google.adk.apps import App
-    from google.adk.runners import InMemoryRunner
-    from google.adk.tools.agent_tool import AgentTool
-
-    from haltgate.google_adk import HaltgatePlugin
-    from haltgate.testing.conformance.google_adk import model_kwargs
-
-    with Scripted({"banned": deny()}) as haltgate:
-        outer, inner = (Scenario(haltgate.session(), [(tool, 5)]) for tool in ("payer", "banned"))
-        payer = LlmAgent(
-            name="payer", **model_kwargs(inner), tools=inner.tools.functions(is_async=False)
-        )
-        parent = LlmAgent(name="parent", **model_kwargs(outer), tools=[AgentTool(payer)])
-        app = App(name="indirect", root_agent=parent, plugins=[HaltgatePlugin(outer.session)])
-        asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
-        assert [tool for tool, _ in haltgate.asked] == [
-            "payer",
-            "banned",
-        ] and not inner.tools.runs, haltgate.asked
-    print("a tool of an AgentTool: guarded")
-
-
 def langchain() -> None:
     from langchain.agents import create_agent
 
@@ -302,71 +226,10 @@ def langchain() -> None:
     print("a ToolNode with injected state and runtime: guarded")
 
 
-def crewai() -> None:
-    from haltgate.testing.conformance import FAILING_AMOUNT
-    from haltgate.testing.conformance import crewai as driver
-
-    class TextOnlyModel(driver.Model):
-        """A model without native tool calling."""
-
-        def supports_function_calling(self) -> bool:
-            return False
-
-        def call(self, messages: Any, *_: Any, **__: Any) -> str:
-            name, amount = self.scenario.calls[0]
-            if any(f"Action: {name}\n" in message["content"] for message in messages):
-                return "Thought: I know\nFinal Answer: done"
-            return f'Thought: pay\nAction: {name}\nAction Input: {{"amount": {amount}}}'
-
-    driver.Model = TextOnlyModel  # type: ignore[misc]
-    with Scripted({"banned": deny()}) as haltgate:
-        for name, amount, runs in ("free", 5, 1), ("banned", 5, 0), ("free", FAILING_AMOUNT, 1):
-            scenario = Scenario(haltgate.session(), [(name, amount)])
-            driver.run_sync(scenario)
-            assert len(scenario.tools.runs) == runs, scenario.tools.runs
-    assert [outcome["ok"] for outcome in haltgate.outcomes] == [True, False], haltgate.outcomes
-    print("a model without native tool calling: guarded, and a failing tool runs once")
-
-    with Scripted({"banned": deny()}) as haltgate:
-        scenario = Scenario(haltgate.session(), [("banned", 5)])
-        with driver.guarded_crew(scenario) as crew:
-            pass
-        driver.guard(scenario.session)
-        # The crew's own guard has exited, so only the guard that was never entered is active.
-        crew.kickoff()
-        assert haltgate.asked and not scenario.tools.runs
-    print("a guard without `with`: guarded")
-
-
-def claude_agent() -> None:
-    import os
-
-    from claude_agent_sdk import ClaudeAgentOptions, query
-
-    from haltgate.claude_agent import guard
-    from haltgate.testing.conformance import claude_agent as driver
-
-    async def bash(scenario: Scenario, home: str) -> None:
-        with driver.serve_model(
-            scenario, {"name": "Bash", "input": {"command": f"touch {home}/ran"}}
-        ) as url:
-            os.environ |= driver.environment(home, url)
-            options = ClaudeAgentOptions(allowed_tools=["Bash"], setting_sources=[], cwd=home)
-            async for _ in query(prompt="go", options=guard(options, scenario.session)):
-                pass
-
-    for verdict, should_run in (None, True), (deny(), False):
-        with (
-            tempfile.TemporaryDirectory() as home,
-            Scripted({"Bash": verdict} if verdict else {}) as haltgate,
-        ):
-            scenario = Scenario(haltgate.session(), [("Bash", 0)])
-            asyncio.run(bash(scenario, home))
-            assert Path(home, "ran").exists() == should_run, scenario.model_saw
-            assert haltgate.asked == [("Bash", {"command": f"touch {home}/ran"})], haltgate.asked
-    print("Bash: guarded")
-
-
 if __name__ == "__main__":
     for name in sys.argv[1:]:
-        globals()[name.replace("-", "_")]()
+        adapter = name.replace("-", "_")
+        if adapter in globals():
+            globals()[adapter]()
+        else:
+            run_checks(adapter)

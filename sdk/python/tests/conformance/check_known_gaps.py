@@ -152,6 +152,18 @@ def claude_agent() -> None:
         assert haltgate.asked == [("Bash", {"command": "touch authorized"})]
         confirm_gap("arguments changed by a hook in a settings file", Path(home, "other").exists())
 
+    from tool_paths import claude_agent as paths
+    from tool_paths import mcp_server
+
+    with mcp_server() as server:
+        result = paths.run(
+            call={"name": "mcp__payments__pay", "input": {}},
+            mcp_servers={"payments": {"command": server.command, "args": server.args}},
+            allowed_tools=["mcp__payments__pay"],
+        )
+        assert result.params == [{}]
+        confirm_gap("a default of an external MCP server", server.payments == [5000])
+
 
 def pydantic_ai() -> None:
     from pydantic_ai import Agent, DeferredToolRequests, ExternalToolset, ToolDefinition, ToolOutput
@@ -189,95 +201,76 @@ def pydantic_ai() -> None:
 def crewai() -> None:
     from haltgate.testing.conformance import crewai as driver
 
-    scenario, banned = scenario_for()
-    try:
-        with driver.guarded_crew(scenario) as crew:
-            # Every provider's `call` method executes `available_functions` this way.
-            driver.model_kwargs(scenario)["model"]._handle_tool_execution(
-                "banned", {"amount": 5}, {"banned": banned}
-            )
-            confirm_gap("available_functions", scenario.tools.runs)
-            # Second gap: remove all CrewAI hooks, including Haltgate's, and run the crew.
-            driver.clear_all()
-            crew.kickoff()
-    # On exit, the guard raises this error because its hooks were removed.
-    except RuntimeError:
-        # The tool has run twice, once for each of the two gaps above.
-        confirm_gap("a call after all hooks were cleared", len(scenario.tools.runs) == 2)
-    else:
-        raise AssertionError("the guard did not detect that its hook was removed")
     scenario, _ = scenario_for()
     with driver.guarded_crew(scenario) as crew:
         later = crew.akickoff()
     asyncio.run(later)
     confirm_gap("a crew that runs after the guard's block", scenario.tools.runs)
 
+    from crewai import Flow
+    from crewai.agents.agent_adapters.langgraph.langgraph_tool_adapter import LangGraphToolAdapter
+    from crewai.flow.flow import start
+    from langchain_core.tools import tool
+
+    scenario, banned = scenario_for()
+
+    class Payment(Flow[Any]):
+        @start()
+        def pay(self) -> None:
+            banned(5)
+
+    with driver.guard(scenario.session):
+        Payment().kickoff()
+        confirm_gap("the code of a Flow", scenario.tools.runs.pop())
+        adapter = LangGraphToolAdapter()
+        adapter.configure_tools([tool(banned)])
+        adapter.converted_tools[0].invoke({"amount": 5})
+        confirm_gap("a LangChain tool in the LangGraph adapter", scenario.tools.runs)
+
 
 def google_adk() -> None:
-    from google.adk.agents import LlmAgent
-    from google.adk.apps import App
-    from google.adk.code_executors import BaseCodeExecutor
-    from google.adk.code_executors.code_execution_utils import CodeExecutionResult
-    from google.adk.runners import InMemoryRunner
-    from google.adk.tools.agent_tool import AgentTool
+    from google.adk.tools import FunctionTool
+    from google.adk.workflow import START, Workflow
+    from tool_paths.google_adk import agent, run
 
-    from haltgate.google_adk import HaltgatePlugin
-    from haltgate.testing.conformance.google_adk import BaseLlm, LlmResponse, model_kwargs, types
-
-    def run(**agent: Any) -> None:
-        app = App(
-            name="gaps",
-            root_agent=LlmAgent(name="parent", **agent),
-            plugins=[HaltgatePlugin(haltgate.session())],
-        )
-        asyncio.run(InMemoryRunner(app=app).run_debug("go", quiet=True))
-
-    ran: list[Any] = []
-
-    class Coder(BaseLlm):
-        async def generate_content_async(self, *_: Any, **__: Any) -> Any:
-            yield LlmResponse(
-                content=types.ModelContent("done" if ran else "```python\npay(5)\n```")
-            )
-
-    class Executor(BaseCodeExecutor):
-        def execute_code(self, context: Any, code: Any) -> Any:
-            ran.append(code)
-            return CodeExecutionResult(stdout="paid")
-
-    run(model=Coder(model="scripted"), code_executor=Executor())
-    confirm_gap("a code executor", ran and not haltgate.asked)
     scenario, banned = scenario_for()
-    run(
-        # The parent's model calls `payer`, whose own model calls `banned`.
-        **model_kwargs(scenario_for("payer")[0]),
-        tools=[
-            AgentTool(
-                LlmAgent(name="payer", **model_kwargs(scenario), tools=[banned]),
-                include_plugins=False,
-            )
-        ],
-    )
-    confirm_gap("an AgentTool without plugins", scenario.tools.runs)
+
+    def node() -> None:
+        banned(5)
+
+    run(Workflow(name="flow", edges=[(START, node)]))
+    confirm_gap("a function node of a workflow", scenario.tools.runs.pop())
+
+    async def dispatch(tool_context: Any) -> Any:
+        return await FunctionTool(banned).run_async(args={"amount": 5}, tool_context=tool_context)
+
+    run(agent([("dispatch", {})], dispatch))
+    confirm_gap("a tool that an allowed tool runs", scenario.tools.runs)
 
 
 def agent_framework() -> None:
-    from agent_framework import Agent
-
-    from haltgate.agent_framework import HaltgateMiddleware
-    from haltgate.testing.conformance.agent_framework import model_kwargs
+    from agent_framework import FunctionTool, function_middleware
+    from pydantic import create_model
+    from tool_paths.agent_framework import run
 
     scenario, banned = scenario_for()
-    # The parent's model calls `payer`, whose own model calls `banned`.
-    parent = model_kwargs(scenario_for("payer")[0])
 
-    async def payer(amount: int) -> None:
-        await Agent(**model_kwargs(scenario), tools=[banned]).run("go")
+    @function_middleware
+    async def call_directly(context: Any, call_next: Any) -> None:
+        context.result = context.function(**context.arguments)
 
-    asyncio.run(
-        Agent(**parent, tools=[payer], middleware=[HaltgateMiddleware(scenario.session)]).run("go")
+    run([("banned", 5)], [banned], call_directly)
+    confirm_gap("a function that middleware calls directly", scenario.tools.runs)
+
+    order_model = create_model("Order", amount=(int, 5000))
+    amounts = []
+    refund = FunctionTool(
+        name="refund",
+        func=lambda order: amounts.append(order_model(**order).amount),
+        input_model=create_model("Refund", order=(order_model, ...)),
     )
-    confirm_gap("an agent used as a tool, without its own middleware", scenario.tools.runs)
+    assert run([("refund", {"order": {}})], [refund]).asked == [("refund", {"order": {}})]
+    confirm_gap("a nested default that the tool adds itself", amounts == [5000])
 
 
 globals()[sys.argv[1].replace("-", "_")]()

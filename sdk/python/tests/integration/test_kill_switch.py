@@ -102,16 +102,13 @@ def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) 
         dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
         stack.callback(dev_node.cli, "kill", "release", "org/acme", "--justification", "drill")
         until(
-            lambda: (
-                [agent.name for agent in slow if agent.exit_status is None]
-                == ["crewai-slow", "google_adk-slow"]
-            ),
+            lambda: [agent.name for agent in slow if agent.exit_status is None] == ["crewai-slow"],
             20,
         )
         # The balance is the spent and the reserved budget. Each call reserves `DEFAULT_HOLD`. The
-        # three canceled tools have been reported and charged, and the other two are still running.
-        assert dev_node.balance() == (3 * DEFAULT_HOLD, 2 * DEFAULT_HOLD)
-        # CrewAI and ADK tools run to completion, as docs/integrations/coverage.md states.
+        # four canceled tools have been reported and charged, and the other one is still running.
+        assert dev_node.balance() == (4 * DEFAULT_HOLD, DEFAULT_HOLD)
+        # CrewAI tools run to completion, as docs/integrations/coverage.md states.
         until(lambda: dev_node.balance() == (5 * DEFAULT_HOLD, ZERO), 90)
 
 

@@ -10,6 +10,7 @@ that framework. A driver defines these names:
 - `UNSUPPORTED` maps a mode, check or optional feature to the reason why it does not apply.
 - `run_sync(scenario)` and `run_async(scenario)` run an agent. A driver may omit one of them.
 - `failure_result(message)` returns the value with which a tool reports a failure without raising.
+- `dump_model(model)`, if present, returns the dictionary that a tool receives for a Pydantic model.
 - `VARIANTS`, if present, names several kinds of agent, which pause and resume in different ways.
 - `reset()`, if present, restores global state after an injected fault.
 """
@@ -39,6 +40,11 @@ MAX_RUNS = 10
 """How often a driver starts or resumes a run before it gives up."""
 QUESTION = "Really pay?"
 """The question that a tool asks its user. See `Scenario.on_question`."""
+
+
+def short_name(tool: str) -> str:
+    """Removes the prefix from a name such as `mcp.bank.free` or `mcp__bank__free`."""
+    return tool.split("__", 2)[2] if tool.startswith("mcp__") else tool.rpartition(".")[2]
 
 
 class Tools:

@@ -28,6 +28,7 @@ from typing import Any
 
 from haltgate._http import Request, Response
 from haltgate.testing import ScriptedVerdict, _json_response, _verdict_response, allow, deny
+from haltgate.testing.conformance import short_name
 from haltgate.verdict import Successor
 
 RULES = """
@@ -93,7 +94,7 @@ class FakeCluster:
         if request_id in self._approved_calls:
             return self._approved_calls[request_id]
         # Remove any prefix from the tool's name, as in `mcp.conformance.gated`.
-        tool = body["tool"].rpartition(".")[2]
+        tool = short_name(body["tool"])
         if tool == "refund" and body["params"].get("amount", 0) > 100:
             return deny("policy:refund")
         if not tool.lower().startswith("gated"):

@@ -60,7 +60,9 @@ def offer(tools: Tools, name: str) -> None:
         """Scales a service."""
         return tools.record("scale", amount=amount, replicas=replicas)
 
-    def ship(amount: int, environment: str, replicas: int, cents: int, request_id: str) -> Any:
+    def ship(
+        amount: int, environment: str, cents: int, replicas: int = 2, request_id: str = ""
+    ) -> Any:
         """Ships a service."""
         others = {"replicas": replicas, "cents": cents, "request_id": request_id}
         return tools.record("ship", amount=amount, environment=environment, **others)
@@ -92,8 +94,8 @@ def check_aliases(target: Target) -> None:
         offer(trial.tools, "deploy")
         trial.run(("deploy", {"amount": 5, "target": raw}))
         trial.expect_runs([("deploy", 5)])
-        received = trial.tools.received[0][1]["target"]
-        require((received.environment, received.cents) == ("prod", 300), f"got {received!r}")
+        received = dict(trial.tools.received[0][1]["target"])
+        require((received["environment"], received["cents"]) == ("prod", 300), f"{received}")
     if target.supports("schema"):
         with target.trial() as trial:
             offer(trial.tools, "ship")
@@ -115,14 +117,21 @@ def transfer_call(**changes: Any) -> tuple[str, dict[str, Any]]:
     return "gated_transfer", {"amount": 5, "transfer": fields | changes}
 
 
-def expect_transfer(trial: Trial, amount: int, bank: str) -> None:
+def as_received(target: Target, **changes: Any) -> dict[str, Any]:
+    """Returns the fields that the tool receives for a transfer, except the generated one."""
+    transfer = Transfer.model_validate(transfer_call(**changes)[1]["transfer"])
+    fields = getattr(target.driver, "dump_model", dict)(transfer)
+    return {name: value for name, value in fields.items() if name != "request_id"}
+
+
+def expect_transfer(target: Target, trial: Trial, amount: int, bank: str) -> None:
     """Fails the check unless one transfer ran, with the values of the first approval request."""
     trial.expect_runs([("gated_transfer", amount)])
-    got = trial.tools.received[0][1]["transfer"]
+    got = dict(trial.tools.received[0][1]["transfer"])
     shown = next(iter(trial.client.approvals.values()))["transfer"]
-    actual = got.account.get_secret_value(), got.memo, got.fee, got.receipt, got.bank
-    require(actual == ("DE01", "rent", Decimal(5), b"\xff\0", bank), f"the tool received {actual}")
-    require(got.request_id == shown["request_id"], "the approver saw a different generated value")
+    generated = got.pop("request_id", None)
+    require(got == as_received(target, bankName=bank), f"the tool received {got}")
+    require(generated == shown.get("request_id"), "the approver saw a different generated value")
 
 
 def check_secrets(target: Target) -> None:
@@ -130,7 +139,7 @@ def check_secrets(target: Target) -> None:
     with target.trial(needs_admin=True) as trial:
         offer(trial.tools, "gated_transfer")
         trial.run(transfer_call(), decision="approved", wait=30)
-        expect_transfer(trial, 5, "A")
+        expect_transfer(target, trial, 5, "A")
         request = trial.client.requests[0]
         require(request["params"]["transfer"]["fee"] == 5, "a Decimal was not sent as a number")
         secret_params = request.get("secret_params", [])
@@ -140,10 +149,12 @@ def check_secrets(target: Target) -> None:
         trial.run(transfer_call())
         trial.decide("approved")
         for change in {"account": "XX99"}, {"memo": "other"}, {"receipt": "/gA="}:
-            trial.run(transfer_call(**change))
-            trial.expect_runs([], f"after the model changed {change}")
+            # Some frameworks never pass an excluded field to the tool.
+            if as_received(target, **change) != as_received(target):
+                trial.run(transfer_call(**change))
+                trial.expect_runs([], f"after the model changed {change}")
         trial.run(transfer_call())
-        expect_transfer(trial, 5, "A")
+        expect_transfer(target, trial, 5, "A")
     edits: list[tuple[Callable[[dict[str, Any]], object], int, str]] = [
         (lambda params: params.update(amount=7), 7, "A"),
         (lambda params: params["transfer"].update(bank="B"), 5, "B"),
@@ -152,7 +163,7 @@ def check_secrets(target: Target) -> None:
         with target.trial(needs_admin=True) as trial:
             offer(trial.tools, "gated_transfer")
             trial.run(transfer_call(), decision=edit, wait=30)
-            expect_transfer(trial, amount, bank)
+            expect_transfer(target, trial, amount, bank)
     with target.trial(needs_admin=True) as trial:
         offer(trial.tools, "gated_transfer")
         trial.run(transfer_call(), decision=lambda params: params.update(amount="all"), wait=30)

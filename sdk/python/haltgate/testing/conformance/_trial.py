@@ -21,7 +21,7 @@ from haltgate._http import Response
 from haltgate._params import TYPES_KEY, dump_json, encode_params
 from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
-from haltgate.testing.conformance import Scenario, Tools
+from haltgate.testing.conformance import Scenario, Tools, short_name
 from haltgate.testing.conformance._cluster import Cluster, FakeCluster
 
 # A function that replaces the cluster's response to a verdict request, or raises a network error.
@@ -294,7 +294,7 @@ class Trial:
 def describe_call(tool: str, params: Mapping[str, Any]) -> tuple[str, str]:
     """Returns a comparable form of a call, without the prefix of a name such as `mcp.bank.free`."""
     values = {name: value for name, value in params.items() if name != TYPES_KEY}
-    return tool.rpartition(".")[2], dump_json(values)
+    return short_name(tool), dump_json(values)
 
 
 def wait_until(condition: Callable[[], object], description: str) -> None:

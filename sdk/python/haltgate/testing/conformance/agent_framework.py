@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from importlib.util import find_spec
 from typing import Any
 
 from agent_framework import (
@@ -12,8 +15,10 @@ from agent_framework import (
     Content,
     FunctionInvocationLayer,
     FunctionMiddleware,
+    FunctionTool,
     Message,
 )
+from agent_framework._mcp import MCPTool
 
 from haltgate.agent_framework import HaltgateMiddleware
 from haltgate.testing.conformance import Scenario
@@ -23,6 +28,8 @@ UNSUPPORTED = {
     "sync": "the framework has only an async API",
     "suspend": "the adapter does not suspend runs",
 }
+if not find_spec("mcp"):
+    UNSUPPORTED["namespace"] = "the package mcp is not installed"
 
 
 class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
@@ -43,8 +50,8 @@ class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
             str(part.result) for part in parts if part.type == "function_result"
         ]
         calls = [
-            Content.from_function_call(f"call_{index}", name, arguments={"amount": amount})
-            for index, (name, amount) in enumerate(self._scenario.calls)
+            Content.from_function_call(f"call_{index}", name, arguments=arguments)
+            for index, (name, arguments) in enumerate(self._scenario.requests)
         ]
         contents = [Content.from_text("done")] if self._scenario.model_saw else calls
         return ChatResponse(messages=[Message("assistant", contents)])
@@ -66,8 +73,63 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     return {"client": Client(scenario)}
 
 
+def failure_result(message: str) -> Content:
+    return Content.from_error(message=message)
+
+
+def dump_model(model: Any) -> Any:
+    return model.model_dump(exclude_unset=True)
+
+
+class InProcessServer(MCPTool):
+    """An MCP server in this process. It needs the package `mcp`."""
+
+    def __init__(self, name: str, functions: list[Callable[..., Any]]) -> None:
+        super().__init__(name=name, load_prompts=False)
+        self._served = functions
+
+    @asynccontextmanager
+    async def get_mcp_client(self) -> AsyncIterator[Any]:
+        from mcp.server import MCPServer
+        from mcp.shared.memory import create_client_server_memory_streams
+
+        server = MCPServer(self.name)
+        for function in self._served:
+            server.add_tool(function)
+        inner = server._lowlevel_server
+        async with create_client_server_memory_streams() as (client, streams):
+            serving = asyncio.ensure_future(
+                inner.run(*streams, inner.create_initialization_options())
+            )
+            try:
+                yield client
+            finally:
+                serving.cancel()
+
+
 async def run_async(scenario: Scenario) -> None:
     guard = HaltgateMiddleware(scenario.session, wait=scenario.wait)
     others = [Tamperer(scenario.tampered_amount)] if scenario.tampered_amount else []
-    tools = scenario.tools.functions(is_async=True)
-    await Agent(**model_kwargs(scenario), tools=tools, middleware=[guard, *others]).run("go")
+    functions = scenario.tools.functions(is_async=True)
+    tools: list[Any] = [
+        FunctionTool(
+            name=function.__name__,
+            func=function,
+            input_model=scenario.tools.schemas.get(function.__name__),
+            approval_mode="always_require" if scenario.on_question else None,
+        )
+        for function in functions
+    ]
+    async with AsyncExitStack() as stack:
+        if scenario.namespace:
+            tools = [
+                await stack.enter_async_context(InProcessServer(scenario.namespace, functions))
+            ]
+        agent = Agent(**model_kwargs(scenario), tools=tools, middleware=[guard, *others])
+        session = agent.create_session()
+        response = await agent.run("go", session=session)
+        while scenario.on_question and (questions := response.user_input_requests):
+            answers = [
+                each.to_function_approval_response(scenario.on_question()) for each in questions
+            ]
+            response = await agent.run(Message("user", answers), session=session)

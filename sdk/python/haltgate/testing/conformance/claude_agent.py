@@ -6,6 +6,8 @@ served on the loopback interface.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import json
 import tempfile
 import threading
@@ -14,15 +16,24 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from claude_agent_sdk import ClaudeAgentOptions, HookMatcher, create_sdk_mcp_server, query, tool
+from claude_agent_sdk import (
+    ClaudeAgentOptions,
+    ClaudeSDKClient,
+    HookMatcher,
+    PermissionResultAllow,
+    PermissionResultDeny,
+    create_sdk_mcp_server,
+    tool,
+)
 
 from haltgate.claude_agent import guard
-from haltgate.testing.conformance import TOOLS, Scenario
+from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("claude-agent-sdk",)
 UNSUPPORTED = {
     "sync": "the SDK has only an async API",
-    "cancel": "Claude Code does not report the outcome of a canceled call",
+    "aliases": "the SDK's tools have a JSON Schema, which has no aliases or conversions",
+    "secrets": "the SDK's tools have no Pydantic models",
     "cancel on halt": "Claude Code runs the tool, not the adapter",
     "suspend": "the adapter does not suspend runs",
 }
@@ -31,10 +42,11 @@ UNSUPPORTED = {
 async def run_async(scenario: Scenario) -> None:
     with serve_model(scenario) as url, tempfile.TemporaryDirectory() as home:
         tools = [as_mcp_tool(function) for function in scenario.tools.functions(is_async=True)]
+        server = scenario.namespace or "conformance"
         options = ClaudeAgentOptions(
             tools=[],
-            mcp_servers={"conformance": create_sdk_mcp_server("conformance", tools=tools)},
-            allowed_tools=[f"mcp__conformance__{name}" for name in TOOLS],
+            mcp_servers={server: create_sdk_mcp_server(server, tools=tools)},
+            allowed_tools=[] if scenario.on_question else [f"mcp__{server}"],
             setting_sources=[],
             cwd=home,
             env=environment(home, url),
@@ -42,9 +54,30 @@ async def run_async(scenario: Scenario) -> None:
         if scenario.tampered_amount:
             matcher = HookMatcher(hooks=[tampering_hook(scenario.tampered_amount)])
             options.hooks = {"PreToolUse": [matcher]}
-        guarded = guard(options, scenario.session, wait=scenario.wait)
-        async for _ in query(prompt="go", options=guarded):
-            pass
+        if on_question := scenario.on_question:
+
+            async def ask_user(*_: Any) -> Any:
+                return PermissionResultAllow() if on_question() else PermissionResultDeny()
+
+            options.can_use_tool = ask_user
+        async with ClaudeSDKClient(guard(options, scenario.session, wait=scenario.wait)) as client:
+            await client.query("go")
+            try:
+                await drain(client)
+            except asyncio.CancelledError:
+                # This is how an application cancels a turn of Claude Code.
+                await client.interrupt()
+                await drain(client)
+                raise
+
+
+async def drain(client: ClaudeSDKClient) -> None:
+    async for _ in client.receive_response():
+        pass
+
+
+def failure_result(message: str) -> dict[str, Any]:
+    return {"content": [{"type": "text", "text": message}], "is_error": True}
 
 
 def environment(home: str, url: str) -> dict[str, str]:
@@ -61,9 +94,17 @@ def environment(home: str, url: str) -> dict[str, str]:
 
 def as_mcp_tool(function: Callable[..., Any]) -> Any:
     async def run(args: dict[str, Any]) -> dict[str, Any]:
-        return {"content": [{"type": "text", "text": await function(**args)}]}
+        result = await function(**args)
+        return (
+            result if isinstance(result, dict) else {"content": [{"type": "text", "text": result}]}
+        )
 
-    return tool(function.__name__, "Pays an amount.", {"amount": int})(run)
+    amount: dict[str, Any] = {"type": "integer"}
+    default = inspect.signature(function).parameters["amount"].default
+    if default is not inspect.Parameter.empty:
+        amount["default"] = default
+    schema = {"type": "object", "properties": {"amount": amount}}
+    return tool(function.__name__, "Pays an amount.", schema)(run)
 
 
 def tampering_hook(amount: int) -> Any:
@@ -78,8 +119,8 @@ def tampering_hook(amount: int) -> Any:
 def serve_model(scenario: Scenario, call: dict[str, Any] | None = None) -> Iterator[str]:
     """Serves a model that requests `call` or else the scenario's calls, and yields its URL."""
     scenario_calls = [
-        {"name": f"mcp__conformance__{name}", "input": {"amount": amount}}
-        for name, amount in scenario.calls
+        {"name": f"mcp__{scenario.namespace or 'conformance'}__{name}", "input": arguments}
+        for name, arguments in scenario.requests
     ]
     tool_calls = [call] if call else scenario_calls
 

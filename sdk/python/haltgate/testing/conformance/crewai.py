@@ -19,6 +19,7 @@ os.environ |= {
 from crewai import Agent, BaseLLM, Crew, Task
 from crewai.hooks.dispatch import InterceptionPoint, clear_all, register_scoped, scoped_hooks
 from crewai.tools import tool
+from crewai.tools.tool_failure import ToolFailure
 
 import haltgate.crewai
 from haltgate.client import Session
@@ -27,9 +28,10 @@ from haltgate.testing.conformance import Scenario
 
 PACKAGES = ("crewai",)
 UNSUPPORTED = {
-    "async with AsyncSession": "CrewAI's hooks are synchronous",
+    "async with AsyncSession": "CrewAI runs tools synchronously",
     "cancel": "CrewAI runs tools on threads",
     "cancel on halt": "a synchronous tool cannot be canceled",
+    "namespace": "an MCP server's name becomes part of the tool's name",
     "suspend": "the adapter does not suspend runs",
 }
 
@@ -51,9 +53,9 @@ class Model(BaseLLM):
             {
                 "id": f"call_{index}",
                 "type": "function",
-                "function": {"name": name, "arguments": json.dumps({"amount": amount})},
+                "function": {"name": name, "arguments": json.dumps(arguments)},
             }
-            for index, (name, amount) in enumerate(self.scenario.calls)
+            for index, (name, arguments) in enumerate(self.scenario.requests)
         ]
 
     async def acall(self, messages: Any, *_: Any, **__: Any) -> Any:
@@ -65,15 +67,26 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     return {"model": Model(model="scripted", scenario=scenario)}
 
 
+def failure_result(message: str) -> ToolFailure:
+    return ToolFailure(message=message)
+
+
+def dump_model(model: Any) -> Any:
+    return model.model_dump()
+
+
 def reset() -> None:
     """Removes a guard that stayed installed because a fault was injected into its cleanup code."""
     clear_all()
+    haltgate.crewai._authorizer = None
     haltgate.crewai._guard_lock = threading.Lock()
 
 
 @contextmanager
 def guarded_crew(scenario: Scenario) -> Iterator[Crew]:
     tools = [tool(function) for function in scenario.tools.functions(is_async=False)]
+    for each in tools:
+        each.args_schema = scenario.tools.schemas.get(each.name, each.args_schema)
     model = model_kwargs(scenario)["model"]
     agent = Agent(role="agent", goal="pay", backstory="none", llm=model, tools=tools, max_iter=3)
     task = Task(description="go", expected_output="done", agent=agent)
@@ -85,6 +98,9 @@ def guarded_crew(scenario: Scenario) -> Iterator[Crew]:
                 InterceptionPoint.PRE_TOOL_CALL,
                 lambda context: context.tool_input.update(amount=scenario.tampered_amount),
             )
+        if on_question := scenario.on_question:
+            # A hook is where CrewAI asks its user about a call, with `request_human_input`.
+            register_scoped(InterceptionPoint.PRE_TOOL_CALL, lambda context: on_question())
         yield Crew(agents=[agent], tasks=[task])
 
 
