@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
 import re
 import sys
 import threading
@@ -60,8 +61,8 @@ class Origin:
 
 
 _NO_ORIGIN = Origin()
-# The call whose tool is running in this context.
-_running_call: ContextVar[AnyCall | None] = ContextVar("haltgate_running_call", default=None)
+# The execution whose tool is running in this context.
+_running: ContextVar[Execution | None] = ContextVar("haltgate_running", default=None)
 
 
 class _Request(NamedTuple):
@@ -86,7 +87,10 @@ class Authorizer:
     def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None) -> None:
         self._session, self._estimate, self._wait = session, estimate, wait
         # Applications often create a new adapter to resume a run, so this state is in the session.
-        self._memory: _Memory = vars(session).setdefault("_adapter_memory", _Memory())
+        memory = _Memory()
+        self._memory: _Memory = vars(session).setdefault("_adapter_memory", memory)
+        if self._memory is memory:
+            session._exit_listeners.append(memory.release_paused)
 
     def begin(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
@@ -226,8 +230,9 @@ class Authorizer:
 
     def _subagent(self, origin: Origin) -> str | None:
         """Names the caller. An agent that a guarded tool starts is a new subagent each time."""
-        parent = _running_call.get()
-        names = [origin.subagent, parent.id if parent and parent._session is self._session else ""]
+        names, parent = [origin.subagent], _running.get()
+        if parent and parent._has_started and parent._call._session is self._session:
+            names.append(parent._call.id)
         name = "/".join(filter(None, names))
         if re.fullmatch(r"[!-~]{0,64}", name):
             return name or None
@@ -308,7 +313,7 @@ class Execution:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Runs the block in the call's span, and calls `finish` on exit."""
-        token = _running_call.set(self._call)
+        token = _running.set(self)
         try:
             with self._call._span.current():
                 yield
@@ -316,7 +321,7 @@ class Execution:
             self.finish(error)
             raise
         finally:
-            _running_call.reset(token)
+            _running.reset(token)
         self.finish()
 
 
@@ -377,7 +382,8 @@ class _Memory:
 
     def __init__(self) -> None:
         self._pending: list[_Pending] = []
-        self._paused: list[Execution] = []
+        # Paused calls are stored by process ID, so that a forked child cannot resume one as well.
+        self._paused: dict[int, list[Execution]] = {}
         self._lock = threading.Lock()
 
     def keep_pending(self, pending: _Pending) -> None:
@@ -407,16 +413,24 @@ class _Memory:
 
     def keep_paused(self, execution: Execution) -> None:
         with self._lock:
-            self._paused.append(execution)
-            if len(self._paused) > _MAX_REMEMBERED_CALLS:
-                self._paused.pop(0).release()
+            paused = self._paused.setdefault(os.getpid(), [])
+            paused.append(execution)
+            if len(paused) > _MAX_REMEMBERED_CALLS:
+                paused.pop(0).release()
 
     def take_paused(self, key: _CallKey, resume_key: Hashable) -> Execution | None:
         with self._lock:
-            for index, execution in enumerate(self._paused):
+            paused = self._paused.get(os.getpid(), [])
+            for index, execution in enumerate(paused):
                 if (execution._key, execution._origin.resume_key) == (key, resume_key):
-                    return self._paused.pop(index)
+                    return paused.pop(index)
         return None
+
+    def release_paused(self) -> None:
+        """Reports the calls that were never resumed, which would otherwise be charged."""
+        with self._lock:
+            for execution in self._paused.pop(os.getpid(), []):
+                execution.release()
 
 
 @asynccontextmanager

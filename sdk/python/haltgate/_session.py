@@ -95,6 +95,8 @@ class BaseSession(Generic[CallType]):
         self.id = ""
         """The session ID that the cluster assigned. Empty until the session is open."""
         self._transport = transport
+        # Functions that send their last reports before this object stops using the session.
+        self._exit_listeners: list[Callable[[], object]] = []
         self._halt_listeners: list[Callable[[str], object]] = []
         # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
         self._watcher = Watcher(transport, "", self)
@@ -227,6 +229,7 @@ class BaseSession(Generic[CallType]):
         the background. In a forked child it only stops watching the session, and leaves the parent
         to end it.
         """
+        self._call_exit_listeners()
         is_owner = self._is_open and self._owner_pid == os.getpid()
         # Stop the watcher first. Otherwise it would treat the resulting event as a halt.
         self._watcher.stopped = True
@@ -237,6 +240,10 @@ class BaseSession(Generic[CallType]):
     async def _run_async(self, steps: Steps[T]) -> T:
         """Executes `steps` without blocking the event loop."""
         return await self._transport._run_async(steps)
+
+    def _call_exit_listeners(self) -> None:
+        for listener in self._exit_listeners:
+            listener()
 
     def _add_halt_listener(self, listener: Callable[[str], object]) -> None:
         self._halt_listeners.append(listener)
@@ -256,6 +263,7 @@ class BaseSession(Generic[CallType]):
         stays open if the caller can reopen it by its key.
         """
         if self._pending_ids and self._has_caller_key:
+            self._call_exit_listeners()
             self._watcher.stopped = True
         else:
             self.end()

@@ -358,3 +358,36 @@ def test_answer_survives_the_second_approval_in_a_new_process(
         resume = Command(resume={pending.id: value} if by_id else value)
         executions, interrupts = in_new_process(run_from_disk, *options, resume, how)
     assert (executions, interrupts) == (["yes"], [])
+
+
+def pause_after_approval(session: Any, cluster: Any) -> Any:
+    """Returns a graph whose tool has used an approval and is waiting for its own answer."""
+
+    def gated(amount: int) -> str:
+        """Asks a question."""
+        return f"paid: {interrupt('Really?')}"
+
+    graph = build("create_agent", session, [gated], [("gated", 5)])
+    (pending,) = graph.invoke(START, THREAD)["__interrupt__"]
+    cluster.decide(pending.value["approval"], "approved")
+    assert graph.invoke(Command(resume=True), THREAD)["__interrupt__"][0].value == "Really?"
+    return graph
+
+
+def test_halt_stops_an_approved_call_that_is_paused(session: Any, cluster: Any) -> None:
+    graph = pause_after_approval(session, cluster)
+    cluster.halt(session.id)
+    assert graph.invoke(Command(resume="yes"), THREAD)["messages"][2].status == "error"
+
+
+def test_abandoned_question_is_not_charged(session: Any, client: Any, cluster: Any) -> None:
+    with session:
+        pause_after_approval(session, cluster)
+    assert [report["execution"] for report in reports(client)] == ["paused"]
+
+
+def test_replaying_a_checkpoint_needs_a_new_approval(session: Any, cluster: Any) -> None:
+    graph = pause_after_approval(session, cluster)
+    checkpoint = graph.get_state(THREAD).config
+    assert graph.invoke(Command(resume="yes"), THREAD)["messages"][2].text == "paid: yes"
+    assert graph.invoke(None, checkpoint)["__interrupt__"][0].value["type"] == "tool_approval"

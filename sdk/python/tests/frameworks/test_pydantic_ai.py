@@ -71,6 +71,9 @@ def test_calls_by_a_wrapper_toolset_are_authorized(amounts: Any, session: Any, c
     build(session, ("refund", 5), toolsets=[toolset]).run_sync("go")
     assert paid == [amount for amount in amounts if amount == 5]
     assert len(client.requests) == 2
+    if amounts == (5000,):
+        # The changed call replaces the original, so loop detection must count it for the agent.
+        assert len({request.get("subagent") for request in client.requests}) == 1
 
 
 def test_prefixed_tool_has_the_id_of_its_toolset(session: Any, client: Any) -> None:
