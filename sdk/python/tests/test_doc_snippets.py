@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,3 +62,11 @@ def test_snippet_runs(
         if str(missing.name).startswith("haltgate"):
             raise
         pytest.skip(f"needs {missing.name}")
+
+
+def test_quick_start_agent_prints_a_denial_if_the_node_is_down() -> None:
+    page = (ROOT / "docs/quick-start.md").read_text()
+    (code,) = re.findall(r"^```python\n(# agent.py.*?)^```", page, re.DOTALL | re.MULTILINE)
+    variables = {"HALTGATE_URL": "https://127.0.0.1:1", "HALTGATE_API_KEY": "hg_test"}
+    output = subprocess.check_output([sys.executable, "-c", code, "20"], env=os.environ | variables)
+    assert output == b"denied: daemon_unavailable\n"

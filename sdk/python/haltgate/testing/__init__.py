@@ -39,7 +39,7 @@ class Scripted(Haltgate):
                 `down`. Tools that are not listed are allowed.
         """
         # The long timeout keeps a slow test machine from causing an outage.
-        super().__init__("https://scripted.invalid", api_key="hg_scripted", timeout=60)
+        super().__init__("unix:///haltgate-scripted", api_key="hg_scripted", timeout=60)
         self.tools = dict(tools or {})
         """The verdict for each tool name. A test can change it at any time."""
         self.asked: list[tuple[str, dict[str, Any]]] = []
@@ -82,7 +82,7 @@ class AsyncScripted(AsyncHaltgate):
 
     def __init__(self, tools: Mapping[str, ScriptedVerdict] | None = None) -> None:
         """Creates a fake client. `tools` has the same meaning as for `Scripted`."""
-        super().__init__("https://scripted.invalid", api_key="hg_scripted")
+        super().__init__("unix:///haltgate-scripted", api_key="hg_scripted")
         self.script = Scripted(tools)
         """The underlying `Scripted` client, which records the requests and outcomes."""
         self._transport = self.script

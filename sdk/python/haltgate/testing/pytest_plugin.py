@@ -28,10 +28,9 @@ def haltgate_node() -> Iterator[Node]:
 @pytest.fixture
 def haltgate(haltgate_node: Node) -> Iterator[Haltgate]:
     """Provides a client of `haltgate_node` that authenticates as the agent `bot-1`."""
-    # The long timeout prevents spurious failures on slow test machines.
-    with Haltgate(
-        haltgate_node.url, api_key=haltgate_node.api_key, ca=haltgate_node.ca, timeout=10
-    ) as client:
+    # The long timeout prevents spurious failures on slow test machines. Unlike the HTTPS port, the
+    # Unix socket is not affected by HTTPS_PROXY.
+    with Haltgate(haltgate_node.local_url, api_key=haltgate_node.api_key, timeout=10) as client:
         yield client
 
 

@@ -49,7 +49,7 @@ class FakeCluster:
     """An in-process fake that implements only the behavior that the checks depend on."""
 
     def __init__(self) -> None:
-        self.client_options = {"endpoints": "https://scripted.invalid", "api_key": "hg_scripted"}
+        self.client_options = {"endpoints": "unix:///haltgate-scripted", "api_key": "hg_scripted"}
         self.guard: str | None = None
         self.short_ttl_guard: str | None = None
         self.has_admin = True
