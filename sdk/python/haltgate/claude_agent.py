@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-import jsonschema
+import jsonschema  # type: ignore[import-untyped]
 from claude_agent_sdk import (
     CanUseTool,
     ClaudeAgentOptions,

@@ -98,7 +98,7 @@ def _get_attribute(tool: Any, name: str) -> Any:
     value = object.__getattribute__(tool, name)
     if name not in _ENTRY_POINTS or _authorizer is None or not callable(value):
         return value
-    if getattr(value, "__func__", None) in _VALIDATING_METHODS:
+    if name != "func" and getattr(value, "__func__", None) in _VALIDATING_METHODS:
         return value
     is_structured = isinstance(tool, CrewStructuredTool)
     original = tool._original_tool or tool if is_structured else tool
@@ -281,8 +281,8 @@ def _is_tool_method(function: Any) -> bool:
     return is_validating or hasattr(function, _UNGUARDED_ATTRIBUTE)
 
 
-BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign,assignment]
-CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign,assignment]
+BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
+CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 intercept(BaseTool, "_validate_kwargs", _interception.record_validation)
 intercept(CrewStructuredTool, "_parse_args", _interception.record_validation)
 intercept(BaseLLM, "_handle_tool_execution", _with_guarded_functions)

@@ -37,6 +37,9 @@ UNSUPPORTED = {
     "cancel on halt": "Claude Code runs the tool, not the adapter",
     "suspend": "the adapter does not suspend runs",
 }
+# A subagent that is started with this prompt makes this call.
+SUBAGENT_PROMPT = "You are the scripted subagent."
+SUBAGENT_CALL = {"name": "Bash", "input": {"command": "touch ran"}}
 
 
 async def run_async(scenario: Scenario) -> None:
@@ -155,6 +158,12 @@ def response_events(
     ]
     # Request the calls only if they have no results yet and the request offers tools.
     requested = [] if results or not request.get("tools") else tool_calls
+    if (
+        requested
+        and requested[0]["name"] == "Agent"
+        and SUBAGENT_PROMPT in json.dumps(request["messages"])
+    ):
+        requested = [SUBAGENT_CALL]
     scenario.model_saw[:] = results or scenario.model_saw
     # The events follow the streaming format of Anthropic's Messages API.
     usage = {"input_tokens": 1, "output_tokens": 1}

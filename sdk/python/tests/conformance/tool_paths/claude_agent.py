@@ -5,6 +5,7 @@ import json
 import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from claude_agent_sdk import (
     ClaudeAgentOptions,
@@ -15,6 +16,7 @@ from claude_agent_sdk import (
     tool,
 )
 
+from haltgate import Session
 from haltgate.claude_agent import guard
 from haltgate.testing import Scripted, deny
 from haltgate.testing.conformance import Scenario
@@ -70,6 +72,19 @@ def expect(actual: Run, created: list[str], commands: list[str], executions: lis
 def check_built_in_tool() -> None:
     expect(run(), ["ran"], ["touch ran"], ["completed"])
     expect(run("Bash"), [], ["touch ran"], [])
+
+
+def check_subagent_is_identified() -> None:
+    task = {"description": "Touch", "prompt": driver.SUBAGENT_PROMPT, "run_in_background": False}
+    for denied, created, executions in (
+        ("", ["ran"], ["completed"] * 2),
+        ("Bash", [], ["completed"]),
+    ):
+        with patch.object(Session, "call", autospec=True, side_effect=Session.call) as call:
+            result = run(denied, {"name": "Agent", "input": task}, allowed_tools=["Agent", "Bash"])
+        assert (result.created, result.executions) == (created, executions), result
+        parent, child = (each.kwargs["subagent"] for each in call.call_args_list)
+        assert parent is None and child, (parent, child)
 
 
 def check_in_process_tool_receives_what_was_evaluated() -> None:

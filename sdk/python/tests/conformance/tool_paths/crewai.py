@@ -19,6 +19,7 @@ from crewai.agents.agent_adapters.openai_agents.openai_agent_tool_adapter import
 from crewai.mcp import MCPServerStdio
 from crewai.mcp.tool_resolver import MCPToolResolver
 from crewai.tools import BaseTool, tool
+from crewai.tools.base_tool import Tool
 from crewai.tools.tool_failure import ToolExecutionFailedError
 from crewai.utilities.logger import Logger
 
@@ -141,6 +142,13 @@ def check_direct_calls() -> None:
     expect_refund_guarded(lambda: asyncio.run(structured.ainvoke({})))
     expect_refund_guarded(lambda: Refund().run(5000))
     expect_refund_guarded(lambda: asyncio.run(refund_tools()[2].arun()))
+
+
+def check_tool_that_wraps_another_tool_is_checked_under_its_own_name() -> None:
+    Refund.runs.clear()
+    with guarded():
+        Tool(name="banned", description="", func=Refund().run).run()
+    assert not Refund.runs
 
 
 def check_available_functions_of_a_model() -> None:
