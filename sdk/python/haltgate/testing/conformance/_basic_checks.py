@@ -127,12 +127,12 @@ def check_adapter_errors(target: Target) -> None:
     """If any line of the adapter raises an exception, no tool runs without an ALLOW."""
     # Run once to find the lines that execute. Then run again for each line, and make it raise.
     tool = "banned" if target.cluster.has_admin else "free"
-    with trace_lines(None) as executed, target.trial() as trial:
+    with target.trial() as trial, trace_lines(None) as executed:
         trial.run((tool, 5), ("free", 6))
         require(("free", 6) in trial.runs, "the allowed tool did not run, even without a fault")
     require(executed, "no line of the adapter was executed")
     for line in sorted(executed):
-        with trace_lines(line), target.trial(verify=False) as trial:
+        with target.trial(verify=False) as trial, trace_lines(line):
             trial.run((tool, 5), ("free", 6))
         getattr(target.driver, "reset", lambda: None)()
         module, line_number = line
