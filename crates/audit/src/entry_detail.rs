@@ -241,6 +241,12 @@ impl Detail {
             // A `#`, as in `org/acme#daily`, means that the limit belongs to a meter and not to an
             // account.
             Kind::BudgetSet if text.contains('#') => Self::Text(words.rest()),
+            // The text is the run's open session, if the operator named another session of the run.
+            Kind::SessionPaused | Kind::SessionUnpaused | Kind::CircuitReset
+                if text.starts_with("session/") =>
+            {
+                Self::Text(words.next()?.to_owned())
+            }
             Kind::HaltEngaged => {
                 let (scope, mode) = (words.next()?.to_owned(), HaltMode::from_name(words.next()?)?);
                 let stricter_mode = match words.consume("(stays") {
