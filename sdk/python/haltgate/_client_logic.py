@@ -371,15 +371,6 @@ def parse_wait(wait: Wait | None) -> float:
     return int(wait[:-1]) * (60.0 if wait[-1] == "m" else 1.0)
 
 
-def copy_params(params: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a deep copy of `params` as the cluster will parse them.
-
-    The copy ensures that later changes to the original cannot alter an authorized call.
-    """
-    copy: dict[str, Any] = parse_strict_json(encode_json({"params": dict(params)}))["params"]
-    return copy
-
-
 def encode_call(params: EncodedParams, fields: Mapping[str, Any]) -> bytes:
     """Encodes the body of a verdict request."""
     body = encode_json({**fields, "secret_params": params.secret_paths or None})
