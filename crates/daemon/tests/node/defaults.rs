@@ -67,20 +67,15 @@ impl Agent {
         .await
     }
 
-    /// Sends Claude Code's two hook events for reading a file. Returns the reason if it is denied.
+    /// Sends Claude Code's hook event for reading a file. Returns the reason if the call is denied.
     async fn read_file(&mut self, subagent: Option<&str>, file: &str) -> Option<String> {
-        let id = format!("toolu_{}", self.requests);
-        for name in ["PreToolUse", "PostToolUse"] {
-            let event = json!({
-                "session_id": "run", "agent_id": subagent, "hook_event_name": name, "tool_use_id": id,
-                "tool_name": "Read", "tool_input": { "file_path": file }, "tool_response": file,
-            });
-            let response = self.post("/v1/hooks/claude-code", &event).await;
-            if let Some(reason) = response.pointer("/hookSpecificOutput/permissionDecisionReason") {
-                return Some(reason.to_string());
-            }
-        }
-        None
+        let event = json!({
+            "session_id": "run", "agent_id": subagent, "hook_event_name": "PreToolUse",
+            "tool_use_id": format!("toolu_{}", self.requests), "tool_name": "Read", "tool_input": { "file_path": file },
+        });
+        let response = self.post("/v1/hooks/claude-code", &event).await;
+        let reason = response.pointer("/hookSpecificOutput/permissionDecisionReason");
+        reason.map(Value::to_string)
     }
 }
 

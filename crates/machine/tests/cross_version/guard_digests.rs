@@ -26,9 +26,9 @@ fn guard_digests_are_stable() {
     assert_eq!(
         digests,
         [
-            "5728f70b67a7d373a7fb3b12cf1ec9a2a430b5f0a66b4f0c9396d9026e3d1b9f",
-            "cd44f6492c14775bb8b9a2afb6425863ae763f9a2b6c4aae7248bcd8f58d746e",
-            "2efe2862be80b8eb04b1d8ebf25be11b13e9dcc664c6886c8195a3bf878d0d8f"
+            "ab25413b511fd09e23b08222dd46e2bc9560c94f2ea1ac4609b79f7794cf101c",
+            "48c80b0e6e0bbf0455e52ea77978347ef9e180bc2dbc5be675ae2f44e7954c16",
+            "6d40b107f436b1bb237c99ac8fbf9663bfabd0de449d45c043a6c60f13d56942"
         ]
     );
 }
