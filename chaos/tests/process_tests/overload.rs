@@ -45,7 +45,7 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
     // This thread starts the nodes, so they keep the normal priority.
     let cluster = Arc::new(Cluster::launch(
         3,
-        "[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
+        "[limits]\naudit_mib_per_day_while_halted = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_session = 0\ncalls_per_second_per_identity = 0\n",
     ));
     cluster.set_budget("org/acme", "1000.00");
     cluster.set_budget("org/globex", "1000.00");

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use audit::Entry;
 use cluster::{Node, Priority};
 use machine::Command;
 use machine::command::AdvanceChannelCursor;
@@ -40,6 +41,9 @@ pub use crate::slack::ButtonAction;
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of audit entries that are read at a time.
 const PAGE_SIZE: usize = 1_000;
+/// The maximum number of pages that are read between two deliveries. Reading far ahead finds a halt
+/// even if it follows many other entries and each delivery is slow.
+const PAGES_PER_DELIVERY_MAX: usize = 256;
 /// How often the cursor is saved when there is nothing to send. This limits how much of the log a
 /// new leader has to read again.
 const CURSOR_SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -140,7 +144,9 @@ impl Channel {
         };
         let (mut queue, mut saved_at) = (Queue::after(saved), Instant::now());
         while node.status().is_leader() {
-            let is_caught_up = self.enqueue_new_entries(node, &mut queue);
+            let is_caught_up = self.enqueue_new_entries(node, &mut queue).await;
+            let has_refilled =
+                queue.refill(|from| self.read_page(node, from), |entry| self.delay(node, entry));
             let dequeued_one = self.send_one(node, &mut queue).await;
             let cursor = queue.cursor();
             // Save the cursor as soon as a notification is finished, so that a new leader does not
@@ -151,7 +157,7 @@ impl Channel {
             {
                 (saved, saved_at) = (cursor, Instant::now());
             }
-            if is_caught_up && !dequeued_one {
+            if is_caught_up && !has_refilled && !dequeued_one {
                 tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
             // Scanning a long log without matching entries would otherwise never yield.
@@ -178,25 +184,39 @@ impl Channel {
         matches!(reply, Ok(machine::Reply::Done(_)))
     }
 
-    /// Queues the next page of audit entries. Returns true if no more can be read now.
-    fn enqueue_new_entries(&self, node: &Node, queue: &mut Queue) -> bool {
-        if queue.is_full() || node.progress().head_sequence <= queue.read_to() {
-            return true;
-        }
-        let next_sequence = queue.read_to().saturating_add(1);
-        match node.reader().entries(next_sequence, PAGE_SIZE) {
-            Ok(entries) => {
-                for entry in &entries {
-                    queue.read(entry, self.config.notification_delay(entry));
-                }
-                entries.len() < PAGE_SIZE
+    /// Queues the new audit entries. Returns true if no more can be read now.
+    async fn enqueue_new_entries(&self, node: &Node, queue: &mut Queue) -> bool {
+        for _ in 0..PAGES_PER_DELIVERY_MAX {
+            if node.progress().head_sequence <= queue.read_to() {
+                return true;
             }
-            // This node may still be fetching older entries from its peers.
-            Err(error) => {
-                tracing::debug!(channel = self.name(), %error, "cannot read audit entries");
-                true
+            let entries = self.read_page(node, queue.read_to().saturating_add(1));
+            for entry in &entries {
+                queue.read(entry, self.delay(node, entry));
             }
+            if entries.len() < PAGE_SIZE {
+                return true;
+            }
+            tokio::task::yield_now().await;
         }
+        false
+    }
+
+    /// Reads one page of audit entries. It is empty if they cannot be read, for example because this
+    /// node is still fetching older entries from its peers.
+    fn read_page(&self, node: &Node, from: u64) -> Vec<Entry> {
+        let entries = node.reader().entries(from, PAGE_SIZE);
+        entries
+            .inspect_err(|error| tracing::debug!(channel = self.name(), %error, "cannot read audit entries"))
+            .unwrap_or_default()
+    }
+
+    /// Returns the time from now until an entry's notification is due, or `None` if it needs none.
+    fn delay(&self, node: &Node, entry: &Entry) -> Option<Duration> {
+        let delay = self.config.notification_delay(entry)?;
+        // The delay starts when the entry was written, which is earlier if the channel is behind.
+        let age = Duration::from_nanos(node.progress().log_time.since(entry.timestamp).nanos());
+        (!message::is_redundant(entry, node)).then(|| delay.saturating_sub(age))
     }
 
     /// Sends the next notification that is due, and updates the channel's counters and failure
@@ -206,12 +226,11 @@ impl Channel {
         let Some(entry) = queue.next(Instant::now()) else {
             return false;
         };
-        let sequence = entry.sequence;
         let result = match Message::for_entry(&entry, &self.config, self.console.as_deref(), node).await {
             Ok(Some(message)) => self.config.to.send(&message).await,
             // The notification is obsolete or filtered out.
             Ok(None) => {
-                queue.done(sequence);
+                queue.done(&entry);
                 return true;
             }
             Err(error) => Err(error),
@@ -219,13 +238,13 @@ impl Channel {
         let (left_queue, reason) = match result {
             Ok(()) => {
                 self.delivered.fetch_add(1, Ordering::Relaxed);
-                queue.done(sequence);
+                queue.done(&entry);
                 (true, self.failing().map(|failing| failing.reason))
             }
             Err(error) => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(channel = self.name(), %error, "failed to deliver a notification");
-                (queue.failed(sequence, Instant::now()), Some(error.to_string()))
+                (queue.failed(&entry, Instant::now()), Some(error.to_string()))
             }
         };
         // The channel counts as failing while any queued notification has failed. A successful

@@ -69,12 +69,7 @@ impl Message {
         };
         // The entry either opens the approval request (a HITL verdict) or closes it.
         let is_request = entry.kind == Kind::Verdict;
-        // An agent that retries a pending call gets another audit entry for the same approval
-        // request. Only the first entry causes a notification.
-        let is_retry = is_request
-            && (approval.opened_at != entry.timestamp
-                || approval.call_number != entry.call_number
-                || approval.session.as_str() != entry.session_id);
+        let is_retry = is_request && !opens(entry, &approval);
         // A channel can delay its notifications, so that requests that are closed quickly cause
         // none. Neither the opening nor the closing of such a request is reported.
         let notify_at = approval
@@ -228,6 +223,28 @@ impl Message {
             body: json!({ "type": kind, "timestamp": format_time(entry.timestamp), "data": data }),
         }
     }
+}
+
+/// Returns whether a HITL verdict needs no notification, because its approval request was opened by
+/// an earlier verdict or has been deleted. An agent that retries a pending call can cause any number
+/// of such verdicts, so they must not be queued.
+pub fn is_redundant(entry: &Entry, node: &Node) -> bool {
+    let Some(id) = ApprovalId::parse(&entry.approval_id)
+        .ok()
+        .filter(|_| entry.kind == Kind::Verdict)
+    else {
+        return false;
+    };
+    // If the row cannot be read, the entry is queued and the delivery checks it again.
+    let approval = node.reader().row::<Approval>(&id);
+    approval.is_ok_and(|approval| approval.is_none_or(|approval| !opens(entry, &approval)))
+}
+
+/// Returns whether a HITL verdict is the one that opened the approval request.
+fn opens(entry: &Entry, approval: &Approval) -> bool {
+    approval.opened_at == entry.timestamp
+        && approval.call_number == entry.call_number
+        && approval.session.as_str() == entry.session_id
 }
 
 /// Describes the findings, model, tokens and exceeded meter of an approval request. The message

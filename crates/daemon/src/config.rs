@@ -10,7 +10,7 @@
 pub(crate) mod env;
 pub(crate) mod oidc;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -130,6 +130,7 @@ macro_rules! from_variable {
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<MemberEntry> }
+from_variable! { false: Option<u64>, BTreeMap<String, u64> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
@@ -222,6 +223,16 @@ section! { "limits" LimitsSection
     /// The Register requests per second for one identity and client address on this node, or 0 for
     /// no limit. The default is that of SP/1.0.
     registers_per_second_per_address: u32 = 10;
+    /// The MiB that the agents of one organization may add to the audit log and the Raft log per UTC
+    /// day, or 0 for no limit. Its users have a separate quota of the same size. The default is a
+    /// tenth of the data disk.
+    audit_mib_per_day: Option<u64> = None;
+    /// The quotas of individual organizations, which replace `audit_mib_per_day`.
+    audit_mib_per_day_by_organization: BTreeMap<String, u64> = BTreeMap::new();
+    /// The separate quota of an organization's halted agents in MiB. It is never more than a tenth
+    /// of the organization's quota, and 0 selects that maximum. The default is enough for about
+    /// 15,000 denied calls.
+    audit_mib_per_day_while_halted: u64 = 16;
     /// The maximum number of agent requests in flight on this node. Admin requests are exempt. The
     /// default is twice the size of the leader's queue, so that the queue applies backpressure
     /// first.
@@ -513,6 +524,8 @@ impl Config {
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be at least 1";
             !capacities.contains(&0), "limits" "in_flight, stream_in_flight and connections must be at least 1";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
+            limits.audit_mib_per_day_by_organization.keys().all(|id| decision::OrganizationId::parse(id).is_ok()),
+                "limits.audit_mib_per_day_by_organization" "must have organization IDs as its keys, such as `acme`";
             (limits.streams >= PRE_EXEC_STREAM_WEIGHT), "limits.streams" "must be at least 16, because one PreExecStream counts as 16 streams";
             (1_024..=4 * 1024 * 1024).contains(&limits.message_bytes), "limits.message_bytes" "must be between 1 KiB and 4 MiB";
             (limits.deadline_ms > 0 && limits.deadline_ms <= limits.deadline_max_ms),

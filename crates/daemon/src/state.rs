@@ -5,6 +5,7 @@
 //! node's readiness, and `EmergencyStop` stops the node locally. Its own methods are the steps that
 //! need several parts, such as admitting a request and proposing a command.
 
+pub(crate) mod audit_quota;
 pub(crate) mod cluster_access;
 pub mod emergency_stop;
 pub(crate) mod health;
@@ -20,23 +21,26 @@ use channels::Channel;
 use cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use decision::SessionId;
 use machine::row::{Read as _, Session};
-use machine::{Command, Refusal, Reply};
+use machine::{Command, Overlay, Refusal, Reply};
+use store::StateView;
 use tokio::sync::watch;
 use wire::RpcError;
 use wire::rpc::Rpc;
 
 use crate::auth::admission::{Admission, RequestContext};
+use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac;
 use crate::auth::revocation::RevocationChecker;
 use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
-use crate::state::cluster_access::{ClusterAccess, storage_error};
+use crate::state::audit_quota::{Allowance, AuditQuota};
+use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
 use crate::state::health::Health;
 use crate::state::rate_limits::RateLimits;
-use crate::state::typed_proposal::{Proposal, parse_reply};
+use crate::state::typed_proposal::{Proposal, parse_reply, simulate};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 
@@ -48,6 +52,7 @@ pub struct ServerState {
     pub tls: Arc<Tls>,
     pub admission: Admission,
     pub limits: RateLimits,
+    pub audit_quota: AuditQuota,
     pub cluster: ClusterAccess,
     pub health: Health,
     pub emergency: Arc<EmergencyStop>,
@@ -73,13 +78,14 @@ impl ServerState {
             admission: Admission {
                 node: node.clone(),
                 metrics: Arc::clone(&metrics),
-                failures: Arc::default(),
+                failures: Arc::new(AuthFailureLog::new(node.clone())),
                 revocation: Arc::new(RevocationChecker::new(node.clone(), Arc::clone(&tls))),
                 in_flight: QuotaPool::new(config.limits.in_flight),
                 stream_buffer: QuotaPool::new(STREAM_BUFFER_BYTES_MAX),
                 streams: QuotaPool::new(config.limits.streams),
             },
             limits: RateLimits::new(&config.limits, Arc::clone(&metrics)),
+            audit_quota: AuditQuota::new(node.clone(), &config.limits, Arc::clone(&metrics)),
             cluster: ClusterAccess {
                 node: node.clone(),
                 metrics: Arc::clone(&metrics),
@@ -153,8 +159,8 @@ impl ServerState {
         Ok(())
     }
 
-    /// Checks the caller's access to the command's target and the rate limits, and then commits the
-    /// command through Raft and returns its result.
+    /// Checks the caller's access to the command's target, the rate limits and the audit quota, and
+    /// then commits the command through Raft and returns its result.
     pub async fn propose<P: Proposal>(
         &self,
         ctx: &RequestContext,
@@ -174,6 +180,15 @@ impl ServerState {
             rpc => rbac::priority(rpc),
         };
         let command = sign_for_browser(&self.node, ctx, proposal.command());
+        if self.audit_quota.check(ctx.rpc, &command)? == Allowance::ProposeIfRecorded {
+            let simulate =
+                |view: &StateView<'_>| simulate(&mut Overlay::over(view), log_index(view), command.clone());
+            let simulated = self.cluster.read(ctx, simulate).await?;
+            // A command without an audit entry changes nothing, so its reply is already known.
+            if simulated.entries.is_empty() {
+                return parse_reply::<P>(simulated.replies.into_iter().next());
+            }
+        }
         let reply = self.node.propose(command, priority, ctx.time_left()).await;
         let reply = reply.map_err(|error| self.cluster.unavailable(&error))?;
         if let Reply::Refused(Refusal::PermissionDenied(_)) = reply {

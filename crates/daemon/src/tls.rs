@@ -5,7 +5,7 @@
 //! last valid ones. Each reload increments a generation counter, which makes open connections
 //! verify their certificate chains again.
 
-pub(crate) mod cert_chain_limit;
+pub(crate) mod client_verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -302,9 +302,10 @@ impl TlsMaterial {
                 .with_crls(crls.clone())
                 .allow_unknown_revocation_status()
         };
-        let verifier = cert_chain_limit::wrap(with_crls().build().map_err(malformed(ca))?);
+        let wrap = |verifier| client_verifier::wrap(verifier, Arc::clone(&without_crls));
+        let verifier = wrap(with_crls().build().map_err(malformed(ca))?);
         let optional_verifier = with_crls().allow_unauthenticated().build();
-        let optional_verifier = cert_chain_limit::wrap(optional_verifier.map_err(malformed(ca))?);
+        let optional_verifier = wrap(optional_verifier.map_err(malformed(ca))?);
         // Reject a CRL under which this node's own certificate is invalid, because it would isolate
         // the node from its peers. The CRL is to blame only if the certificate is valid without it.
         let verify_own_certificate = |verifier: &dyn ClientCertVerifier| {

@@ -12,9 +12,10 @@
 
 use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
 
+use crate::command::Command;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
-use crate::scope::Scope;
+use crate::scope::{RunId, Scope};
 
 /// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -97,6 +98,48 @@ impl ActiveHalts {
     /// else the outermost pause.
     pub fn blocking_scope(&self) -> Option<&HaltScope> {
         self.halt.as_ref().or(self.pause.as_ref())
+    }
+}
+
+/// Returns whether a command is an agent's request for a halted session, or for a new session of a
+/// halted agent. A pause or a drain does not count.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn is_from_halted_agent(rows: &(impl Rows + ?Sized), command: &Command) -> Result<bool, Fault> {
+    let id = match command {
+        Command::PreExec(call) => &call.session,
+        Command::PostExec(report) => &report.session,
+        Command::EndSession(end) => &end.session,
+        Command::Redeem(redeem) => &redeem.session,
+        Command::Register(register) => {
+            let organization = Scope::Organization(register.organization.clone());
+            let agent = Scope::Agent(register.organization.clone(), register.agent.clone());
+            let run = register.session_key.clone().map(|key| {
+                Scope::Run(RunId {
+                    organization: register.organization.clone(),
+                    agent: register.agent.clone(),
+                    key,
+                })
+            });
+            for scope in [Scope::Global, organization, agent].into_iter().chain(run) {
+                if rows
+                    .halt(&scope)?
+                    .is_some_and(|halt| halt.engaged && halt.mode == HaltMode::Halt)
+                {
+                    return Ok(true);
+                }
+            }
+            match &register.resume {
+                Some(id) => id,
+                None => return Ok(false),
+            }
+        }
+        _ => return Ok(false),
+    };
+    match rows.get::<Session>(id)? {
+        Some(session) => Ok(ActiveHalts::load(rows, &session, Some(id))?.halt.is_some()),
+        None => Ok(false),
     }
 }
 

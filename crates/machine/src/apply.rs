@@ -13,6 +13,7 @@ use crate::refusal::{AccessError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::row_overlay::Overlay;
+use crate::step::audit_usage::UsageCounter;
 use crate::step::{command_signature, credential};
 use crate::{op, version};
 
@@ -44,6 +45,7 @@ pub fn apply<'c, R: Rows>(
 ) -> Result<Applied, Fault> {
     let mut replies = Vec::with_capacity(batch.commands.len());
     let mut ctx = ApplyContext::open(rows, context.into())?;
+    let mut usage = UsageCounter::default();
     for (ordinal, command) in (0..).zip(&batch.commands) {
         // The first batch determines the version that the cluster starts with.
         if !ctx.initialized {
@@ -60,13 +62,16 @@ pub fn apply<'c, R: Rows>(
         ctx.begin(batch, ordinal);
         let admitted = check_not_revoked(&mut ctx, command);
         let admitted = admitted.and_then(|()| command_signature::check_signature(&mut ctx, command));
-        replies.push(match admitted.and_then(|()| dispatch(&mut ctx, command)) {
+        let reply = match admitted.and_then(|()| dispatch(&mut ctx, command)) {
             Ok(reply) => reply,
             Err(ApplyError::Refused(refusal)) => Reply::Refused(refusal),
             Err(ApplyError::Fault(fault)) => return Err(fault),
-        });
+        };
         ctx.end();
+        usage.count(&ctx, command, &reply)?;
+        replies.push(reply);
     }
+    usage.save(&mut ctx);
     let (entries, events) = ctx.close();
     Ok(Applied {
         replies,

@@ -106,7 +106,8 @@ pub(crate) type ApplyResult<T = Reply> = Result<T, ApplyError>;
 /// The state of one batch while it is applied.
 ///
 /// INVARIANT: a handler finishes all checks before it saves anything, because there is no rollback.
-/// A refused command changes nothing, except that an authorization failure adds an audit entry.
+/// A refused command changes nothing, except that it counts toward its organization's audit quota
+/// and that an authorization failure adds an audit entry.
 pub(crate) struct ApplyContext<'t> {
     pub rows: &'t mut dyn RowsMut,
     /// Whether the cluster is initialized.
@@ -478,6 +479,11 @@ impl<'t> ApplyContext<'t> {
         let mut found = self.input.entries.entries(from, to)?;
         found.extend(self.entries.as_slice().entries(from, to)?);
         Ok(found)
+    }
+
+    /// Returns the audit entries that this batch has appended so far.
+    pub fn batch_entries(&self) -> &[Entry] {
+        &self.entries
     }
 
     /// Returns the sequence number of the next audit entry.

@@ -176,6 +176,16 @@ impl_caller! {
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
 
+impl Command {
+    /// Returns whether the command comes from the agent API.
+    pub const fn is_agent_request(&self) -> bool {
+        matches!(
+            self,
+            Self::Register(_) | Self::PreExec(_) | Self::PostExec(_) | Self::EndSession(_) | Self::Redeem(_)
+        )
+    }
+}
+
 decision::stored! {
     /// Initializes the cluster. This must be the first command.
     pub struct Init {

@@ -21,6 +21,27 @@ pub(crate) fn append<T: Encode<()>>(value: &T, bytes: &mut Vec<u8>) {
     minicbor::encode(value, VecWriter(bytes)).expect("encoding into memory should not fail");
 }
 
+/// Returns the size of a value's on-disk encoding, in bytes.
+pub(crate) fn encoded_len<T: Encode<()>>(value: &T) -> u64 {
+    let mut counter = ByteCounter(0);
+    // A derived encoder fails only if its writer fails, and this writer is infallible.
+    let _never_fails = minicbor::encode(value, &mut counter);
+    u64::try_from(counter.0).unwrap_or(u64::MAX)
+}
+
+/// A writer that only counts bytes.
+struct ByteCounter(usize);
+
+impl minicbor::encode::Write for ByteCounter {
+    type Error = Infallible;
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+        self.0 = self.0.saturating_add(bytes.len());
+        Ok(())
+    }
+}
+
 /// A writer with a fast path for single bytes. Most CBOR writes are one header byte.
 struct VecWriter<'b>(&'b mut Vec<u8>);
 

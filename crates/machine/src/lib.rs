@@ -56,7 +56,7 @@ mod step;
 pub mod ticket_check;
 pub mod version;
 
-pub use active_halts::{ActiveHalts, full_scope};
+pub use active_halts::{ActiveHalts, full_scope, is_from_halted_agent};
 pub use apply::{Applied, apply};
 pub use apply_context::{ApplyInput, Entries, Position};
 pub use breaker_sim::BreakerSimulator;

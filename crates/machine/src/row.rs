@@ -13,6 +13,7 @@
 
 pub mod account;
 pub mod approval;
+pub mod audit_usage;
 pub mod budget_hold;
 pub mod call;
 mod call_history;
@@ -41,6 +42,7 @@ pub use account::Account;
 pub use approval::{Approval, ApprovalStatus, Decided, OPEN_APPROVALS_MAX, Successor};
 use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
+pub use audit_usage::AuditUsage;
 pub use budget_hold::Hold;
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
@@ -48,9 +50,9 @@ pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
-    CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential,
+    CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential, RevokedApiKey,
 };
-use decision::{ApprovalId, CredentialId, RequestId, SessionId};
+use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId};
 pub use decision::{HaltMode, Limit};
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
@@ -119,6 +121,10 @@ decision::stored! {
         60 RunId(RunId),
         /// The user who is responsible for a pending action.
         61 Actor(Actor),
+        /// The bytes that an organization has added to the logs today.
+        100 AuditUsage(AuditUsage),
+        /// An API key that was revoked before it expired.
+        101 RevokedApiKey(RevokedApiKey),
     }
 }
 
@@ -285,6 +291,8 @@ tables! {
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
     TrustStore() by (): |()| Key::Authorities;
+    AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
+    RevokedApiKey() by CredentialId: |id| Key::RevokedApiKey(id.clone());
 }
 
 /// Typed accessors for [`Rows`]. Each returns `None` if the row does not exist, and a [`Fault`] if

@@ -569,6 +569,8 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
     rows.insert(Key::Hold(id("s1"), 1), hold(3));
     rows.insert(Key::Hold(id("s1"), 2), hold(3));
     rows.insert(Key::Hold(id("s1"), 3), hold(0));
+    // Another tenant's holds sort first, and are more than one count examines.
+    rows.extend((0..100_000).map(|number| (Key::Hold(id("a-session"), number), hold(0))));
     let with_holds = Account {
         held: NanoUsd::new(6),
         ..Account::new(Limit::Unlimited)

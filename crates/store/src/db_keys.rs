@@ -47,6 +47,8 @@ pub(crate) mod table {
     pub const AUTHORITIES: u8 = 24;
     pub const RUN_INDEX: u8 = 60;
     pub const PENDING_ACTION: u8 = 61;
+    pub const AUDIT_USAGE: u8 = 100;
+    pub const REVOKED_API_KEY: u8 = 101;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -139,6 +141,8 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
         Key::Authorities => writer.byte(table::AUTHORITIES),
+        Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
+        Key::RevokedApiKey(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
     };
     writer.0
 }
@@ -173,6 +177,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
         table::CHANNEL => Key::Channel(reader.text()?),
         table::AUTHORITIES => Key::Authorities,
+        table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
+        table::REVOKED_API_KEY => Key::RevokedApiKey(reader.credential()?),
         _ => return Err(KeyError::Malformed),
     };
     if reader.0.is_empty() {

@@ -176,7 +176,7 @@ impl Admission {
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
         let identity = identity.map_err(|reason| self.unauthenticated(kind, reason))?;
-        let checked = self.revocation.check(caller);
+        let checked = self.revocation.check_and_record(caller, &self.failures);
         checked.map_err(|error| self.unauthenticated(kind, error))?;
         Ok(identity)
     }
@@ -220,7 +220,7 @@ impl Admission {
         let counter = &self.metrics.auth_failures_total;
         counter.with_label_values(&[kind]).inc();
         self.failures
-            .record(&self.node, ctx.principal(), ctx.rpc, reason.clone());
+            .record(ctx.principal(), ctx.rpc.path(), reason.clone());
         RpcError::new(Code::PermissionDenied, reason)
     }
 

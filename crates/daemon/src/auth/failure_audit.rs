@@ -1,31 +1,49 @@
-//! Records authorization failures in the audit log.
+//! Records authorization failures, and uses of revoked credentials, in the audit log.
 //!
 //! The first failure of an identity is recorded immediately. Further failures within the next
 //! second are aggregated by RPC and reason, and recorded afterward. A flood of denied requests
 //! therefore cannot fill the log, and an attacker cannot hide one attempt behind a decoy.
+//!
+//! The aggregation becomes coarser in two ways. If an identity keeps failing, its window grows to a
+//! minute. If an organization has many failing identities, or has caused many entries today, its
+//! identities share one such window. No failure is dropped, so one tenant cannot hide the failures
+//! of another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{Node, Priority};
+use decision::OrganizationId;
 use machine::Command;
 use machine::command::{Principal, RecordAuthFailure};
+use machine::row::{AuditUsage, Read as _};
 use parking_lot::Mutex;
-use wire::rpc::Rpc;
 
 /// The timeout for committing one audit entry.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long failures are aggregated before they are recorded.
 const AGGREGATION_WINDOW: Duration = Duration::from_secs(1);
-/// The maximum number of identities whose failures are aggregated at the same time.
-const IDENTITIES_MAX: usize = 4_096;
+/// The window for failures that continue, and for the failures of a whole organization.
+const LONG_AGGREGATION_WINDOW: Duration = Duration::from_secs(60);
+/// The number of consecutive windows with failures after which the long window is used.
+const SHORT_WINDOWS_MAX: usize = 10;
+/// The maximum number of identities of one organization that have their own window at a time.
+const IDENTITIES_PER_ORGANIZATION_MAX: usize = 64;
+/// The bytes that the failures of an organization may add to the logs in a day before its
+/// identities share one window.
+const DETAILED_BYTES_PER_DAY: u64 = 4 << 20;
 /// The maximum number of distinct failures of one identity that get their own entry in one window.
 const DISTINCT_MAX: usize = 32;
+/// The text that replaces the name of an RPC in the entry for a revoked credential.
+const AUTHENTICATION: &str = "authentication";
 
-/// The failures that have not been recorded yet, by identity.
-#[derive(Default)]
-pub struct AuthFailureLog(Mutex<HashMap<String, FailureCounts>>);
+/// The failures that have not been recorded yet.
+pub struct AuthFailureLog {
+    node: Node,
+    /// The open windows by organization, and then by the name under which they are recorded.
+    windows: Mutex<HashMap<Option<OrganizationId>, HashMap<String, FailureCounts>>>,
+}
 
 /// The failures of one identity in the current window.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -39,31 +57,75 @@ struct FailureCounts {
 type Failure = (&'static str, String);
 
 impl AuthFailureLog {
-    /// Records a failure, either immediately or at the end of the identity's current window.
-    pub fn record(self: &Arc<Self>, node: &Node, by: Principal, rpc: Rpc, reason: String) {
-        let failure = (rpc.path(), reason);
-        let name = by.name.clone();
-        {
-            let mut recent = self.0.lock();
-            if let Some(counts) = recent.get_mut(&name) {
-                counts.add(failure);
-                return;
-            }
-            if recent.len() >= IDENTITIES_MAX {
-                tracing::warn!(%name, "authorization failure not audited: too many identities are being denied at once");
-                return;
-            }
-            recent.insert(name.clone(), FailureCounts::default());
+    pub fn new(node: Node) -> Self {
+        Self {
+            node,
+            windows: Mutex::default(),
         }
-        let (log, node) = (Arc::clone(self), node.clone());
-        tokio::spawn(async move {
-            propose(&node, &by, failure).await;
-            tokio::time::sleep(AGGREGATION_WINDOW).await;
-            let counts = log.0.lock().remove(&name).unwrap_or_default();
-            for failure in counts.entries() {
-                propose(&node, &by, failure).await;
+    }
+
+    /// Records that a client presented a credential that was revoked.
+    pub fn record_revoked(self: &Arc<Self>, holder: Principal, credential: &str) {
+        self.record(
+            holder,
+            AUTHENTICATION,
+            format!("a revoked credential was presented ({credential})"),
+        );
+    }
+
+    /// Records a failure, either immediately or at the end of the identity's current window. `rpc`
+    /// is the path of the RPC that was denied.
+    pub fn record(self: &Arc<Self>, mut by: Principal, rpc: &'static str, mut reason: String) {
+        let is_noisy = by.organization.as_ref().is_some_and(|id| self.is_noisy(id));
+        let mut short_windows = SHORT_WINDOWS_MAX;
+        let mut all_windows = self.windows.lock();
+        let windows = all_windows.entry(by.organization.clone()).or_default();
+        if let Some(organization) = &by.organization
+            && (is_noisy
+                || (windows.len() >= IDENTITIES_PER_ORGANIZATION_MAX && !windows.contains_key(&by.name)))
+        {
+            reason = format!("{}: {reason}", by.name);
+            (by.name, short_windows) = (format!("org/{organization}"), 0);
+        }
+        if let Some(counts) = windows.get_mut(&by.name) {
+            counts.add((rpc, reason));
+        } else {
+            windows.insert(by.name.clone(), FailureCounts::default());
+            tokio::spawn(Arc::clone(self).run_windows(by, (rpc, reason), short_windows));
+        }
+    }
+
+    /// Returns whether the organization's failures have caused many entries today.
+    fn is_noisy(&self, organization: &OrganizationId) -> bool {
+        let usage = self.node.reader().cached().get::<AuditUsage>(organization);
+        let usage = usage.ok().flatten().unwrap_or_default();
+        usage.on_day_of(self.node.progress().log_time).failures >= DETAILED_BYTES_PER_DAY
+    }
+
+    /// Records the first failure, and then the failures of each window until one has none.
+    async fn run_windows(self: Arc<Self>, by: Principal, first: Failure, short_windows: usize) {
+        let mut lengths = std::iter::repeat_n(AGGREGATION_WINDOW, short_windows);
+        let mut failures = vec![first];
+        while !failures.is_empty() {
+            for failure in failures {
+                propose(&self.node, &by, failure).await;
             }
-        });
+            tokio::time::sleep(lengths.next().unwrap_or(LONG_AGGREGATION_WINDOW)).await;
+            failures = self.end_window(&by);
+        }
+    }
+
+    /// Returns the failures of the current window. A new window begins only if there were any.
+    fn end_window(&self, by: &Principal) -> Vec<Failure> {
+        let mut all_windows = self.windows.lock();
+        let windows = all_windows.entry(by.organization.clone()).or_default();
+        let failures = windows.remove(&by.name).unwrap_or_default().entries();
+        if !failures.is_empty() {
+            windows.insert(by.name.clone(), FailureCounts::default());
+        } else if windows.is_empty() {
+            all_windows.remove(&by.organization);
+        }
+        failures
     }
 }
 

@@ -11,10 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use cluster::Node;
 use decision::CredentialId;
 use machine::query;
+use machine::row::RevokedApiKey;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use store::injected_bug;
 
+use crate::auth::failure_audit::AuthFailureLog;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::tls::{Tls, unix_now};
 
@@ -66,6 +68,34 @@ impl RevocationChecker {
             tls,
             revoked: Mutex::default(),
         }
+    }
+
+    /// Checks the caller's credential like [`Self::check`], and records the use of a revoked one in
+    /// the audit log.
+    pub fn check_and_record(
+        &self,
+        caller: &Caller,
+        log: &Arc<AuthFailureLog>,
+    ) -> Result<(), CredentialError> {
+        let Err(error) = self.check(caller) else {
+            return Ok(());
+        };
+        let revoked = match (&error, &caller.credential) {
+            (CredentialError::Revoked(key), _) => Some(key.clone()),
+            (CredentialError::CertificateUntrusted | CredentialError::ConsoleCertificateRevoked, _) => {
+                caller.revocation_keys.first().cloned()
+            }
+            (CredentialError::ApiKeyEnded, PresentedCredential::ApiKey(id)) => self
+                .node
+                .reader()
+                .row::<RevokedApiKey>(id)?
+                .map(|_| format!("API key {id}")),
+            _ => None,
+        };
+        if let (Some(credential), Ok(identity)) = (revoked, &caller.identity) {
+            log.record_revoked(identity.principal(), &credential);
+        }
+        Err(error)
     }
 
     /// Checks the caller's credential.

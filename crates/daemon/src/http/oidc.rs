@@ -322,7 +322,7 @@ impl Provider {
         let by = Principal::cluster_wide(format!("oidc/{}", self.section.host()));
         let (state, rpc) = (&self.http.state, Rpc::CredentialsOpenConsole);
         let failures = &state.admission.failures;
-        failures.record(&state.node, by, rpc, error.to_string());
+        failures.record(by, rpc.path(), error.to_string());
     }
 
     /// Builds the request and the form that exchange an authorization code for an ID token.

@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use gateway::{Problem, RpcClient, Rpcs};
+use machine::row::{Read as _, RevokedApiKey};
 use wire::RpcError;
 
 use crate::config::ConfigError;
@@ -109,6 +110,15 @@ impl HttpState {
         let reject = |reason: &str| self.state.admission.unauthenticated("key", reason);
         let key = ApiKey::parse(key)
             .ok_or_else(|| reject("malformed API key: expected 69 characters starting with \"hg_\""))?;
+        let revoked = self
+            .state
+            .cluster
+            .read_local(|view| view.get::<RevokedApiKey>(&key.id))?;
+        if let Some(revoked) = revoked.filter(|revoked| revoked.secret == key.digest()) {
+            let failures = &self.state.admission.failures;
+            failures.record_revoked(revoked.holder, &format!("API key {}", key.id));
+            return Err(reject("this API key was revoked; ask an admin for a new one"));
+        }
         let credential = self.credential(connection, &key.id).await?;
         // A console token must not be usable as an API key.
         let credential = credential.filter(|found| found.secret == key.digest() && found.console.is_none());

@@ -17,12 +17,14 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::auth::admission::Admission;
+use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::revocation::RevocationChecker;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::identity::{Identity, IdentityError, quota_key};
 use crate::limits::token_bucket::BoundedSet;
 use crate::net::handshake_limit::{HandshakePermit, Handshakes};
 use crate::telemetry::metrics::{Metrics, Port};
+use crate::tls::client_verifier::with_revoked_leaf;
 use crate::tls::{Tls, allows_server_auth, not_after};
 
 /// The timeout of a TLS handshake, which holds a permit while it runs.
@@ -99,6 +101,7 @@ pub fn incoming(
         warned: BoundedSet::default(),
         port,
         revocation: Arc::clone(&admission.revocation),
+        failures: Arc::clone(&admission.failures),
         metrics: Arc::clone(&admission.metrics),
     });
     tokio::spawn(acceptor.accept(listener, Handshakes::new(max), sender));
@@ -127,6 +130,7 @@ struct Acceptor {
     warned: BoundedSet<String>,
     port: Port,
     revocation: Arc<RevocationChecker>,
+    failures: Arc<AuthFailureLog>,
     metrics: Arc<Metrics>,
 }
 
@@ -176,8 +180,15 @@ impl Acceptor {
         handshake_permit: HandshakePermit,
     ) -> Result<Connection, Rejection> {
         let handshake = handshake(tcp, from.ip(), &self.revocation.tls, self.port, &handshake_permit);
-        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
         drop(handshake_permit);
+        if let Some(leaf) = revoked
+            && let Ok(identity) = Identity::from_certificate(self.revocation.tls.trust_domain(), &leaf)
+        {
+            let key = audit::signed_command::revocation_keys(&leaf).into_iter().next();
+            let credential = format!("{}, which is listed in a CRL", key.unwrap_or_default());
+            self.failures.record_revoked(identity.principal(), &credential);
+        }
         let (stream, caller) = result.map_err(|_elapsed| Rejection::Timeout)?.map_err(|error| {
             tracing::debug!(%error, peer = %from, "TLS handshake failed");
             Rejection::Tls
@@ -186,7 +197,9 @@ impl Acceptor {
         // permit.
         let permit = match (&caller.identity, &caller.credential) {
             (Ok(identity), _) => {
-                self.revocation.check(&caller).map_err(|_| Rejection::Revoked)?;
+                self.revocation
+                    .check_and_record(&caller, &self.failures)
+                    .map_err(|_| Rejection::Revoked)?;
                 self.warn_about_server_auth(identity, &caller.credential);
                 self.quotas.permit(identity)
             }

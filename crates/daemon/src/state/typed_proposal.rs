@@ -3,6 +3,7 @@
 //! Handlers can propose only types that implement [`Proposal`], so they cannot skip the access
 //! check or misinterpret a reply.
 
+use cluster::{Entropy as _, SystemEntropy};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, EndConsole, EndSession, Engage,
     GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register,
@@ -13,7 +14,9 @@ use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
 use machine::row::{Account, SessionStatus};
+use machine::row::{Fault, Read as _, Rows};
 use machine::{AccountId, Command, Guard, Reply};
+use machine::{Applied, Batch, Overlay, Position};
 use wire::RpcError;
 
 use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};
@@ -118,3 +121,26 @@ proposals! {
 /// The verdict of a call, or the commit position at which its policy rules turned out to be stale.
 /// In that case nothing was decided, and the call must be evaluated again.
 pub type PreExecOutcome = Result<VerdictReply, CommitPosition>;
+
+/// Applies a command to an overlay as if it were the Raft log entry at `index`, without proposing it.
+pub fn simulate<R: Rows>(
+    overlay: &mut Overlay<'_, R>,
+    index: u64,
+    command: Command,
+) -> Result<Applied, Fault> {
+    let mut seed = [0; 16];
+    SystemEntropy.fill(&mut seed);
+    let cluster = overlay.cluster()?.unwrap_or_default();
+    let batch = Batch {
+        proposed: cluster.now,
+        seed,
+        version: cluster.version,
+        authenticated_by_node: Vec::new(),
+        clock: None,
+        commands: vec![command],
+    };
+    // Use the current Raft term. The state machine would treat any other term as a leader change
+    // and extend its timeouts.
+    let term = cluster.leader_term.map_or(0, |leader_term| leader_term.term);
+    machine::apply(overlay, Position { term, index }, &batch)
+}

@@ -209,6 +209,7 @@ pub async fn run(state: &ServerState) {
                 let _approvals = cluster.read_local(|view| collect_approvals(view, metrics, now));
                 let _halts = cluster.read_local(|view| collect_halts(view, metrics));
                 let _console = cluster.read_local(|view| collect_console(view, metrics));
+                let _quotas = cluster.read_local(|view| state.audit_quota.collect_metrics(view));
                 collect_storage(&state.node, metrics);
                 collect_process(metrics);
             }

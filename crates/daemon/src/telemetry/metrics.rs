@@ -6,8 +6,8 @@
 use std::fmt;
 
 use prometheus::{
-    Counter, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
-    Opts, Registry, TextEncoder,
+    Counter, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
 /// The TLS port on which a connection arrived.
@@ -128,6 +128,8 @@ families! {
     audit_sealed_sequence: IntGauge "haltgate_audit_sealed_sequence" "Sequence number of the newest audit entry that is covered by a seal.";
     audit_missing_entries: IntGauge "haltgate_audit_missing_entries"
         "Number of older audit entries that this node has yet to fetch from its peers.";
+    audit_quota_used_ratio: GaugeVec "haltgate_audit_quota_used_ratio"
+        "Largest fraction of a daily audit log quota that any organization has used today." ["quota"];
     log_time_seconds: IntGauge "haltgate_log_time_seconds" "The cluster's log time, in seconds since the Unix epoch.";
     clock_skew_seconds: Gauge "haltgate_clock_skew_seconds"
         "Seconds by which this node's clock is ahead of the voters' median, or NaN if the clocks of a majority are unknown.";
@@ -201,7 +203,7 @@ macro_rules! impl_family {
 }
 
 impl_family!(Counter, IntCounter, Gauge, IntGauge => |opts, _| Self::with_opts(opts));
-impl_family!(IntCounterVec, IntGaugeVec => Self::new);
+impl_family!(GaugeVec, IntCounterVec, IntGaugeVec => Self::new);
 impl_family!(Histogram => |opts, _| Self::with_opts(with_buckets(opts)));
 impl_family!(HistogramVec => |opts, labels| Self::new(with_buckets(opts), labels));
 

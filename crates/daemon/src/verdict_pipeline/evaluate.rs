@@ -15,14 +15,14 @@ use machine::command::{PreExec, Principal, Register, RuleFacts};
 use machine::guard::evaluate::evaluate_arguments;
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
-use machine::{Batch, GuardPath, Overlay, Position};
+use machine::{GuardPath, Overlay};
 use wire::RpcError;
 use wire::agent::{ParsedPreExec, RuleInput};
 
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
-use crate::state::typed_proposal::{PreExecOutcome, Proposal, parse_reply};
+use crate::state::typed_proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
 use crate::telemetry::metrics::Metrics;
 
 /// Decides a call against the current state without changing it.
@@ -136,20 +136,6 @@ pub fn apply_speculatively<R: Rows, P: Proposal>(
     index: u64,
     proposal: P,
 ) -> Result<Result<P::Output, RpcError>, Fault> {
-    let mut seed = [0; 16];
-    SystemEntropy.fill(&mut seed);
-    let cluster = overlay.cluster()?.unwrap_or_default();
-    let batch = Batch {
-        proposed: cluster.now,
-        seed,
-        version: cluster.version,
-        authenticated_by_node: Vec::new(),
-        clock: None,
-        commands: vec![proposal.command()],
-    };
-    // Use the current Raft term. The state machine would treat any other term as a leader change
-    // and extend its timeouts.
-    let term = cluster.leader_term.map_or(0, |leader_term| leader_term.term);
-    let applied = machine::apply(overlay, Position { term, index }, &batch)?;
+    let applied = simulate(overlay, index, proposal.command())?;
     Ok(parse_reply::<P>(applied.replies.into_iter().next()))
 }

@@ -359,7 +359,7 @@ async fn crl_update_ends_existing_streams() {
     node.stop().await;
 }
 
-async fn revoke(admin: &mut IdentitiesClient<Channel>, identity: &str) -> Result<(), Status> {
+pub async fn revoke(admin: &mut IdentitiesClient<Channel>, identity: &str) -> Result<(), Status> {
     let request = admin::IdentitiesRevokeRequest {
         request_id: identity.replace('/', "-").chars().take(60).collect(),
         identity: identity.to_owned(),

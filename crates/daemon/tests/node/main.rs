@@ -2,6 +2,7 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
+mod audit_quota;
 mod certificate_expiry_and_revocation;
 mod console;
 mod console_escaping;
@@ -15,6 +16,7 @@ mod notification_channels;
 mod oidc;
 mod protocol_adapters;
 mod resource_limits;
+mod revoked_credentials;
 mod rule_explanations;
 mod secret_params;
 mod signed_commands;

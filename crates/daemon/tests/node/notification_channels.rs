@@ -17,10 +17,12 @@ use serde_json::Value;
 use sha2::Sha256;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use wire::proto::shackle::v1 as shackle;
 
 use crate::console::create_pending_call;
-use crate::fixture::TestNode;
+use crate::fixture::{TestNode, call};
 use crate::http_api::{decide, issue};
+use crate::protocol_adapters::install_guard;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 11\r\nConnection: close\r\n\r\n{\"ok\":true}";
 
@@ -278,4 +280,53 @@ async fn press(node: &TestNode, slack: &str, user: &str, value: &str, secret: &s
     let response = node.send_https(None, request.as_bytes()).await.unwrap();
     // The response starts with a status line such as `HTTP/1.1 200 OK`.
     response[9..12].parse().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_pending_call_does_not_delay_a_halt() {
+    let (url, deliveries) = receiver(&[]);
+    let secret = std::env::temp_dir().join(format!("haltgate-flood-{}", std::process::id()));
+    std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
+    let node = TestNode::start(&format!(
+        "[limits]\ncalls_per_second_per_session = 0\n[[channel]]\nname = 'hook'\nnotify_after_seconds = 240\n\
+         to.webhook = {{ url = '{url}', secrets = [{secret:?}], allow_private_addresses = true }}\n"
+    ))
+    .await
+    .unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    let root = node.connect("cluster/admin/root").await.unwrap();
+    install_guard(&root, "hitl_mode = 'always'\npause_scope = 'call'").await;
+    for round in 0..48 {
+        let repeats = (1..=50).map(|index| {
+            let request = shackle::PreExecRequest {
+                params_json: b"{}".to_vec(),
+                follow_approval: true,
+                ..call(&session, round * 50 + index)
+            };
+            let mut agent = agent.clone();
+            async move { agent.pre_exec(request).await.unwrap().into_inner().verdict() }
+        });
+        assert_eq!(
+            futures::future::join_all(repeats).await,
+            [shackle::Verdict::Hitl; 50]
+        );
+    }
+    let engage = admin::HaltsEngageRequest {
+        request_id: "halt".to_owned(),
+        scope: "global".to_owned(),
+        mode: admin::HaltMode::Halt.into(),
+        reason: "test".to_owned(),
+        ..Default::default()
+    };
+    admin::halts_client::HaltsClient::new(root)
+        .engage(engage)
+        .await
+        .unwrap();
+    assert_eq!(
+        deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap().body["type"],
+        "halt.engaged"
+    );
+    node.stop().await;
+    std::fs::remove_file(secret).unwrap();
 }

@@ -147,7 +147,7 @@ fn missing_optional_argument_has_no_signals() {
 }
 
 /// Fuel limits the inspection work for one call. The guards that inspect the call use it up in
-/// order, so the fourth inspection of a long argument does not finish.
+/// order, so the eighth inspection of a long argument does not finish.
 #[test]
 fn guards_share_one_fuel_budget_in_order() {
     let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["ls"]);
@@ -155,8 +155,8 @@ fn guards_share_one_fuel_budget_in_order() {
     let mut inspectors = Inspectors::default();
     let mut inspection = inspectors.begin(&params);
     assert_eq!(
-        [(); 4].map(|()| inspection.run([&shell]).has(Signal::ShellListed)),
-        [true, true, true, false]
+        [(); 8].map(|()| inspection.run([&shell]).has(Signal::ShellListed)),
+        [true, true, true, true, true, true, true, false]
     );
 }
 

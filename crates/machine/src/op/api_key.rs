@@ -8,7 +8,8 @@ use crate::command::{IssueCredential, Principal, RevokeCredential};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester, Timer,
+    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester, RevokedApiKey,
+    Timer,
 };
 use crate::step::credential;
 
@@ -44,7 +45,7 @@ fn create(
     if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
         return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
     }
-    if ctx.find::<Credential>(&command.id)?.is_some() {
+    if ctx.find::<Credential>(&command.id)?.is_some() || ctx.find::<RevokedApiKey>(&command.id)?.is_some() {
         return Err(ConflictError::ApiKeyExists(command.id.clone()).into());
     }
     let expires_at = ctx.now().plus(command.valid_for);
@@ -93,7 +94,10 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
             return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
         }
         let detail = format!("{} for {}", command.id, key.holder.name);
+        let (holder, secret, expires_at) = (key.holder.clone(), key.secret, key.expires_at);
         credential::remove(ctx, key);
+        ctx.save(Record::new(command.id.clone(), RevokedApiKey { holder, secret }));
+        ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
         let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail,

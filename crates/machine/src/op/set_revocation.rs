@@ -22,6 +22,9 @@ use crate::row::{
 use crate::step::credential::{self, organization_name};
 use crate::step::{approval, pending_actions};
 
+/// A tenant may have at most the free capacity of the revocation list, divided by this number.
+const FREE_CAPACITY_DIVISOR: usize = 16;
+
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     let error = || AccessError::Identity(command.revocation_key.clone());
     let organization = key_organization(&command.revocation_key)?;
@@ -69,8 +72,8 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     if command.quorum_checked_at.is_some() && ctx.cluster.node_revoked_at > command.quorum_checked_at {
         return Err(PreconditionError::ConcurrentNodeRevocation.into());
     }
-    check_capacity(ctx, command)?;
     if existing.is_none() {
+        check_capacity(ctx, command)?;
         ctx.cluster.revoked = Some(ctx.cluster.revoked.unwrap_or(0).saturating_add(1));
     }
     // A cluster operator's revocation keeps its original owner.
@@ -163,16 +166,17 @@ fn record(ctx: &mut ApplyContext<'_>, command: &SetRevocation, kind: Kind) -> Ap
 /// Checks the size of the revocation list, which every node stores in memory. An organization
 /// cannot use up the capacity of other organizations or of the cluster operator.
 fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResult<()> {
-    let count = |organization: Option<&OrganizationId>| {
-        let (first, last) = revocation_range(organization);
-        ctx.scan(&first, &last, REVOKED_MAX).map(|keys| keys.len())
-    };
     // A tenant has its own limit, and must also leave some of the list free for cluster operators.
-    let total = count(None)?;
+    // Its limit shrinks as the list fills, so that there is room for tenants with few revocations.
+    let total = usize::try_from(ctx.cluster.revoked.unwrap_or(0)).unwrap_or(usize::MAX);
     let is_full = match &command.by.organization {
         Some(organization) => {
-            count(Some(organization))? >= REVOKED_PER_ORGANIZATION_MAX
-                || total >= REVOKED_MAX.saturating_sub(REVOKED_PER_ORGANIZATION_MAX)
+            let free = REVOKED_MAX
+                .saturating_sub(REVOKED_PER_ORGANIZATION_MAX)
+                .saturating_sub(total);
+            let (first, last) = revocation_range(Some(organization));
+            let limit = REVOKED_PER_ORGANIZATION_MAX.min(free.div_ceil(FREE_CAPACITY_DIVISOR));
+            ctx.scan(&first, &last, REVOKED_PER_ORGANIZATION_MAX)?.len() >= limit
         }
         None => total >= REVOKED_MAX,
     };

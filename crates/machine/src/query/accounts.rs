@@ -11,10 +11,11 @@ use super::{
     Listed, Page, ScopeCursor, ScopeRange, accessible_ranges, list_by_scope, organization_ranges, scan,
 };
 use crate::principal::Principal;
+use crate::row::key::session_index_range;
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, Scope};
 
-/// The maximum number of holds that are examined when open holds are counted.
+/// The maximum number of sessions and holds that are examined when open holds are counted.
 const HOLDS_COUNTED_MAX: usize = 100_000;
 
 /// Selects the accounts to list.
@@ -69,29 +70,45 @@ pub fn open_holds<R: Rows>(rows: &R, id: &AccountId, account: &Account) -> Resul
     if account.held == NanoUsd::ZERO {
         return Ok(0);
     }
-    // Holds are keyed by session, so a shared account requires a scan over all sessions.
-    let (first, last) = match id {
-        AccountId::Session(id) => (Key::Hold(id.clone(), 0), Key::Hold(id.clone(), u64::MAX)),
-        AccountId::Organization(_) | AccountId::Agent(..) | AccountId::Guard(..) => (
-            Key::Hold(SessionId::below_all(), 0),
-            Key::Hold(SessionId::above_all(), 0),
-        ),
+    let count_in_session = |session: SessionId, scanned: &mut usize| {
+        let mut open = 0_u64;
+        let (first, last) = (Key::Hold(session.clone(), 0), Key::Hold(session, u64::MAX));
+        scan(rows, first, &last, |_, row| {
+            if let Row::Hold(hold) = row
+                && hold.open > NanoUsd::ZERO
+                && hold.accounts.contains(id)
+            {
+                open = open.saturating_add(1);
+            }
+            Ok(count_row(scanned))
+        })?;
+        Ok(open)
     };
-    let mut open = 0_u64;
-    let mut scanned = 0_usize;
-    scan(rows, first, &last, |_, row| {
-        scanned = scanned.saturating_add(1);
-        if let Row::Hold(hold) = row
-            && hold.open > NanoUsd::ZERO
-            && hold.accounts.contains(id)
-        {
-            open = open.saturating_add(1);
+    let (mut open, mut scanned) = (0_u64, 0_usize);
+    // Holds are keyed by session. Visiting only the sessions that can use this account keeps the
+    // holds of other tenants from affecting the result or the time that it takes.
+    let (first, last) = match id {
+        AccountId::Session(session) => return count_in_session(session.clone(), &mut scanned),
+        AccountId::Agent(organization, agent) => session_index_range(organization, Some(agent)),
+        AccountId::Organization(organization) | AccountId::Guard(organization, _) => {
+            session_index_range(organization, None)
         }
-        Ok(if scanned < HOLDS_COUNTED_MAX {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        })
+    };
+    scan(rows, first, &last, |key, _| {
+        if let Key::SessionIndex(_, _, session) = key {
+            open = open.saturating_add(count_in_session(session, &mut scanned)?);
+        }
+        Ok(count_row(&mut scanned))
     })?;
     Ok(open)
+}
+
+/// Counts one examined row, and ends the scan at the limit.
+fn count_row(scanned: &mut usize) -> ControlFlow<()> {
+    *scanned = scanned.saturating_add(1);
+    if *scanned < HOLDS_COUNTED_MAX {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
+    }
 }

@@ -64,3 +64,14 @@ decision::stored! {
         3 proof: Option<String>,
     }
 }
+
+decision::stored! {
+    /// An API key that was revoked. It is kept until the key would have expired, so that attempts to
+    /// use it can be attributed to its holder in the audit log. It never authenticates anyone.
+    pub struct RevokedApiKey {
+        /// The identity to which the key was issued.
+        0 holder: Principal,
+        /// The SHA-256 digest of the key's secret.
+        1 secret: Digest,
+    }
+}

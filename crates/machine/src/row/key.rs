@@ -72,6 +72,10 @@ decision::stored! {
         60 RunIndex(SessionId),
         /// An action of a user that has not taken effect yet.
         61 PendingAction(PendingAction),
+        /// The bytes that an organization has added to the logs today.
+        100 AuditUsage(OrganizationId),
+        /// An API key that was revoked before it expired.
+        101 RevokedApiKey(CredentialId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.

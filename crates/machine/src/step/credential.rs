@@ -9,7 +9,7 @@ use decision::{CredentialId, OrganizationId};
 use crate::apply_context::ApplyContext;
 use crate::command::Command;
 use crate::principal::Principal;
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, Timer};
+use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedApiKey, Timer};
 use crate::step::pending_actions;
 
 /// Returns whether the credential that a caller presented is valid for a command. A console link is
@@ -31,9 +31,10 @@ pub(crate) fn is_valid(
     }))
 }
 
-/// Deletes an expired credential. The end of a console session is audited.
+/// Deletes an expired credential, or the record of its revocation. The end of a console session is audited.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let Some(credential) = ctx.find::<Credential>(id)? else {
+        ctx.remove::<RevokedApiKey>(id);
         return Ok(());
     };
     if let Some(console) = &credential.console

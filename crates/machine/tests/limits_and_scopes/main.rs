@@ -13,6 +13,7 @@
 mod fixture;
 #[path = "../properties/log_batches.rs"]
 mod log_batches;
+mod revocation_limits;
 mod scopes;
 mod session_limits;
 mod storage_faults;

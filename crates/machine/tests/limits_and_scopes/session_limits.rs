@@ -148,3 +148,21 @@ fn default_session_limits_apply_if_the_guard_sets_none() {
         }
     }
 }
+
+#[test]
+fn audit_usage_starts_again_each_day() {
+    let mut world = World::with_guard(Guard::default());
+    let key = Key::AuditUsage(decision::OrganizationId::parse("acme").unwrap());
+    let usage = |world: &World| match world.rows.get(&key) {
+        Some(Row::AuditUsage(usage)) => *usage,
+        other => panic!("{other:?}"),
+    };
+    let after_register = usage(&world).agents;
+    world.call(world.default_call(1)).unwrap();
+    let usage = usage(&world);
+    assert!(0 < after_register && after_register < usage.agents, "{usage:?}");
+    let at = |seconds: u64| decision::Timestamp::from_nanos(seconds * 1_000_000_000);
+    assert_eq!(usage.on_day_of(at(86_399)), usage);
+    assert_eq!(usage.resets_in(at(86_399)).secs(), 1);
+    assert_eq!(usage.on_day_of(at(86_400)).agents, 0);
+}

@@ -199,11 +199,11 @@ impl Harness {
         }
     }
 
-    /// Checks that a replayed reply or a rejection changed nothing except log time and the audit
-    /// chain.
+    /// Checks that a replayed reply or a rejection changed nothing except log time, the audit
+    /// chain and the usage of the audit quota.
     fn check_state_unchanged(&self, before: &Rows, command: &Command) -> Checked {
         let without_clock_and_chain = |rows: &Rows| -> Rows {
-            let is_compared = |key: &Key| !matches!(key, Key::Cluster | Key::Chain);
+            let is_compared = |key: &Key| !matches!(key, Key::Cluster | Key::Chain | Key::AuditUsage(_));
             rows.iter()
                 .filter(|(key, _)| is_compared(key))
                 .map(|(key, row)| (key.clone(), row.clone()))

@@ -103,6 +103,8 @@ fn key() -> impl Strategy<Value = Key> {
         session().prop_map(Key::RunIndex),
         pending_action().prop_map(Key::PendingAction),
         credential().prop_map(Key::Credential),
+        credential().prop_map(Key::RevokedApiKey),
+        organization().prop_map(Key::AuditUsage),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
         "[\u{0}a/]{0,3}".prop_map(Key::Channel),

@@ -37,7 +37,7 @@ use crate::output;
 /// and the delay counts toward their latency.
 const IN_FLIGHT_MAX: usize = 256;
 /// Disables the rate limits, so that they do not affect the setup or the measurement.
-const SETTINGS: &str = "\n[limits]\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
+const SETTINGS: &str = "\n[limits]\naudit_mib_per_day = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
 
 pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {

@@ -1,0 +1,169 @@
+//! Tests of the daily quota of bytes that an organization may add to the audit log.
+
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
+use daemon::{Config, Running};
+use tonic::Status;
+use tonic::transport::Channel;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use wire::proto::shackle::v1 as shackle;
+use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
+use wire::{Code, RpcError};
+
+use crate::fixture::{TestNode, call};
+
+type Agent = ShackleDaemonClient<Channel>;
+
+/// A quota of 1 MiB for `acme`, whose halted agents then have a tenth of that.
+const LIMITS: &str =
+    "[limits]\naudit_mib_per_day_by_organization = { acme = 1 }\ncalls_per_second_per_session = 0\n";
+
+/// Repeats a request until it is rate limited. Returns the number of earlier requests and the error.
+async fn until_limited<T>(mut request: impl AsyncFnMut(u64) -> Result<T, Status>) -> (u64, RpcError) {
+    for sent in 0..20_000 {
+        if let Err(error) = request(sent)
+            .await
+            .map_err(|status| RpcError::from_status(&status))
+            && error.code == Code::RateLimited
+        {
+            assert!(
+                error.message.contains("audit log quota") && error.retry_after_ms > 0,
+                "{error:?}"
+            );
+            return (sent, error);
+        }
+    }
+    unreachable!("the quota was never reached")
+}
+
+async fn open_session(node: &TestNode, identity: &str) -> Result<(Agent, String), Status> {
+    let mut agent = ShackleDaemonClient::new(node.connect(identity).await.unwrap());
+    let session = agent.register(shackle::RegisterRequest::default()).await?;
+    Ok((agent, session.into_inner().session_id))
+}
+
+async fn engage(node: &TestNode, scope: &str) {
+    let engage = admin::HaltsEngageRequest {
+        request_id: "halt".to_owned(),
+        scope: scope.to_owned(),
+        mode: admin::HaltMode::Halt.into(),
+        reason: "test".to_owned(),
+        ..Default::default()
+    };
+    let operator = node.connect("org/acme/operator/olga").await.unwrap();
+    HaltsClient::new(operator).engage(engage).await.unwrap();
+}
+
+fn report(session: &str, call_number: u64) -> shackle::PostExecNotification {
+    shackle::PostExecNotification {
+        session_id: session.to_owned(),
+        call_number,
+        success: true,
+        actual_cost_nanos: Some(7),
+        ..Default::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn halted_agent_exhausts_only_its_own_small_quota() {
+    let mut node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    engage(&node, "org/acme/agent/bot-1").await;
+    // A halt's denial is evaluated again on each retry, so one call is enough to fill the log.
+    let (denials, error) = until_limited(async |_| agent.pre_exec(call(&session, 2)).await).await;
+    assert!((50..300).contains(&denials), "{denials}");
+    assert!(error.message.contains("kill switch"), "{error}");
+
+    // The outcome of the earlier call is recorded, and the organization's other agents still work.
+    agent.post_exec(report(&session, 1)).await.unwrap();
+    let (mut other, other_session) = open_session(&node, "org/acme/agent/bot-2").await.unwrap();
+    let allowed = other.pre_exec(call(&other_session, 1)).await.unwrap();
+    assert_eq!(allowed.into_inner().verdict(), shackle::Verdict::Allow);
+
+    node.server.take().unwrap().stop().await;
+    let config = Config::load(&node.dir.join("node.toml")).unwrap();
+    node.server = Some(Running::start(config).await.unwrap());
+    let mut agent = node.agent().await.unwrap();
+    let (mut verdicts, request) = (0, call(&session, 2));
+    until_limited(async |_| agent.pre_exec(request.clone()).await.inspect(|_| verdicts += 1)).await;
+    assert_eq!(verdicts, 0, "a restart must not reset the usage");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exhausted_quota_blocks_writes_but_not_reports_stops_or_other_tenants() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    let (_, error) = until_limited(async |sent| agent.pre_exec(call(&session, sent + 2)).await).await;
+    assert!(error.message.contains("limits.audit_mib_per_day"), "{error}");
+
+    agent.post_exec(report(&session, 1)).await.unwrap();
+    let mut budgets = BudgetsClient::new(node.connect("cluster/admin/root").await.unwrap());
+    let scope = format!("session/{session}");
+    let account = budgets.get(admin::BudgetsGetRequest { scope }).await.unwrap();
+    assert_eq!(account.into_inner().account.unwrap().spent_nanos, 7);
+    let end = shackle::EndSessionRequest {
+        session_id: session.clone(),
+        ..Default::default()
+    };
+    agent.end_session(end.clone()).await.unwrap();
+
+    // Rejected requests write nothing. Neither do reports and ends that change nothing, although
+    // they still get their usual responses.
+    let before = node.last_log_index().await.unwrap();
+    for _ in 0..20 {
+        let code = |status: Status| RpcError::from_status(&status).code;
+        assert_eq!(
+            agent
+                .pre_exec(call(&session, 9_000))
+                .await
+                .map(drop)
+                .map_err(code),
+            Err(Code::RateLimited)
+        );
+        let registered = open_session(&node, "org/acme/agent/bot-2").await;
+        assert_eq!(registered.map(drop).map_err(code), Err(Code::RateLimited));
+        agent.post_exec(report(&session, 1)).await.unwrap();
+        assert_ne!(
+            code(agent.post_exec(report(&session, 9_000)).await.unwrap_err()),
+            Code::RateLimited
+        );
+        agent.end_session(end.clone()).await.unwrap();
+    }
+    // The timers of the ended session may write a few entries.
+    assert!(node.last_log_index().await.unwrap() <= before + 5);
+    let metrics = node.http_get("/metrics").unwrap();
+    assert!(
+        metrics.contains("haltgate_rate_limited_total{limit=\"audit_quota\"} 41"),
+        "{metrics}"
+    );
+
+    engage(&node, "org/acme").await;
+    open_session(&node, "org/globex/agent/bot-1").await.unwrap();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_without_an_audit_entry_count_toward_the_quota() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    engage(&node, "org/acme").await;
+    // A report for an unknown call is refused, but only after it has been written to the Raft log.
+    let unknown = shackle::PostExecNotification {
+        model_used: "m".repeat(250),
+        ..report(&session, 9_000)
+    };
+    for _ in 0..400 {
+        agent.post_exec(unknown.clone()).await.unwrap_err();
+    }
+    let (verdicts, _) = until_limited(async |_| agent.pre_exec(call(&session, 1)).await).await;
+    assert_eq!(verdicts, 0);
+    node.stop().await;
+}
