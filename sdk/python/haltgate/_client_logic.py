@@ -324,11 +324,15 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
 
 def unavailable(reason: str, detail: str) -> Unavailable:
     """Builds an `Unavailable` exception with the standard message for the model."""
+    advice = "Do not try to achieve the same effect in another way; tell the user."
+    if reason == "MESSAGE_TOO_LARGE":
+        # A call that is only too large is not forbidden, so the model may try smaller ones.
+        advice = f"You can retry with smaller arguments: {detail}."
     return Unavailable(
         f"{detail} ({reason})",
         reason=reason,
         model_message=f"Haltgate could not authorize this call ({reason}), so it did not run. "
-        "Do not try to achieve the same effect in another way; tell the user.",
+        + advice,
     )
 
 

@@ -135,7 +135,7 @@ async fn console_reveals_secrets_only_on_request() {
     );
     assert!(get(&node, browser, &reveal).await.text.contains(SECRET));
     let edit = MASKED.replace('5', "3");
-    let mut fields = vec![("decision", "modify"), ("params", &edit)];
+    let mut fields = vec![("request_id", "edit"), ("decision", "modify"), ("params", &edit)];
     fields.extend(["form", "shown"].map(|name| (name, page.hidden(name))));
     let decided = post(&node, browser, &path, "Sec-Fetch-Site: same-origin\r\n", &fields).await;
     assert!(decided.text.contains("Approved as edited"), "{}", decided.text);

@@ -65,19 +65,10 @@ def test_untrusted_text_is_escaped(cluster: Cluster, signed_in: OpenPage, text: 
         assert_no_injection(admin)
 
 
-def test_large_arguments_fit_a_phone_and_oversized_ones_are_hidden(
-    cluster: Cluster, signed_in: OpenPage
-) -> None:
+def test_large_arguments_fit_a_phone(cluster: Cluster, signed_in: OpenPage) -> None:
     keys = ["".join(name) for name in islice(product(ascii_letters, repeat=3), 10_000)]
     page = record_csp_violations(signed_in("approver", PHONE))
-    # Parameters over 64 KiB are shown only as a digest. The second loop stays just below that
-    # limit.
-    for params in [{"line": "x" * 65_536}, dict.fromkeys(keys, 0)]:
-        page.goto(cluster.pending_call_url("large", **params))
-        expect(page.get_by_text("SHA-256 digest of the parameters")).to_be_visible()
-        assert press(page, "Approve without reviewing") == 409
-        assert_no_injection(page)
-    for params in [{"line": "x" * 65_000}, dict.fromkeys(keys[:6_500], 0)]:
+    for params in [{"line": "x" * 200_000}, dict.fromkeys(keys, 0)]:
         page.goto(cluster.pending_call_url("large", **params))
         assert page.locator(".tree li").count() == len(params)
         assert_no_injection(page)

@@ -1,0 +1,66 @@
+"""Tests secret and oversized arguments, and unusual hook events, with the real CLI and node."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+
+import pytest
+from cluster import DevNode
+
+import haltgate
+
+
+def test_cli_masks_secrets_and_an_edit_keeps_them(dev_node: DevNode) -> None:
+    dev_node.put_guard('rules = [{ id = "pay", effect = "ask", tools = ["pay"] }]')
+    call = {
+        "session_key": "secrets",
+        "tool": "pay",
+        "params": {"amount": 5, "to": "account-4711"},
+        "secret_params": ["/to"],
+    }
+    approval = dev_node.request("/v1/calls", call, idempotency_key="1").body["approval"]["id"]
+    shown = dev_node.cli("approvals", "show", approval, user="approver")
+    assert shown["masked"] == ["/to"]
+    assert "account-4711" not in json.dumps(shown)
+    revealed = dev_node.cli("approvals", "show", approval, "--show-secrets", user="approver")
+    assert json.loads(revealed["params"]) == call["params"]
+
+    edit = shown["params"].replace("5", "3")
+    dev_node.cli("approvals", "modify", approval, "--params", edit, user="approver")
+    assert "account-4711" not in json.dumps(
+        dev_node.cli("approvals", "show", approval, user="approver")
+    )
+    successor = dev_node.request("/v1/calls", call, idempotency_key="1").body["successor"]
+    assert successor["params"] == {"amount": 3, "to": "account-4711"}
+
+
+def test_model_is_told_the_size_of_oversized_arguments(dev_node: DevNode) -> None:
+    client = haltgate.Haltgate(dev_node.url, ca=dev_node.ca, api_key=dev_node.api_key, timeout=30)
+    with (
+        client.session("oversized") as session,
+        pytest.raises(haltgate.Unavailable) as raised,
+        session.call("write", {"a": "x" * (1 << 20)}),
+    ):
+        pytest.fail("the call must not run")
+    message = raised.value.model_message
+    assert "1048584 bytes" in message and "1048576 bytes" in message
+    assert "another way" not in message
+
+
+@pytest.mark.parametrize(
+    ("fields", "status"),
+    [
+        ('"hook_event_name": "PreToolUse", "tool_use_id": "1"', 0),
+        ('"hook_event_name": "PostToolUse", "tool_use_id": "1"', 0),
+        ('"hook_event_name": "BeforeTool"', 2),
+        ('"hook_event_name": "PreToolUse", "hook_event_name": "Stop"', 2),
+    ],
+)
+def test_command_hook_blocks_events_without_a_verdict(
+    dev_node: DevNode, fields: str, status: int
+) -> None:
+    event = f'{{"session_id": "hook", "tool_name": "x", "tool_input": {{}}, {fields}}}'
+    options = [f"--url={dev_node.url}", f"--ca={dev_node.ca}", f"--api-key={dev_node.api_key}"]
+    command = [dev_node.binary, "hook", "claude-code", *options]
+    assert subprocess.run(command, input=event.encode(), check=False).returncode == status
