@@ -1,4 +1,5 @@
-//! Tests that every RPC rejects invalid monetary amounts without writing anything.
+//! Tests that RPCs reject invalid monetary amounts without writing anything. PostExec is the
+//! exception, because it records a report even if its cost is invalid.
 
 #![expect(
     clippy::expect_used,
@@ -66,17 +67,6 @@ async fn invalid_amounts_are_rejected_without_writes() {
                 ShackleDaemonClient::new(agent.channel()).pre_exec(request).await,
                 usd,
             );
-            let report = sp::PostExecNotification {
-                session_id: session.clone(),
-                call_number: 1,
-                actual_cost_usd: usd,
-                success: true,
-                ..sp::PostExecNotification::default()
-            };
-            assert_invalid(
-                ShackleDaemonClient::new(agent.channel()).post_exec(report).await,
-                usd,
-            );
             for config in guards(usd) {
                 let put = admin::GuardsPutRequest {
                     request_id: request_id(),
@@ -95,17 +85,6 @@ async fn invalid_amounts_are_rejected_without_writes() {
             };
             assert_invalid(
                 ShackleDaemonClient::new(agent.channel()).pre_exec(request).await,
-                nanos,
-            );
-            let report = sp::PostExecNotification {
-                session_id: session.clone(),
-                call_number: 1,
-                actual_cost_nanos: Some(nanos),
-                success: true,
-                ..sp::PostExecNotification::default()
-            };
-            assert_invalid(
-                ShackleDaemonClient::new(agent.channel()).post_exec(report).await,
                 nanos,
             );
         }

@@ -11,7 +11,7 @@ use tonic::Status;
 use wire::proto::shackle::v1 as sp;
 
 use crate::connection_pool::Pool;
-use crate::id_generation::request_id;
+use crate::id_generation::{attempt_token, request_id};
 use crate::tls::{Credentials, OpenError};
 
 /// The default time that a tool call waits for its verdict before it is denied locally. It is
@@ -103,14 +103,18 @@ impl Client {
         self.pool.call(&request, self.rpc_timeout).await
     }
 
-    /// Requests a verdict for a tool call. If the request has no request ID, one is generated so
-    /// that retries are idempotent.
+    /// Requests a verdict for a tool call. If the request has no request ID or attempt token, they
+    /// are generated so that retries are idempotent. Run the tool only if the verdict is ALLOW and
+    /// `replayed` is false.
     ///
     /// # Errors
     /// Fails if no verdict was received. The tool must not run in that case.
     pub async fn pre_exec(&self, mut request: sp::PreExecRequest) -> Result<sp::PreExecResponse, Status> {
         if request.request_id.is_empty() {
             request.request_id = request_id();
+        }
+        if request.attempt.is_empty() {
+            request.attempt = attempt_token();
         }
         self.pool.call(&request, self.deadline).await
     }

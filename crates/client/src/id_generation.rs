@@ -1,4 +1,4 @@
-//! Request IDs and nonces.
+//! Request IDs, attempt tokens and nonces.
 
 use uuid::Uuid;
 
@@ -6,6 +6,12 @@ use uuid::Uuid;
 /// must use the same ID.
 pub fn request_id() -> String {
     Uuid::now_v7().to_string()
+}
+
+/// Generates a random token for one attempt to execute a call. The attempt's own retries repeat it,
+/// which lets the cluster tell them from the requests of a restarted process.
+pub fn attempt_token() -> String {
+    Uuid::new_v4().to_string()
 }
 
 /// Generates a random nonce. It is never 0, which means "missing" in the protocol.

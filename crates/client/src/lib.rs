@@ -68,14 +68,15 @@
 mod client;
 mod connection_pool;
 mod id_generation;
+mod outcome_report;
 mod session;
 mod tls;
 mod watch_streams;
 
 pub use client::{Client, Registration};
 pub use connection_pool::{Pool, error_detail};
-pub use id_generation::{nonce, request_id};
-pub use session::{Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};
+pub use id_generation::{attempt_token, nonce, request_id};
+pub use session::{Call, GuardedSession, ALREADY_ALLOWED, RunError, ToolOutput, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
 

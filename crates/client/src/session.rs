@@ -6,7 +6,6 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use decision::NanoUsd;
@@ -16,11 +15,15 @@ use tokio::task::JoinHandle;
 use wire::proto::shackle::v1 as sp;
 
 use crate::client::{Client, Registration};
-use crate::id_generation::{nonce, request_id};
-use crate::watch_streams::run_watch_loop;
+use crate::id_generation::{attempt_token, request_id};
+use crate::outcome_report::OutcomeReport;
+use crate::watch_streams::{Stop, run_watch_loop};
 
 /// The reason for a local denial when no node could provide a verdict.
 pub const UNAVAILABLE: &str = "daemon_unavailable";
+/// The reason for a local denial when another attempt has already received the ALLOW for the same
+/// call ID, so that the tool may already have run.
+pub const ALREADY_ALLOWED: &str = "already_allowed";
 
 /// The heartbeat interval, which keeps an idle session from becoming stale. It comes from section
 /// 4.5 of SP/1.0, the published protocol that Haltgate implements.
@@ -34,11 +37,10 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 pub struct GuardedSession {
     client: Arc<Client>,
     session_id: String,
-    last_call_number: AtomicU64,
     heartbeat_task: JoinHandle<()>,
     watch_task: JoinHandle<()>,
     /// The reason why running tools must stop, if there is one.
-    stop: watch::Receiver<Option<String>>,
+    stop: watch::Receiver<Option<Stop>>,
 }
 
 impl Drop for GuardedSession {
@@ -64,6 +66,7 @@ async fn run_heartbeat_loop(client: Arc<Client>, session_id: String) {
 /// A tool call to pass to [`GuardedSession::run`].
 #[derive(Debug, Clone)]
 pub struct Call {
+    id: Option<String>,
     tool: String,
     params: Value,
     secret_params: Vec<String>,
@@ -76,6 +79,7 @@ impl Call {
     /// Creates a call to `tool`. The parameters must be a JSON object.
     pub fn new(tool: impl Into<String>, params: Value) -> Self {
         Self {
+            id: None,
             tool: tool.into(),
             params,
             secret_params: Vec::new(),
@@ -91,6 +95,17 @@ impl Call {
     pub fn secret(mut self, pointer: impl Into<String>) -> Self {
         self.secret_params.push(pointer.into());
         self
+    }
+
+    /// Sets the ID of the call, which has 1 to 64 visible ASCII characters. Calls with the same ID
+    /// in one session are one call, whose tool runs at most once, even in different processes. By
+    /// default, each call has a new random ID.
+    #[must_use]
+    pub fn id(self, id: impl Into<String>) -> Self {
+        Self {
+            id: Some(id.into()),
+            ..self
+        }
     }
 
     /// Waits up to `timeout` for an approver if the verdict is HITL. By default, such a call
@@ -113,7 +128,7 @@ impl Call {
         }
     }
 
-    /// Sets the estimated cost. Without an estimate, the guard's default applies.
+    /// Sets the estimated cost. It cannot lower a price that a guard lists for the tool.
     #[must_use]
     pub fn estimated(self, cost: NanoUsd) -> Self {
         Self {
@@ -128,12 +143,13 @@ impl Call {
 #[expect(missing_docs, reason = "the comment on each variant describes its fields")]
 pub enum RunError<E> {
     /// The tool did not run. `reason` is the cluster's denial reason, [`UNAVAILABLE`] if no node
-    /// responded, or the lowercase error code if a node rejected the request. `message` explains
-    /// the denial, and includes the `message` of the policy rule that caused it.
+    /// responded, [`ALREADY_ALLOWED`] if another attempt received the ALLOW, or the lowercase error
+    /// code if a node rejected the request. `message` explains the denial, and includes the
+    /// `message` of the policy rule that caused it.
     #[error("denied: {reason}")]
     Denied { reason: String, message: String },
     /// The tool did not run because the call requires approval for the given `reason`. The approval
-    /// request `approval_id` is pending; retry the same call later.
+    /// request `approval_id` is pending; retry the call later with the same [ID](Call::id).
     #[error("approval required: {reason}")]
     Hitl { reason: String, approval_id: String },
     /// The tool started, but was canceled for the given `reason`, such as a halt. The call was
@@ -201,7 +217,6 @@ impl GuardedSession {
         Self {
             client,
             session_id,
-            last_call_number: AtomicU64::new(0),
             heartbeat_task,
             watch_task,
             stop,
@@ -224,6 +239,9 @@ impl GuardedSession {
     /// returns its value and cost in a [`ToolOutput`]. If the session is halted while the tool is
     /// running, the tool's future is dropped at its next await point.
     ///
+    /// This future can be dropped at any time. If the tool has not started yet, the call is reported
+    /// as not started, and costs nothing. Otherwise, it is reported as failed.
+    ///
     /// # Errors
     /// Fails if the call was not allowed, if it was aborted, or if the tool failed.
     pub async fn run<T, E, F, Fut>(&self, call: Call, tool: F) -> Result<T, RunError<E>>
@@ -233,119 +251,87 @@ impl GuardedSession {
         Fut: Future<Output = Result<ToolOutput<T>, E>>,
     {
         let approval_timeout = call.approval_timeout;
-        let prepared = PreparedCall {
+        // The cluster assigns the number and the nonce, so that they are unique even if the session
+        // has been resumed or another process uses it.
+        let mut prepared = PreparedCall {
             request: sp::PreExecRequest {
                 session_id: self.session_id.clone(),
-                call_number: self.next_number(0),
                 tool_name: call.tool,
                 subagent: call.subagent,
                 params_json: call.params.to_string().into_bytes(),
                 secret_params: call.secret_params,
                 estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
-                nonce: nonce(),
-                request_id: request_id(),
+                request_id: call.id.filter(|id| !id.is_empty()).unwrap_or_else(request_id),
+                attempt: attempt_token(),
                 ..sp::PreExecRequest::default()
             },
             params: call.params,
         };
-        let PreparedCall { request, params } = self.authorize(prepared, approval_timeout).await?;
-        let number = request.call_number;
+        let (mut report, log_index) = self.authorize(&mut prepared, approval_timeout).await?;
         let mut stop = self.stop.clone();
+        if let Some(reason) = stop_before_start(&mut stop, log_index, self.client.rpc_timeout).await {
+            let message = "The session was stopped before the tool started.".to_owned();
+            return Err(RunError::Denied { reason, message });
+        }
+        report.start();
         let outcome = tokio::select! {
-            outcome = tool(params) => outcome.map_err(RunError::Tool),
+            // A stopped tool must not be polled again, even if it is ready to continue.
+            biased;
             reason = stopped(&mut stop) => Err(RunError::Aborted { reason }),
+            outcome = tool(prepared.params) => outcome.map_err(RunError::Tool),
         };
-        let (cost, error) = match &outcome {
-            Ok(output) => (output.cost, String::new()),
-            Err(error) => (None, error.to_string()),
-        };
-        let report = sp::PostExecNotification {
-            session_id: self.session_id.clone(),
-            call_number: number,
-            success: outcome.is_ok(),
-            error_message: error,
-            actual_cost_nanos: cost.map(NanoUsd::nanos),
-            cost_known: Some(cost.is_some()),
-            request_id: request_id(),
-            ..sp::PostExecNotification::default()
-        };
-        // If the report is lost, the amount that was reserved for the call is charged when the
-        // reservation expires.
-        let _ = self.client.post_exec(&report).await;
+        let cost = outcome.as_ref().map(|output| output.cost);
+        report.finish(cost.map_err(ToString::to_string)).await;
         outcome.map(|output| output.value)
     }
 
-    /// Reserves the next unused call number that is not less than `at_least`. For a call that an
-    /// approver has edited, `at_least` is the number that the cluster suggested. Otherwise it is 0.
-    fn next_number(&self, at_least: u64) -> u64 {
-        // `fetch_update` returns the previous value, so `next` is applied again to get the stored
-        // one. `next` always returns `Some`, so the `u64::MAX` fallbacks are never used.
-        let next = |last: u64| Some(last.saturating_add(1).max(at_least));
-        let counter = &self.last_call_number;
-        let last = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-        next(last.unwrap_or(u64::MAX)).unwrap_or(u64::MAX)
-    }
-
-    /// Requests a verdict, waiting for approval if necessary. Returns the allowed call, whose
-    /// parameters an approver may have edited.
+    /// Requests a verdict, waiting for approval if necessary. An approver may edit the call.
+    /// Returns the report for the allowed call, and the log index of its verdict.
     async fn authorize<E>(
         &self,
-        mut prepared: PreparedCall,
-        approval_timeout: Option<Duration>,
-    ) -> Result<PreparedCall, RunError<E>> {
-        loop {
-            let response = self.client.pre_exec(prepared.request.clone()).await;
-            let response = response.map_err(|status| RunError::Denied {
-                reason: local_reason(&status),
-                message: status.message().to_owned(),
-            })?;
-            let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
-            match (verdict, approval_timeout) {
-                (sp::Verdict::Allow, _) => return Ok(prepared),
-                (sp::Verdict::Hitl, Some(timeout)) => {
-                    let waiting = self.client.wait_approval(&self.session_id, &approval_id, timeout);
-                    let Ok(decision) = waiting.await else {
-                        return Err(RunError::Hitl { reason, approval_id });
-                    };
-                    prepared.request.approval_id = approval_id;
-                    self.apply_decision(&mut prepared, decision)?;
-                }
-                (sp::Verdict::Hitl, None) => return Err(RunError::Hitl { reason, approval_id }),
-                // Fail closed if the verdict is missing.
-                (sp::Verdict::Deny | sp::Verdict::Unspecified, _) => {
-                    let message = response.human_readable_reason;
-                    return Err(RunError::Denied { reason, message });
-                }
-            }
-        }
-    }
-
-    /// Prepares the call to be submitted again after an approver's decision.
-    ///
-    /// If the approver edited the parameters, the decision contains a successor, which is a new
-    /// call with those parameters, and it replaces the original call. Otherwise the call is
-    /// unchanged, and its next verdict reflects the decision.
-    fn apply_decision<E>(
-        &self,
         prepared: &mut PreparedCall,
-        decision: sp::WaitApprovalResponse,
-    ) -> Result<(), RunError<E>> {
-        if decision.status() == sp::ApprovalStatus::Modified
-            && let Some(successor) = decision.successor
-        {
-            prepared.params =
-                serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
-                    reason: UNAVAILABLE.to_owned(),
-                    message: format!("The approver's parameters are not valid JSON: {error}"),
-                })?;
-            prepared.request.call_number = self.next_number(successor.call_number);
-            prepared.request.params_json = successor.params_json;
-            prepared.request.secret_params = successor.secret_params;
-            prepared.request.nonce = successor.nonce;
-            prepared.request.request_id = request_id();
+        approval_timeout: Option<Duration>,
+    ) -> Result<(OutcomeReport, u64), RunError<E>> {
+        loop {
+            let report = OutcomeReport::new(&self.client, &prepared.request);
+            let response = match self.client.pre_exec(prepared.request.clone()).await {
+                Ok(response) if response.verdict() == sp::Verdict::Allow && !response.replayed => {
+                    return Ok((report, response.log_index));
+                }
+                Ok(response) => response,
+                Err(status) => return Err(deny(report, local_reason(&status), status.message())),
+            };
+            let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
+            match verdict {
+                sp::Verdict::Hitl => report.discard(),
+                sp::Verdict::Allow => {
+                    let message = "Another attempt has already been allowed, so the tool may already have run.";
+                    return Err(deny(report, ALREADY_ALLOWED.to_owned(), message));
+                }
+                // Fail closed if the verdict is missing.
+                sp::Verdict::Deny | sp::Verdict::Unspecified => return Err(deny(report, reason, &response.human_readable_reason)),
+            }
+            let Some(timeout) = approval_timeout else {
+                return Err(RunError::Hitl { reason, approval_id });
+            };
+            let waiting = self.client.wait_approval(&self.session_id, &approval_id, timeout);
+            let Ok(decision) = waiting.await else {
+                return Err(RunError::Hitl { reason, approval_id });
+            };
+            prepared.request.approval_id = approval_id;
+            prepared.apply_decision(decision)?;
         }
-        Ok(())
     }
+}
+
+/// Returns a denial, and reports that the tool did not start if the call may nevertheless hold
+/// budget. That is the case if its ALLOW was lost, or was withheld because of a halt.
+fn deny<E>(report: OutcomeReport, reason: String, message: &str) -> RunError<E> {
+    if reason != UNAVAILABLE && !reason.starts_with("run_halted") {
+        report.discard();
+    }
+    let message = message.to_owned();
+    RunError::Denied { reason, message }
 }
 
 /// A PreExec request and the parameters to pass to the tool.
@@ -354,14 +340,51 @@ struct PreparedCall {
     params: Value,
 }
 
+impl PreparedCall {
+    /// Prepares the call to be submitted again after an approver's decision.
+    ///
+    /// If the approver edited the parameters, the decision contains a successor, which is a new
+    /// call with those parameters, and it replaces the original call. Otherwise the call is
+    /// unchanged, and its next verdict reflects the decision.
+    fn apply_decision<E>(&mut self, decision: sp::WaitApprovalResponse) -> Result<(), RunError<E>> {
+        if decision.status() == sp::ApprovalStatus::Modified
+            && let Some(successor) = decision.successor
+        {
+            self.params = serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
+                reason: UNAVAILABLE.to_owned(),
+                message: format!("cannot read the parameters that the approver edited: {error}"),
+            })?;
+            self.request.params_json = successor.params_json;
+            self.request.secret_params = successor.secret_params;
+            self.request.nonce = successor.nonce;
+            self.request.request_id = request_id();
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason why a call that was allowed at `log_index` must not start, if there is one.
+///
+/// A stop that is older than the verdict has been lifted, but the event that says so may still be
+/// on its way. This waits up to `timeout` for that event.
+async fn stop_before_start(
+    stop: &mut watch::Receiver<Option<Stop>>,
+    log_index: u64,
+    timeout: Duration,
+) -> Option<String> {
+    let is_current = |stop: &Option<Stop>| stop.as_ref().is_none_or(|stop| stop.log_index >= log_index);
+    let _ = tokio::time::timeout(timeout, async { stop.wait_for(is_current).await.is_ok() }).await;
+    stop.borrow().as_ref().map(|stop| stop.reason.clone())
+}
+
 /// Completes when the session's running tools must stop. It never completes if the watch task has
 /// ended.
-async fn stopped(stop: &mut watch::Receiver<Option<String>>) -> String {
+async fn stopped(stop: &mut watch::Receiver<Option<Stop>>) -> String {
     // Release the borrow before the next await, so that the future is `Send`.
-    let reason = stop.wait_for(Option::is_some).await.map(|reason| reason.clone());
-    match reason {
-        Ok(reason) => reason.unwrap_or_default(),
-        Err(_) => std::future::pending().await,
+    let current = stop.wait_for(Option::is_some).await.map(|stop| stop.clone());
+    match current {
+        Ok(Some(stop)) => stop.reason,
+        Ok(None) | Err(_) => std::future::pending().await,
     }
 }
 
@@ -371,5 +394,35 @@ fn local_reason(status: &tonic::Status) -> String {
     match crate::connection_pool::error_detail(status) {
         Some(error) if error.code != "DAEMON_UNAVAILABLE" => error.code.to_lowercase(),
         Some(_) | None => UNAVAILABLE.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::watch;
+
+    use super::{Stop, stop_before_start};
+
+    #[tokio::test]
+    async fn tool_starts_only_once_no_stop_is_in_effect() {
+        let reason = "run_halted:global".to_owned();
+        let (sender, mut stop) = watch::channel(Some(Stop {
+            reason: reason.clone(),
+            log_index: 7,
+        }));
+        // The stop is newer than the verdict, or it is older and is never lifted.
+        assert_eq!(
+            stop_before_start(&mut stop, 6, Duration::MAX).await,
+            Some(reason.clone())
+        );
+        assert_eq!(
+            stop_before_start(&mut stop, 8, Duration::ZERO).await,
+            Some(reason)
+        );
+        let lift = async { sender.send_replace(None) };
+        let (blocked, _) = tokio::join!(stop_before_start(&mut stop, 8, Duration::MAX), lift);
+        assert_eq!(blocked, None);
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, StreamExt as _};
 use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
 use wire::proto::shackle::v1 as sp;
@@ -86,33 +87,77 @@ fn is_transient(status: &Status) -> bool {
     )
 }
 
-/// Publishes to `stop` the reason why the session's running tools must stop, or `None` while they
-/// may continue. Runs until the task is aborted.
-pub(crate) async fn run_watch_loop(
-    client: Arc<Client>,
-    session: String,
-    stop: watch::Sender<Option<String>>,
-) {
+/// A halt or another event that cancels a session's running tools.
+#[derive(Debug, Clone)]
+pub(crate) struct Stop {
+    pub reason: String,
+    /// The position in the cluster's log at which the stop was in effect.
+    pub log_index: u64,
+}
+
+/// Publishes to `stop` why the session's running tools must stop, or `None` while they may
+/// continue. Runs until the task is aborted.
+pub(crate) async fn run_watch_loop(client: Arc<Client>, session: String, stop: watch::Sender<Option<Stop>>) {
     let sessions = [session];
     loop {
-        if let Ok(mut stream) = client.watch_control(&sessions).await {
-            while let Ok(Some(event)) = stream.message().await {
-                match event.kind() {
-                    sp::ControlKind::Halt | sp::ControlKind::Abort => {
-                        stop.send_replace(Some(event.reason));
-                    }
-                    sp::ControlKind::Resume => {
-                        stop.send_replace(None);
-                    }
-                    // A pause lets running tools finish. It affects only the verdict of the next
-                    // call.
-                    sp::ControlKind::Pause
-                    | sp::ControlKind::Ready
-                    | sp::ControlKind::Approval
-                    | sp::ControlKind::Unspecified => {}
-                }
-            }
+        if let Ok(stream) = client.watch_control(&sessions).await {
+            publish_stops(stream, &stop).await;
         }
         tokio::time::sleep(RECONNECT_INTERVAL).await;
+    }
+}
+
+/// Applies the events of one stream until it ends. A stop stays in effect while the client is
+/// disconnected.
+async fn publish_stops(
+    mut events: impl Stream<Item = Result<sp::WatchControlResponse, Status>> + Unpin,
+    stop: &watch::Sender<Option<Stop>>,
+) {
+    let mut has_reported_stop = false;
+    while let Some(Ok(event)) = events.next().await {
+        match event.kind() {
+            sp::ControlKind::Halt | sp::ControlKind::Abort => {
+                has_reported_stop = true;
+                stop.send_replace(Some(Stop {
+                    reason: event.reason,
+                    log_index: event.log_index,
+                }));
+            }
+            // A stream starts with the stops that are in effect. If it has none, any earlier stop
+            // was lifted while the client was disconnected.
+            sp::ControlKind::Ready if has_reported_stop => {}
+            sp::ControlKind::Ready | sp::ControlKind::Resume => {
+                stop.send_replace(None);
+            }
+            // A pause lets running tools finish. It affects only the verdict of the next call.
+            sp::ControlKind::Pause | sp::ControlKind::Approval | sp::ControlKind::Unspecified => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::watch;
+    use wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
+
+    use super::publish_stops;
+
+    #[tokio::test]
+    async fn stop_survives_a_disconnection_until_a_new_stream_shows_none() {
+        let (sender, stop) = watch::channel(None);
+        // Each row has the events of one connection, and whether tools must stop afterward.
+        for (kinds, is_stopped) in [
+            (&[ControlKind::Ready, ControlKind::Halt][..], true),
+            (&[], true),
+            (&[ControlKind::Halt, ControlKind::Ready], true),
+            (&[ControlKind::Ready], false),
+        ] {
+            let event = |kind: &ControlKind| WatchControlResponse {
+                kind: (*kind).into(),
+                ..WatchControlResponse::default()
+            };
+            publish_stops(futures::stream::iter(kinds.iter().map(event).map(Ok)), &sender).await;
+            assert_eq!(stop.borrow().is_some(), is_stopped, "{kinds:?}");
+        }
     }
 }

@@ -38,6 +38,8 @@ const HOOK_PATH: &str = "/v1/hooks/claude-code";
 pub const AUTHZEN_DISCOVERY_PATH: &str = "/.well-known/authzen-configuration";
 /// The number of hexadecimal digits in a derived ID (160 bits).
 const ID_DIGITS: usize = 40;
+const REPLAYED_MESSAGE: &str = "Haltgate has already allowed a call with this ID, so the tool may already have run. \
+    Check whether it did before you make a new call.";
 
 pub fn routes() -> Router<RpcClient> {
     Router::new()
@@ -94,6 +96,8 @@ struct ToolCall {
     subagent: String,
     framework: &'static str,
     request_id: String,
+    /// The client's token for this attempt. It is empty unless the client retries on its own.
+    attempt: String,
     tool: String,
     params: Vec<u8>,
 }
@@ -132,6 +136,7 @@ async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> R
     let request = proto::PreExecRequest {
         session_id: sessions::find_or_open(client, run.clone()).await?,
         request_id: tool_call.request_id,
+        attempt: tool_call.attempt,
         tool_name: tool_call.tool,
         params_json: tool_call.params,
         follow_approval: true,
@@ -201,9 +206,12 @@ fn error_message(code: &str, detail: &str) -> String {
     )
 }
 
-/// Returns the message for the model, or `None` if the call is allowed.
+/// Returns the message for the model, or `None` if the call may run.
+///
+/// These clients run the tool on every positive answer, so a replayed ALLOW must be a denial.
 fn denial_message(response: &Decision) -> Option<String> {
     match (response.verdict, &response.model_message) {
+        ("ALLOW", _) if response.replayed => Some(REPLAYED_MESSAGE.to_owned()),
         ("ALLOW", _) => None,
         (_, Some(message)) => Some(message.clone()),
         (_, None) => Some(error_message(

@@ -394,6 +394,9 @@ impl Check<'_> {
             self.require(sum == held, || {
                 format!("account {id}: held {held} but its holds sum to {sum}")
             });
+            self.require(spent.checked_add(held).is_some(), || {
+                format!("account {id}: the sum of spent {spent} and held {held} overflows")
+            });
             self.require(!held.is_negative() && !spent.is_negative(), || {
                 format!("account {id} has a negative amount: spent {spent}, held {held}")
             });

@@ -41,8 +41,8 @@ pub struct Call {
     /// Nonce for replay protection. By default it is derived from the request ID.
     #[arg(long)]
     pub nonce: Option<u64>,
-    /// Idempotency key. Repeating a command with the same ID retries the same call. By default a
-    /// random ID is generated.
+    /// Idempotency key. Repeating a command with the same ID retries the same call, and fails if
+    /// that call has already been allowed. By default a random ID is generated.
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
     /// ID of the approval that was granted for this call.

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use client::{Client, request_id};
+use client::{Client, attempt_token, request_id};
 use decision::{Digest, NanoUsd, hex};
 use serde_json::json;
 use tokio::time::Instant;
@@ -33,13 +33,18 @@ pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     let (verdict, reason) = (response.verdict(), response.human_readable_reason);
     let hint = resubmit_hint(&request);
     match verdict {
+        sp::Verdict::Allow if response.replayed => {
+            let message = "an earlier command already received the ALLOW for this call, so the tool may already have run";
+            Err(CliError::failure(message).with_hint("to make a new call, use another --request-id"))
+        }
         sp::Verdict::Allow => Ok(()),
         sp::Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, reason).with_hint(hint)),
         sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(reason)),
     }
 }
 
-/// Builds the request. The same arguments and request ID always produce the same request.
+/// Builds the request. The same arguments and request ID always produce the same request, except for
+/// its attempt token.
 async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
     let estimated_cost_nanos = call.cost.as_deref().map(dollars_to_nanos).transpose()?;
     let request_id = call.request_id.clone().unwrap_or_else(request_id);
@@ -55,6 +60,7 @@ async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
         nonce: call.nonce.unwrap_or_else(|| derive_nonce(&request_id)),
         approval_id: call.approval.clone().unwrap_or_default(),
         request_id,
+        attempt: attempt_token(),
         ..sp::PreExecRequest::default()
     })
 }

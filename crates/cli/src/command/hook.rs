@@ -94,8 +94,15 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
     // that a node that hangs leaves time to try the others.
     let nodes = u32::try_from(args.url.len()).unwrap_or(u32::MAX);
     let node_timeout = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
+    // Every node gets the same token, so that a node that allows the call and then hangs does not
+    // make the next one take this event for a repetition.
+    let path = format!(
+        "{HOOK_PATH}?wait={}s&attempt={}",
+        args.wait.as_secs(),
+        client::attempt_token()
+    );
     for url in &args.url {
-        let result = timeout(node_timeout, post_event(args, url, event.clone())).await;
+        let result = timeout(node_timeout, post_event(args, url, &path, event.clone())).await;
         match result.unwrap_or_else(|_elapsed| Err(HookError::Timeout(url.clone()).into())) {
             // The node answers with an empty object if it knows that the event needs no decision.
             Ok(Value::Object(response)) if !needs_decision && response.is_empty() => return Ok(None),
@@ -119,9 +126,9 @@ fn denial_reason(response: &Value) -> Result<Option<String>, BoxError> {
     }
 }
 
-async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value, BoxError> {
-    if let Some(path) = url.strip_prefix("unix://") {
-        return exchange(args, "localhost", UnixStream::connect(path).await?, event).await;
+async fn post_event(args: &ClaudeCode, url: &str, path: &str, event: Bytes) -> Result<Value, BoxError> {
+    if let Some(socket) = url.strip_prefix("unix://") {
+        return exchange(args, "localhost", path, UnixStream::connect(socket).await?, event).await;
     }
     let address = url
         .strip_prefix("https://")
@@ -132,19 +139,20 @@ async fn post_event(args: &ClaudeCode, url: &str, event: Bytes) -> Result<Value,
     let tcp = TcpStream::connect(address).await?;
     let ca = args.ca.as_deref().ok_or(HookError::MissingCa)?;
     let connector = TlsConnector::from(Arc::new(tls_config(ca)?));
-    exchange(args, address, connector.connect(name, tcp).await?, event).await
+    exchange(args, address, path, connector.connect(name, tcp).await?, event).await
 }
 
 /// Sends the event as an HTTP request over an open connection, and returns the JSON response.
 async fn exchange(
     args: &ClaudeCode,
     host: &str,
+    path: &str,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     event: Bytes,
 ) -> Result<Value, BoxError> {
     let (mut node, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let connection_task = tokio::spawn(connection);
-    let request = Request::post(format!("{HOOK_PATH}?wait={}s", args.wait.as_secs()))
+    let request = Request::post(path)
         .header(header::HOST, host)
         .header(header::AUTHORIZATION, format!("Bearer {}", args.api_key))
         .body(Full::new(event))?;

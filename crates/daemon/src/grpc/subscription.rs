@@ -1,7 +1,7 @@
 //! Delivers state machine events to streaming RPCs.
 //!
 //! Events are only wake-up signals, and a slow subscriber can miss some. A stream therefore also
-//! reads the state again periodically and after any gap. It ends if the node has no leader, because
+//! reads the state again periodically and after any gap, or else ends with an error. It also ends if the node has no leader, because
 //! it could then miss a halt without noticing.
 
 use std::sync::Arc;
@@ -30,6 +30,16 @@ pub struct Subscription {
     liveness: StreamLiveness,
     /// The time when `next` last returned.
     last_wakeup: Instant,
+    on_gap: OnGap,
+}
+
+/// What happens if a subscriber is so slow that it misses events.
+#[derive(Clone, Copy)]
+enum OnGap {
+    /// The stream receives an empty batch, and reads the state again.
+    Resync,
+    /// The stream ends with an error.
+    Fail,
 }
 
 /// Decides whether a long-lived stream may continue.
@@ -72,6 +82,16 @@ impl Subscription {
             draining: state.health.draining.clone(),
             liveness: StreamLiveness::new(state, &ctx.caller),
             last_wakeup: Instant::now(),
+            on_gap: OnGap::Resync,
+        }
+    }
+
+    /// Subscribes for a stream that forwards each event. Such a stream cannot recover the events of
+    /// a gap from the state, so it ends instead, and its client knows that it must start over.
+    pub fn without_gaps(state: &Arc<ServerState>, ctx: &RequestContext) -> Self {
+        Self {
+            on_gap: OnGap::Fail,
+            ..Self::new(state, ctx)
         }
     }
 
@@ -82,14 +102,9 @@ impl Subscription {
     /// Returns the stream's final status if the node is stopping, the client has disconnected or
     /// the liveness check fails.
     pub async fn next<T>(&mut self, sender: &mpsc::Sender<T>) -> Result<Arc<Vec<Event>>, Status> {
-        let stopping = || RpcError::unavailable("this node is stopping; reconnect to another node");
         loop {
             let batch = tokio::select! {
-                received = self.events.recv() => match received {
-                    Ok(events) => Some(events),
-                    Err(RecvError::Lagged(_)) => Some(Arc::default()),
-                    Err(RecvError::Closed) => return Err(stopping().into()),
-                },
+                received = receive(&mut self.events, self.on_gap) => Some(received?),
                 () = tokio::time::sleep(LIVENESS_INTERVAL) => None,
                 _ = self.draining.wait_for(|draining| *draining) => return Err(stopping().into()),
                 () = sender.closed() => return Err(Status::cancelled("the client disconnected")),
@@ -100,5 +115,46 @@ impl Subscription {
                 return Ok(batch.unwrap_or_default());
             }
         }
+    }
+}
+
+async fn receive(
+    events: &mut broadcast::Receiver<Arc<Vec<Event>>>,
+    on_gap: OnGap,
+) -> Result<Arc<Vec<Event>>, RpcError> {
+    match (events.recv().await, on_gap) {
+        (Ok(events), _) => Ok(events),
+        (Err(RecvError::Lagged(_)), OnGap::Resync) => Ok(Arc::default()),
+        (Err(RecvError::Lagged(_)), OnGap::Fail) => Err(RpcError::unavailable(
+            "this stream missed changes because it was read too slowly; open it again to get the current state",
+        )),
+        (Err(RecvError::Closed), _) => Err(stopping()),
+    }
+}
+
+fn stopping() -> RpcError {
+    RpcError::unavailable("this node is stopping; reconnect to another node")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use machine::Event;
+    use tokio::sync::broadcast;
+    use wire::Code;
+
+    use super::{OnGap, receive};
+
+    #[tokio::test]
+    async fn slow_subscriber_always_learns_of_a_gap() {
+        let sender = broadcast::Sender::new(1);
+        let (mut resyncing, mut failing) = (sender.subscribe(), sender.subscribe());
+        for _ in 0..2 {
+            sender.send(Arc::new(vec![Event::SessionOpened])).unwrap();
+        }
+        assert!(receive(&mut resyncing, OnGap::Resync).await.unwrap().is_empty());
+        let failure = receive(&mut failing, OnGap::Fail).await.unwrap_err();
+        assert_eq!(failure.code, Code::DaemonUnavailable);
     }
 }

@@ -148,13 +148,6 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
             ..call(&session, 2)
         };
         rejected.push(agent.pre_exec(request).await.unwrap_err());
-        let report = shackle::PostExecNotification {
-            session_id: session.clone(),
-            call_number: 1,
-            actual_cost_usd: usd,
-            ..Default::default()
-        };
-        rejected.push(agent.post_exec(report).await.unwrap_err());
         let heartbeat = shackle::Heartbeat {
             session_id: session.clone(),
             local_budget_remaining: usd,

@@ -2,6 +2,7 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
+mod at_most_once;
 mod audit_quota;
 mod certificate_expiry_and_revocation;
 mod console;
@@ -14,10 +15,12 @@ mod http_api;
 mod large_arguments;
 mod notification_channels;
 mod oidc;
+mod outcome_reports;
 mod protocol_adapters;
 mod resource_limits;
 mod revoked_credentials;
 mod rule_explanations;
+mod rust_client;
 mod secret_params;
 mod signed_commands;
 mod stopped_runs;

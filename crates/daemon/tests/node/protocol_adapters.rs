@@ -24,7 +24,7 @@ pub const HOOK: &str = "/v1/hooks/claude-code";
 const LITELLM: &str = "/beta/litellm_basic_guardrail_api";
 
 /// Installs policy rules that deny the tool `rm` and require approval for the tool `mail`.
-async fn put_guard(root: &tonic::transport::Channel) {
+pub async fn put_guard(root: &tonic::transport::Channel) {
     let config = r#"
         [[rules]]
         id = "no-rm"
@@ -73,7 +73,7 @@ async fn claude_code_hook_fails_closed() {
     // hook returns no decision, which is how it allows a call by default.
     let rows: [(&str, &str, &str, &str, Value); 12] = [
         ("allowed", &key.key, "", &valid_event, Value::Null),
-        ("retried", &key.key, "", &valid_event, Value::Null),
+        ("repeated", &key.key, "", &valid_event, json!("deny")),
         (
             "explicitly allowed",
             &key.key,

@@ -241,6 +241,7 @@ fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Resul
         subagent: String::new(),
         framework: PREFIX,
         request_id: derive_id("az", &[request_id, &index.to_string()]),
+        attempt: String::new(),
         tool: resource.id,
         params: serde_json::to_vec(&params).map_err(invalid_body)?,
     })
@@ -260,8 +261,8 @@ fn invalid_body(error: serde_json::Error) -> ValidationError {
 /// Decides one evaluation.
 ///
 /// An allowed call reserves part of the budget. AuthZEN has no way to report an outcome, so the
-/// call is charged when that reservation expires. Until then, a retry of the request receives the
-/// same decision.
+/// call is charged when that reservation expires. Until then, a retry of the request is marked as
+/// `replayed`, and is permitted for as long as the call could still be allowed.
 async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<EvaluationResult, RpcError> {
     let response = match decide_and_count(client, Duration::ZERO, tool_call).await {
         Ok(response) => response,
@@ -276,9 +277,10 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
         }
         Err(failure) => return Err(failure),
     };
-    let (response, allowed_session) = match denial_message(&response) {
+    let (response, allowed_session) = match denial_message(&response).filter(|_| response.verdict != "ALLOW")
+    {
         None => (
-            json!({ "decision": true, "context": { "reason": response.reason } }),
+            json!({ "decision": true, "context": { "reason": response.reason, "replayed": response.replayed } }),
             Some(response.session),
         ),
         Some(message) => {

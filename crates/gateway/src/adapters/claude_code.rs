@@ -25,12 +25,11 @@ use crate::extract::json::Body;
 use crate::extract::{Query, parse_wait};
 use crate::problem_details::Problem;
 use crate::routes::calls::Decision;
+use crate::routes::outcomes::{read_count, read_error};
 use crate::routes::sessions;
 use crate::rpc_client::CallerClient;
 
 const FRAMEWORK: &str = "claude-code";
-/// Reported error messages are truncated to this many bytes.
-const ERROR_MAX: usize = 4_096;
 /// The size limit in bytes of an error response that is converted into a denial.
 const PROBLEM_MAX: usize = 64 << 10;
 
@@ -59,10 +58,9 @@ pub struct Event {
     #[serde(default)]
     tool_use_id: String,
     tool_response: Option<Box<RawValue>>,
-    #[serde(default)]
-    error: String,
-    #[serde(default)]
-    duration_ms: u32,
+    /// This field and the next accept any value, so that an unexpected one cannot lose the outcome.
+    error: Option<Box<RawValue>>,
+    duration_ms: Option<Box<RawValue>>,
 }
 
 /// The query parameters of the hook URL.
@@ -70,6 +68,9 @@ pub struct Event {
 #[serde(deny_unknown_fields)]
 pub struct HookOptions {
     wait: Option<String>,
+    /// The attempt token of `haltgate hook`, which may send one event to several nodes.
+    #[serde(default)]
+    attempt: String,
     #[serde(default)]
     allow: Allow,
     #[serde(default)]
@@ -123,6 +124,10 @@ pub async fn hook(
         return Ok(Json(json!({})));
     };
     let wait = parse_wait(options.wait.as_deref())?;
+    let tool_call = ToolCall {
+        attempt: options.attempt.clone(),
+        ..tool_call
+    };
     let response = decide_and_count(&client, wait, tool_call).await?;
     Ok(Json(hook_response(&options, &response)))
 }
@@ -155,6 +160,7 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
         subagent: event.agent_id.unwrap_or_default(),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
+        attempt: String::new(),
         tool: event.tool_name,
         params: event.tool_input.map_or_else(Vec::new, |input| input.get().into()),
     })
@@ -198,12 +204,12 @@ fn report(event: &Event) -> Option<proto::PostExecNotification> {
         "PostToolUseFailure" => false,
         _ => return None,
     };
-    let end = event.error.floor_char_boundary(ERROR_MAX);
+    let duration = event.duration_ms.as_deref().and_then(read_count);
     Some(proto::PostExecNotification {
         call_request_id: request_id(&event.tool_use_id),
         success,
-        error_message: event.error.get(..end).unwrap_or_default().to_owned(),
-        duration_ms: event.duration_ms.into(),
+        error_message: event.error.as_deref().map(read_error).unwrap_or_default(),
+        duration_ms: duration.map_or(0, |ms| i64::try_from(ms.0).unwrap_or(i64::MAX)),
         // Loop detection uses this hash to recognize repeated calls that return new results.
         result_hash: event.tool_response.as_ref().map_or_else(Vec::new, |response| {
             Digest::sha256(response.get().as_bytes()).as_bytes().to_vec()

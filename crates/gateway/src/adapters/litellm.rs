@@ -139,6 +139,7 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
         // The proxy's client can choose the ID of a response, and some models reuse their call IDs.
         // An ID derived from those would let one ALLOW deliver a call many times.
         request_id: format!("ll:{}", uuid::Uuid::new_v4()),
+        attempt: String::new(),
         tool: call.function.name.unwrap_or_default(),
         // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {

@@ -185,7 +185,7 @@ impl Outcome {
             execution: reader.take("execution", string, read_text),
             attempt: reader.take("attempt", string, read_text),
             ok: reader.take("ok", "true or false", read_flag),
-            error: reader.take("error", string, |raw| Some(scalar(raw, ERROR_MESSAGE_BYTES_MAX))),
+            error: reader.take("error", string, |raw| Some(read_error(raw))),
             cost: reader.take("cost", "an amount in dollars, such as \"0.01\"", read_cost),
             tokens_in: reader.take("tokens_in", count, read_count),
             tokens_out: reader.take("tokens_out", count, read_count),
@@ -287,6 +287,11 @@ fn scalar(raw: &RawValue, max: usize) -> String {
     text
 }
 
+/// Reads an error message, which can be any JSON value.
+pub fn read_error(raw: &RawValue) -> String {
+    scalar(raw, ERROR_MESSAGE_BYTES_MAX)
+}
+
 fn read_text(raw: &RawValue) -> Option<String> {
     (!raw.get().starts_with(['[', '{'])).then(|| scalar(raw, TEXT_BYTES_MAX))
 }
@@ -308,7 +313,7 @@ fn read_cost(raw: &RawValue) -> Option<Cost> {
 }
 
 /// Reads a count. A fraction is rounded up, and a count that is too large becomes the largest one.
-fn read_count(raw: &RawValue) -> Option<Count> {
+pub fn read_count(raw: &RawValue) -> Option<Count> {
     let text = read_text(raw)?;
     let text = text.trim();
     let rounded = || {

@@ -26,6 +26,9 @@ pub struct Ticket {
 pub struct Redeemed {
     /// Run the call only if this is true. Run it immediately, and only once.
     redeemed: bool,
+    /// Whether this is the stored response to an earlier request with the same `Idempotency-Key`.
+    /// If so, run the call only if you sent that request yourself and did not receive its response.
+    replayed: bool,
     reason: Option<String>,
 }
 
@@ -55,6 +58,7 @@ pub async fn redeem_ticket(
     let response = client.call(redeem).await?;
     Ok(Json(Redeemed {
         redeemed: response.redeemed,
+        replayed: response.replayed,
         reason: non_empty(response.reason),
     }))
 }

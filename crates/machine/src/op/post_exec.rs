@@ -168,7 +168,7 @@ fn settle_call(
     let detail = Detail::Settled {
         held: hold.amount,
         charged: hold.charged,
-        success: report.success,
+        success: report.success && report.execution == Execution::Completed,
         uncharged,
         overdraft: NanoUsd::ZERO.saturating_sub(remaining.unwrap_or(NanoUsd::ZERO)),
     };

@@ -16,13 +16,50 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult 
     let session = ctx.session_where(&redeem.by, &redeem.session, |session| {
         caller_organization == Some(&session.organization)
     })?;
-    ctx.idempotent(Requester::identity(&redeem.by), &redeem.request, |ctx| {
-        redeem_ticket(ctx, redeem, &session)
-    })
+    let reply = ctx.idempotent(Requester::identity(&redeem.by), &redeem.request, |ctx| {
+        let call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;
+        redeem_ticket(ctx, redeem, &session, call)
+    })?;
+    match &reply {
+        Reply::Redeemed(redeemed) if redeemed.replayed && redeemed.refused.is_none() => {
+            Ok(reject_outdated_retry(ctx, redeem, &session)?.unwrap_or(reply))
+        }
+        _ => Ok(reply),
+    }
 }
 
-fn redeem_ticket(ctx: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<Session>) -> ApplyResult {
-    let call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;
+/// Rejects the retry of a successful redemption if the ticket has become invalid for any other
+/// reason than that redemption, for example because the session has been paused.
+fn reject_outdated_retry(
+    ctx: &mut ApplyContext<'_>,
+    redeem: &Redeem,
+    session: &Record<Session>,
+) -> ApplyResult<Option<Reply>> {
+    let mut call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;
+    if let Some(ticket) = call.as_mut().and_then(|call| call.ticket.as_mut()) {
+        ticket.redeemed_by = None;
+    }
+    let call_row = call.as_ref().map(|call| &call.row);
+    match rejection_reason(
+        &*ctx.rows,
+        ctx.now(),
+        &session.id,
+        session,
+        call_row,
+        &redeem.ticket,
+    )? {
+        // This records the rejection. It does not save the changed call.
+        Some(_) => redeem_ticket(ctx, redeem, session, call).map(Some),
+        None => Ok(None),
+    }
+}
+
+fn redeem_ticket(
+    ctx: &mut ApplyContext<'_>,
+    redeem: &Redeem,
+    session: &Record<Session>,
+    call: Option<Record<Call>>,
+) -> ApplyResult {
     let call_row = call.as_ref().map(|call| &call.row);
     let refused = rejection_reason(
         &*ctx.rows,
@@ -51,5 +88,9 @@ fn redeem_ticket(ctx: &mut ApplyContext<'_>, redeem: &Redeem, session: &Record<S
         ctx.save(call);
     }
     let position = ctx.position(sequence);
-    Ok(Reply::Redeemed(Redeemed { refused, position }))
+    Ok(Reply::Redeemed(Redeemed {
+        refused,
+        position,
+        replayed: false,
+    }))
 }

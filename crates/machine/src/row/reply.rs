@@ -79,6 +79,10 @@ impl Reply {
                 replayed: true,
                 ..settled
             }),
+            Self::Redeemed(redeemed) => Self::Redeemed(Redeemed {
+                replayed: true,
+                ..redeemed
+            }),
             other => other,
         }
     }
@@ -91,6 +95,8 @@ decision::stored! {
         0 refused: Option<Reason>,
         /// Where the command was applied.
         1 position: CommitPosition,
+        /// Whether this is the stored reply to an earlier request.
+        2 replayed: bool,
     }
 
     /// The point in the Raft log and the audit log at which a command was applied.

@@ -143,8 +143,8 @@ impl Accounts {
         };
         if is_insufficient {
             // An allocation is enforced even in observe mode, because no account behind it would
-            // stop the call.
-            let always_enforced = is_suspended || account.allocation.is_some();
+            // stop the call. So is a hold that would overflow the account.
+            let always_enforced = is_suspended || account.allocation.is_some() || !fits(&account, self.hold);
             let mode = if always_enforced { Mode::Enforce } else { mode };
             self.refuse(&id, display_name(&id), mode);
         }
@@ -331,6 +331,40 @@ fn charged_accounts<'p>(
     std::iter::once(with_mode(AccountId::Session(session.id.clone())))
         .chain(path.named().rev().map(guard_account))
         .chain(outer.map(with_mode))
+}
+
+/// The accounts that would now stop a call even though it already has its hold, because they have
+/// been suspended or overdrawn.
+#[derive(Default)]
+pub(crate) struct BlockingAccounts {
+    /// The first such account below the organization.
+    pub ancestor: Option<String>,
+    /// Whether the organization's account is such an account.
+    pub organization: bool,
+}
+
+impl BlockingAccounts {
+    pub fn find(ctx: &ApplyContext<'_>, session: &Record<Session>, path: &GuardPath) -> Result<Self, Fault> {
+        let mut blocking = Self::default();
+        let own_id = own_account(path.effective(), session);
+        for (id, mode) in charged_accounts(session, path, &own_id) {
+            let Some(account) = ctx.rows.account(&id)? else {
+                continue;
+            };
+            // An approver can permit a call to overdraw the session's own account.
+            let may_be_overdrawn = mode == Mode::Observe || matches!(id, AccountId::Session(_));
+            let is_overdrawn = !may_be_overdrawn && account.overdraft() > NanoUsd::ZERO;
+            if account.limit != Limit::Suspended && !is_overdrawn {
+                continue;
+            }
+            if matches!(id, AccountId::Organization(_)) {
+                blocking.organization = true;
+            } else if blocking.ancestor.is_none() {
+                blocking.ancestor = Some(display_name(&id));
+            }
+        }
+        Ok(blocking)
+    }
 }
 
 /// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.

@@ -2,24 +2,28 @@
 //!
 //! A stored verdict cannot simply be repeated. For example, an ALLOW must not be replayed after the
 //! kill switch has been engaged. The retry is therefore decided again, but only on the facts that
-//! can invalidate a verdict, such as halts and the session's status. Budgets and policy rules are
-//! not checked again. Throughout this module, `earlier` is the call's stored row.
+//! can invalidate a verdict, such as halts and the session's status. An ALLOW is also invalid if an
+//! account has been suspended or overdrawn, or if the guards have changed and now stop the call.
+//! The limits that the call itself has counted toward are not checked again. Throughout this module,
+//! `earlier` is the call's stored row.
 //!
 //! HITL is the verdict that requires human approval. A halt is an engaged kill switch. A nonce is a
 //! number that only one allowed call of a session can use, which prevents replays.
 
 use audit::Entry;
 use audit::facts::DecisionInputs;
+use decision::facts::Mode;
 use decision::{Facts, Rule, Status, Terminal, Transition, Verdict};
 
 use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
-use crate::step::accounts::own_available;
-use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, status};
+use crate::step::accounts::{BlockingAccounts, own_available};
+use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, select_denial, status};
 use crate::step::verdict_audit::{self, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
@@ -36,9 +40,25 @@ pub(crate) fn answer_retry(
     }
     let path = GuardPath::for_session(&*ctx.rows, session)?;
     let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
+    let mut enforced: Facts<'_> = facts(ctx, session, call, &earlier, &halts)?;
+    let (blocking, evaluation);
+    if earlier.phase == Phase::Allowed {
+        blocking = BlockingAccounts::find(ctx, session, &path)?;
+        enforced.ancestor_denied = blocking.ancestor.as_deref();
+        enforced.organization_exceeded = blocking.organization;
+        // Unchanged rules are not evaluated again, because the labels that the call itself added
+        // could make them match.
+        if earlier.allowed_under != Some(path.digest()) {
+            if !is_evaluated(&path, call) {
+                return Ok(Reply::Reevaluate(ctx.position(0)));
+            }
+            evaluation = RuleEvaluation::new(&*ctx.rows, &path, session, call, ctx.now())?;
+            enforced = with_policy(enforced, &path, call, &earlier, &evaluation);
+        }
+    }
     let inputs = DecisionInputs {
         metadata: call_metadata(&path, call),
-        enforced: facts(ctx, session, call, &earlier, &halts)?,
+        enforced,
         observed: None,
     };
     let (decision, facts) = decide_on(&inputs, call);
@@ -168,6 +188,31 @@ fn facts(
             ..facts
         },
     })
+}
+
+/// Adds what the current guards say about a call that earlier guards allowed. A call cannot return
+/// to waiting, so a rule that requires approval denies it, unless it was approved.
+fn with_policy<'f>(
+    facts: Facts<'f>,
+    path: &GuardPath,
+    call: &PreExec,
+    earlier: &Call,
+    evaluation: &'f RuleEvaluation,
+) -> Facts<'f> {
+    let skip_observing_guards = true;
+    let results = path.guards().iter().zip(&evaluation.matched);
+    let enforced = results.filter(|((_, guard), _)| guard.mode == Mode::Enforce);
+    let matched = enforced.map(|(_, found)| found);
+    let denying_rule = select_denial(matched.clone()).map(|denied| &denied.rule);
+    let mut approval_rules = matched.filter_map(|found| found.approval_rule.as_ref());
+    let approval_rule = approval_rules.next().filter(|_| earlier.approval.is_none());
+    Facts {
+        tool_not_allowed: !path.allows(&call.tool, skip_observing_guards),
+        type_not_allowed: evaluation.type_refused.contains(&Mode::Enforce),
+        operation_not_allowed: evaluation.operation_refused.contains(&Mode::Enforce),
+        policy_denied: denying_rule.or(approval_rule).map(|rule| rule.as_str()),
+        ..facts
+    }
 }
 
 fn replay(reply: VerdictReply) -> Reply {

@@ -45,6 +45,7 @@ pub fn format_reply(reply: &Reply) -> String {
         Reply::Reevaluate(_) => "reevaluate".to_owned(),
         Reply::OtherVersion(active) => format!("version {active} is active"),
         Reply::Redeemed(redeemed) => match &redeemed.refused {
+            None if redeemed.replayed => "redeemed replayed".to_owned(),
             None => "redeemed".to_owned(),
             Some(reason) => format!("not redeemed: {reason}"),
         },

@@ -92,6 +92,7 @@ pub fn redeem(
 pub fn redeem_response(reply: &Redeemed) -> proto::RedeemResponse {
     proto::RedeemResponse {
         redeemed: reply.refused.is_none(),
+        replayed: reply.replayed,
         reason: text_or_empty(reply.refused.as_ref().map(Reason::code)),
         log_index: reply.position.log_index,
         halt_epoch: reply.position.halt_epoch,

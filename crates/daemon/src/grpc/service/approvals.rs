@@ -199,7 +199,7 @@ pub async fn watch(
     _: proto::ApprovalsWatchRequest,
 ) -> Result<ResponseStream<proto::ApprovalsWatchResponse>, RpcError> {
     // Subscribe before reading, so that no change is lost in between.
-    let subscription = Subscription::new(state, ctx);
+    let subscription = Subscription::without_gaps(state, ctx);
     let principal = ctx.principal();
     let page = wire::pagination::Page {
         limit: MAX_INITIAL_APPROVALS,
@@ -232,10 +232,9 @@ async fn stream_changes(
     }
     send(&sender, response(None)).await?;
     loop {
-        // Missed events cannot be reconstructed. The client must list the approvals again.
         for event in subscription.next(&sender).await?.iter() {
             if let Event::Approval { id, .. } = event
-                && let Ok(Some(row)) = state.cluster.read_local(|view| view.approval(id))
+                && let Some(row) = state.cluster.read_local(|view| view.approval(id))?
                 && principal.may_access(&row.organization)
             {
                 send(&sender, response(Some(summary(id, &row)))).await?;

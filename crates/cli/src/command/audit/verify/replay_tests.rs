@@ -8,6 +8,8 @@
 //!
 //! The modules included below are the random command generator of the state machine's tests.
 
+#[path = "../../../../../machine/tests/properties/extreme_amounts.rs"]
+mod extreme_amounts;
 #[path = "../../../../../machine/tests/properties/generator.rs"]
 mod generator;
 #[path = "../../../../../machine/tests/properties/log_batches.rs"]
@@ -18,15 +20,18 @@ mod sample_values;
 mod state_lookup;
 #[path = "../../../../../machine/tests/properties/step.rs"]
 mod step;
+#[path = "../../../../../machine/tests/signed_commands/test_ca.rs"]
+mod test_ca;
 
 use audit::facts::DecisionInputs;
 use audit::verdict_replay::Replayed;
 use audit::{ChainHead, Entry, KeyRing, Kind, Signer, Unsealed, link, seal};
 use machine::command::RegisterKey;
-use machine::{Command, Guard};
+use machine::{Command, Guard, Reply};
 use proptest::collection::vec;
+use proptest::prelude::any;
 use proptest::strategy::{Strategy as _, ValueTree as _};
-use proptest::test_runner::TestRunner;
+use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use super::{ExportChecker, TrustedInputs};
 use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
@@ -106,6 +111,100 @@ fn verdicts_of_random_commands_replay_from_the_export() {
     let (median, max) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
     crate::output::outln!("{all:?}; size of facts: median {median} bytes, maximum {max} bytes");
     assert!(median <= 300 && max <= 2_048);
+}
+
+/// An in-memory cluster whose users sign their commands, so that verification also compares the
+/// amounts that they signed with those in the audit log.
+struct SigningCluster<'a> {
+    authority: &'a test_ca::Authority,
+    rows: generator::Rows,
+    generator: generator::Generator,
+    chain: Vec<Entry>,
+    log_index: usize,
+    now: u64,
+}
+
+impl<'a> SigningCluster<'a> {
+    fn new(authority: &'a test_ca::Authority, guard: usize) -> Self {
+        let mut cluster = Self {
+            authority,
+            rows: generator::Rows::new(),
+            generator: generator::Generator::default(),
+            chain: Vec::new(),
+            log_index: 0,
+            now: 1,
+        };
+        for mut command in generator::Generator::initial_commands(guard) {
+            if let Command::Init(init) = &mut command {
+                init.authorities = Some(authority.trust_store());
+            }
+            cluster.apply(command);
+        }
+        let (node, public) = ("exporter".to_owned(), signer().public());
+        cluster.apply(Command::RegisterKey(RegisterKey { node, public }));
+        cluster
+    }
+
+    fn apply(&mut self, mut command: Command) -> Reply {
+        if let Command::Decide(decide) = &mut command {
+            decide.by.name = decide.by.name.replace("/admin/", "/approver/");
+        }
+        let signed = match machine::signed_command::from_command(&command) {
+            Some(_) => {
+                let user = self.authority.issue(&command.by().unwrap().name);
+                user.sign(command.clone(), "chain", self.now)
+            }
+            None => command.clone(),
+        };
+        let batch = log_batches::batch(self.log_index, self.now, vec![signed]);
+        let mut applied = log_batches::run(&mut self.rows, &self.chain, self.log_index, &batch);
+        self.log_index += 1;
+        self.chain.append(&mut applied.entries);
+        let reply = applied.replies.remove(0);
+        self.generator.learn(&self.rows, &command, &reply);
+        reply
+    }
+}
+
+#[test]
+fn accepted_commands_with_extreme_amounts_give_an_export_that_verifies() {
+    let authority = test_ca::Authority::new();
+    let config = Config {
+        cases: 300,
+        failure_persistence: None,
+        ..Config::default()
+    };
+    let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
+    let steps = vec((extreme_amounts::step_with_amounts(), any::<u64>()), 1..150);
+    let full_accounts = std::cell::Cell::new(0);
+    let check = |(guard, steps): (usize, Vec<(step::Step, u64)>)| {
+        let mut cluster = SigningCluster::new(&authority, guard);
+        for (step, seed) in steps {
+            let SigningCluster {
+                generator,
+                rows,
+                chain,
+                now,
+                ..
+            } = &mut cluster;
+            for mut command in generator.commands(rows, chain, now, &[step]) {
+                extreme_amounts::replace_amounts(&mut command, &cluster.rows, seed);
+                cluster.apply(command);
+            }
+            proptest::prop_assert_eq!(machine::invariants::violations(&cluster.rows), [""; 0]);
+        }
+        full_accounts.set(full_accounts.get() + extreme_amounts::full_accounts(&cluster.rows));
+        let verified = verify_export(&cluster.chain, true);
+        verified
+            .map(drop)
+            .map_err(|error| TestCaseError::fail(error.to_string()))
+    };
+    let mut runner = TestRunner::new_with_rng(config, rng);
+    runner.run(&(0..sample_values::GUARDS, steps), check).unwrap();
+    assert!(
+        full_accounts.get() >= 10,
+        "too few accounts reached the largest amount"
+    );
 }
 
 /// Decodes the facts of an entry, applies `change` to them and stores them again.

@@ -1,0 +1,109 @@
+//! Sends the report that settles a call, even if the future that made the call is dropped.
+//!
+//! An allowed call reserves part of the budget, which is charged if no report arrives. A future can
+//! be dropped at any await point, including while its request is in flight. The report is therefore
+//! owned by a value that sends it from a separate task when it is dropped.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use decision::NanoUsd;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use wire::proto::shackle::v1 as sp;
+use wire::{Code, RpcError};
+
+use crate::client::Client;
+use crate::id_generation::request_id;
+
+/// How long a report is retried while the cluster is unavailable or has not received the call yet.
+const RETRY_PERIOD: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The report for a call that may hold budget. Until [`start`](Self::start) is called, it says that
+/// the tool never started.
+pub(crate) struct OutcomeReport {
+    client: Arc<Client>,
+    /// The report to send, or `None` if it has been sent or discarded.
+    report: Option<sp::PostExecNotification>,
+}
+
+impl OutcomeReport {
+    /// Prepares the report for a request that is about to be sent.
+    pub fn new(client: &Arc<Client>, request: &sp::PreExecRequest) -> Self {
+        let report = sp::PostExecNotification {
+            session_id: request.session_id.clone(),
+            call_request_id: request.request_id.clone(),
+            attempt: request.attempt.clone(),
+            execution: sp::Execution::NotStarted.into(),
+            request_id: request_id(),
+            ..sp::PostExecNotification::default()
+        };
+        Self {
+            client: Arc::clone(client),
+            report: Some(report),
+        }
+    }
+
+    /// Sends nothing, because this attempt is known to hold no budget.
+    pub fn discard(mut self) {
+        self.report = None;
+    }
+
+    /// Records that the tool is starting. If the report is dropped from now on, it says that the
+    /// call failed at an unknown cost.
+    pub fn start(&mut self) {
+        if let Some(report) = &mut self.report {
+            report.set_execution(sp::Execution::Completed);
+            "the tool was canceled".clone_into(&mut report.error_message);
+        }
+    }
+
+    /// Reports the tool's cost or error, and waits until the report has been delivered or has
+    /// failed. Dropping this future does not cancel the delivery.
+    pub async fn finish(mut self, result: Result<Option<NanoUsd>, String>) {
+        if let Some(report) = &mut self.report {
+            report.success = result.is_ok();
+            (report.actual_cost_nanos, report.error_message) = match result {
+                Ok(cost) => (cost.map(NanoUsd::nanos), String::new()),
+                Err(error) => (None, truncate(error)),
+            };
+        }
+        if let Some(delivery) = self.send() {
+            let _ = delivery.await;
+        }
+    }
+
+    fn send(&mut self) -> Option<JoinHandle<()>> {
+        let (client, report) = (Arc::clone(&self.client), self.report.take()?);
+        // Without a runtime, the program is exiting, and the reservation is left to expire.
+        Some(Handle::try_current().ok()?.spawn(deliver(client, report)))
+    }
+}
+
+impl Drop for OutcomeReport {
+    fn drop(&mut self) {
+        self.send();
+    }
+}
+
+async fn deliver(client: Arc<Client>, report: sp::PostExecNotification) {
+    let started = Instant::now();
+    while let Err(status) = client.post_exec(&report).await {
+        // NOT_FOUND means that the report has overtaken its call.
+        let code = RpcError::from_status(&status).code;
+        let may_succeed = matches!(code, Code::NotFound | Code::DaemonUnavailable | Code::RateLimited);
+        if !may_succeed || started.elapsed() >= RETRY_PERIOD {
+            return;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Cuts an error message to the part that the cluster reads, so that it cannot make the report too
+/// large to send.
+fn truncate(mut error: String) -> String {
+    error.truncate(error.floor_char_boundary(wire::agent::report::ERROR_MESSAGE_BYTES_MAX));
+    error
+}
