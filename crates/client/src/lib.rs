@@ -76,7 +76,7 @@ mod watch_streams;
 pub use client::{Client, Registration};
 pub use connection_pool::{Pool, error_detail};
 pub use id_generation::{attempt_token, nonce, request_id};
-pub use session::{Call, GuardedSession, ALREADY_ALLOWED, RunError, ToolOutput, UNAVAILABLE};
+pub use session::{ALREADY_ALLOWED, Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};
 pub use tls::{Credentials, OpenError};
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
 

@@ -239,8 +239,8 @@ impl GuardedSession {
     /// returns its value and cost in a [`ToolOutput`]. If the session is halted while the tool is
     /// running, the tool's future is dropped at its next await point.
     ///
-    /// This future can be dropped at any time. If the tool has not started yet, the call is reported
-    /// as not started, and costs nothing. Otherwise, it is reported as failed.
+    /// This future can be dropped at any time. If the tool has not started yet, the call is
+    /// reported as not started, and costs nothing. Otherwise, it is reported as failed.
     ///
     /// # Errors
     /// Fails if the call was not allowed, if it was aborted, or if the tool failed.
@@ -251,8 +251,8 @@ impl GuardedSession {
         Fut: Future<Output = Result<ToolOutput<T>, E>>,
     {
         let approval_timeout = call.approval_timeout;
-        // The cluster assigns the number and the nonce, so that they are unique even if the session
-        // has been resumed or another process uses it.
+        // The cluster assigns the number and the nonce, so that they are unique even if the
+        // session has been resumed or another process uses it.
         let mut prepared = PreparedCall {
             request: sp::PreExecRequest {
                 session_id: self.session_id.clone(),
@@ -305,11 +305,14 @@ impl GuardedSession {
             match verdict {
                 sp::Verdict::Hitl => report.discard(),
                 sp::Verdict::Allow => {
-                    let message = "Another attempt has already been allowed, so the tool may already have run.";
+                    let message =
+                        "Another attempt has already been allowed, so the tool may already have run.";
                     return Err(deny(report, ALREADY_ALLOWED.to_owned(), message));
                 }
                 // Fail closed if the verdict is missing.
-                sp::Verdict::Deny | sp::Verdict::Unspecified => return Err(deny(report, reason, &response.human_readable_reason)),
+                sp::Verdict::Deny | sp::Verdict::Unspecified => {
+                    return Err(deny(report, reason, &response.human_readable_reason));
+                }
             }
             let Some(timeout) = approval_timeout else {
                 return Err(RunError::Hitl { reason, approval_id });
@@ -350,10 +353,11 @@ impl PreparedCall {
         if decision.status() == sp::ApprovalStatus::Modified
             && let Some(successor) = decision.successor
         {
-            self.params = serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
-                reason: UNAVAILABLE.to_owned(),
-                message: format!("cannot read the parameters that the approver edited: {error}"),
-            })?;
+            self.params =
+                serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
+                    reason: UNAVAILABLE.to_owned(),
+                    message: format!("cannot read the parameters that the approver edited: {error}"),
+                })?;
             self.request.params_json = successor.params_json;
             self.request.secret_params = successor.secret_params;
             self.request.nonce = successor.nonce;

@@ -163,6 +163,8 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.session_key = text("run")
             }),
             ("shared_session", Changed, |message| message.shared_session = true),
+            // A lookup is not a command, so its response is never recorded.
+            ("lookup_only", Unchanged, |message| message.lookup_only = true),
             ("renew_daily", Changed, |message| message.renew_daily = true),
         ],
     );

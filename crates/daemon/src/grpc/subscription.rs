@@ -1,8 +1,8 @@
 //! Delivers state machine events to streaming RPCs.
 //!
 //! Events are only wake-up signals, and a slow subscriber can miss some. A stream therefore also
-//! reads the state again periodically and after any gap, or else ends with an error. It also ends if the node has no leader, because
-//! it could then miss a halt without noticing.
+//! reads the state again periodically and after any gap, or else ends with an error. It also ends
+//! if the node has no leader, because it could then miss a halt without noticing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -148,3 +148,23 @@ async fn litellm_forwards_one_of_many_concurrent_copies_of_an_approved_call() {
     assert_eq!(copies.iter().filter(|forwarded| **forwarded).count(), 1);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_is_not_allowed_again_after_its_session_has_ended() {
+    let (node, _root, key) = start_with_api_key().await;
+    let send = async |session_key: &str, amount: u32| {
+        let body = json!({ "session_key": session_key, "tool": "pay", "params": { "amount": amount } });
+        let (_, response) = post(&node, &key.key, "pay-1", CALLS, &body).await;
+        let end = format!("/v1/sessions/{}/end", response["session"].as_str().unwrap());
+        assert_eq!(post(&node, &key.key, "", &end, &json!({})).await.0, 200);
+        response["reason"].clone()
+    };
+    assert_eq!(send("run", 5).await, "within_thresholds");
+    for _ in 0..2 {
+        assert_eq!(send("run", 5).await, "policy_violation:duplicate_nonce");
+    }
+    // The ID is free for another call, and in another run.
+    assert_eq!(send("run", 6).await, "within_thresholds");
+    assert_eq!(send("other-run", 5).await, "within_thresholds");
+    node.stop().await;
+}

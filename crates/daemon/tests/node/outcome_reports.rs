@@ -168,3 +168,31 @@ async fn third_party_adapters_settle_their_calls() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn report_by_session_key_is_recorded_after_the_session_has_ended() {
+    let (node, root, key) = start_with_api_key().await;
+    allow(&node, &key.key, "one").await;
+    let session = allow(&node, &key.key, "two").await;
+    post(
+        &node,
+        &key.key,
+        "",
+        &format!("/v1/sessions/{session}/end"),
+        &json!({}),
+    )
+    .await;
+    let report = async |call: &str| {
+        let body = json!({ "session_key": "run", "call": call, "ok": true, "cost": "1.00" });
+        let (status, response) = post(&node, &key.key, "", OUTCOME, &body).await;
+        assert_eq!(status, 200, "{response}");
+        response["session"].clone()
+    };
+    assert_eq!(report("one").await, session, "a report must not open a session");
+    assert_eq!(spent_and_held(&root).await, (101 * CENT, 0));
+    // The run continues in a new session before the second report arrives.
+    assert_ne!(allow(&node, &key.key, "three").await, session);
+    report("two").await;
+    assert_eq!(spent_and_held(&root).await, (200 * CENT, CENT));
+    node.stop().await;
+}

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use client::{Call, Client, Credentials, GuardedSession, ALREADY_ALLOWED, Registration, ToolOutput};
+use client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
 use decision::NanoUsd;
 use serde_json::{Value, json};
 use tonic::transport::Channel;

@@ -106,15 +106,15 @@ pub async fn hook(
 ) -> Result<Json<Value>, Problem> {
     let event: Event = parse(&body)?;
     if let Some(mut report) = report(&event) {
-        let run = sessions::Run {
-            session_key: event.session_id,
-            framework: FRAMEWORK.to_owned(),
-            ..sessions::Run::default()
+        let reported = async {
+            report.session_id = sessions::find(&client, String::new(), event.session_id).await?;
+            client.call(report).await
         };
-        report.session_id = sessions::find_or_open(&client, run).await?;
-        return match client.call(report).await {
-            // A failed precondition means that the call started before the hook was installed.
-            Err(failure) if failure.code != Code::FailedPrecondition => Err(failure.into()),
+        return match reported.await {
+            // These two codes mean that the call started before the hook was installed.
+            Err(failure) if !matches!(failure.code, Code::FailedPrecondition | Code::SessionNotFound) => {
+                Err(failure.into())
+            }
             _ => Ok(Json(json!({}))),
         };
     }

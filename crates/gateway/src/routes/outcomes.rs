@@ -20,7 +20,7 @@ use wire::proto::shackle::v1 as proto;
 use crate::extract::json::{LenientBody, lossy_string};
 use crate::json_types::{Count, Price};
 use crate::problem_details::{Problem, ProblemDetails};
-use crate::routes::sessions::{self, Run};
+use crate::routes::sessions;
 use crate::rpc_client::CallerClient;
 
 /// The maximum number of unknown fields that a response names.
@@ -42,8 +42,8 @@ const RENAMED_FIELDS: [(&str, &str); 4] = [
 pub struct Outcome {
     /// How far the tool ran: `completed` (the default), `not_started`, or `paused` if it suspended
     /// itself and will be called again. A call that was not completed is charged only its `cost`,
-    /// unless the guard sets `settle_at_least_hold` or its ticket was redeemed. It is not a success,
-    /// a failure or a repeat.
+    /// unless the guard sets `settle_at_least_hold` or its ticket was redeemed. It is not a
+    /// success, a failure or a repeat.
     execution: Option<String>,
     /// The `attempt` of the call. If another attempt received the `ALLOW`, the report changes
     /// nothing.
@@ -97,7 +97,7 @@ pub struct OutcomeResponse {
 
 /// Report the outcome of a call
 ///
-/// Settles an allowed call in the session that `session_key` identifies.
+/// Settles an allowed call in the run that `session_key` identifies, even if its session has ended.
 #[utoipa::path(
     post, path = "/v1/calls/outcome", request_body = Outcome,
     params(("Idempotency-Key" = Option<String>, Header, description = "Required for a partial outcome.")),
@@ -111,12 +111,8 @@ pub async fn report_outcome(
     let Some(call) = outcome.call.take().filter(|call| !call.is_empty()) else {
         return Err(ValidationError::new("call", "must be the request_id of the call").into());
     };
-    let run = Run {
-        session_key: outcome.session_key.take().unwrap_or_default(),
-        agent: outcome.agent.take().unwrap_or_default(),
-        ..Run::default()
-    };
-    let session = sessions::find_or_open(&client, run).await?;
+    let agent = outcome.agent.take().unwrap_or_default();
+    let session = sessions::find(&client, agent, outcome.session_key.take().unwrap_or_default()).await?;
     settle(&client, session, call, outcome, warnings).await
 }
 

@@ -104,6 +104,23 @@ pub async fn find_or_open(client: &CallerClient, run: Run) -> Result<String, Rpc
     register(client, run, String::new()).await
 }
 
+/// Finds the latest session for `session_key`, in order to report the outcome of a call. This
+/// never opens a session, so it also works after the session has ended and while new sessions are
+/// refused.
+pub async fn find(client: &CallerClient, agent: String, session_key: String) -> Result<String, RpcError> {
+    if session_key.is_empty() {
+        let message = "is required: send the session_key that the call was made with";
+        return Err(ValidationError::new("session_key", message).into());
+    }
+    let lookup = proto::RegisterRequest {
+        agent_id: agent,
+        session_key,
+        lookup_only: true,
+        ..proto::RegisterRequest::default()
+    };
+    Ok(client.call(lookup).await?.session_id)
+}
+
 async fn register(client: &CallerClient, run: Run, request_id: String) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,

@@ -35,7 +35,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
-use crate::step::dedup::{close_call, find_call_by_request};
+use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::{labels, meters};
 
@@ -45,8 +45,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
     if report.partial && report.request.is_none() {
         return Err(InvalidError::PartialWithoutRequestId.into());
     }
-    let requester = Requester::Session(report.session.clone());
+    let session = session_of_call(ctx, report, session)?;
+    let requester = Requester::Session(session.id.clone());
     let (mut report, mut warnings) = (report.clone(), Vec::new());
+    report.session.clone_from(&session.id);
     // A final report does not depend on its request ID, because a call is settled only once.
     if !report.partial && has_reused_request_id(ctx, &requester, &report)? {
         report.request = None;
@@ -69,6 +71,25 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
         settled.warnings.append(&mut warnings);
         Ok(Reply::Settled(settled))
     })
+}
+
+/// Returns the session in which the report's call was allowed. An agent that knows only its session
+/// key reports to the run's latest session, which may have replaced that session.
+fn session_of_call(
+    ctx: &ApplyContext<'_>,
+    report: &PostExec,
+    named: Record<Session>,
+) -> ApplyResult<Record<Session>> {
+    let Some(request) = report.call.as_ref().filter(|_| named.predecessors.is_some()) else {
+        return Ok(named);
+    };
+    if find_call_by_request(ctx, &named.id, request)?.is_some_and(|call| call.phase.was_allowed()) {
+        return Ok(named);
+    }
+    match find_allowed_in_predecessors(ctx, &named, request)? {
+        Some(call) => ctx.session(&call.id.0),
+        None => Ok(named),
+    }
 }
 
 /// Returns whether the report's request ID belongs to a different request.

@@ -45,7 +45,7 @@ use crate::step::counters_and_breaker::{
 };
 use crate::step::dedup::{
     CallLookup, check_call_number, forget_request, look_up_call, move_window, nonces, store_call,
-    with_number_and_nonce,
+    was_allowed_in_predecessor, with_number_and_nonce,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
 use crate::step::retry::answer_retry;
@@ -83,7 +83,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         same_number_call.as_ref(),
         path.effective(),
     )?;
-    let nonces = nonces(ctx, &call.session, call.nonce)?;
+    let mut nonces = nonces(ctx, &call.session, call.nonce)?;
+    // Treating the nonce as used makes `decide` deny the call. A denial does not save the nonces.
+    if was_allowed_in_predecessor(ctx, &session, call)? {
+        nonces.add(call.nonce);
+    }
     // Four random bytes form the number that decides a probabilistic denial.
     let [a, b, c, d, ..] = ctx.random();
     let mut facts = CallFacts {

@@ -8,9 +8,45 @@ use std::ops::ControlFlow;
 use decision::SessionId;
 
 use super::{List, Listed, Page, SessionView, build_view, scan};
+use crate::command::Register;
+use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
+use crate::row::reply::{CommitPosition, Registered};
 use crate::row::{Fault, Key, Read as _, Row, Rows, Run, Session};
 use crate::scope::{RunId, Scope};
+
+/// Returns the latest session of the run that a registration names, even if it is stale or has
+/// ended. Returns `None` if the run has no session whose rows are still retained.
+pub fn latest_session<R: Rows>(
+    rows: &R,
+    register: &Register,
+    log_index: u64,
+) -> Result<Option<Registered>, Fault> {
+    let (Some(cluster), Some(key)) = (rows.cluster()?, register.session_key.clone()) else {
+        return Ok(None);
+    };
+    let run = RunId {
+        organization: register.organization.clone(),
+        agent: register.agent.clone(),
+        key,
+    };
+    let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
+        return Ok(None);
+    };
+    let Some(session) = rows.session(&id)? else {
+        return Ok(None);
+    };
+    Ok(Some(Registered {
+        guard: GuardPath::for_session(rows, &session)?.effective().clone(),
+        session: id,
+        position: CommitPosition {
+            log_index,
+            sequence: 0,
+            halt_epoch: cluster.halt_epoch,
+            time: cluster.now,
+        },
+    }))
+}
 
 /// Lists the stopped runs of an organization or agent, or all that the caller may access. If
 /// `labeled` is set, idle runs with labels are included.

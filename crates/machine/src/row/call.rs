@@ -84,3 +84,10 @@ decision::stored! {
         6 DeniedRetryable,
     }
 }
+
+impl Phase {
+    /// Returns whether the call received an ALLOW, so that its tool may have run.
+    pub const fn was_allowed(self) -> bool {
+        matches!(self, Self::Allowed | Self::Settled { .. } | Self::Expired(_))
+    }
+}

@@ -45,6 +45,9 @@ pub const WINDOW_TOOLS_MAX: usize = 256;
 /// The number of consecutive paused or unstarted calls that do not count as repeats. Further ones
 /// do count, so that an agent cannot hide a loop by reporting every call as paused.
 pub const INCOMPLETE_CALLS_MAX: u32 = 100;
+/// The number of earlier sessions of a run in which a call's request ID is looked up. Each of them
+/// costs one read per call.
+pub const PREDECESSORS_MAX: usize = 4;
 
 decision::stored! {
     /// A session, which is one run of an agent or, if it has a session key, a part of one.
@@ -117,6 +120,9 @@ decision::stored! {
         /// Whether an operator terminated the session, so that its key opens no new session until
         /// this one is deleted.
         32 blocks_key: bool,
+        /// The latest sessions of the same run that still existed when this one was opened, newest
+        /// first. Their calls are not allowed again, and can be reported through this session.
+        33 predecessors: Option<Vec<SessionId>>,
     }
 
     /// What permitted a session to represent many runs, which disables loop detection for it.
@@ -159,6 +165,7 @@ impl Session {
             tickets_void_to: 0,
             paused_by_cluster_operator: None,
             incomplete_calls: 0,
+            predecessors: None,
             blocks_key: false,
             key: None,
             rejected: None,

@@ -138,6 +138,41 @@ pub(crate) fn find_call_by_request(
     }
 }
 
+/// Returns the call that was allowed under this request ID in an earlier session of the same run.
+pub(crate) fn find_allowed_in_predecessors(
+    ctx: &ApplyContext<'_>,
+    session: &Session,
+    request: &RequestId,
+) -> Result<Option<Record<Call>>, Fault> {
+    for id in session.predecessors.iter().flatten() {
+        let call = find_call_by_request(ctx, id, request)?.filter(|call| call.phase.was_allowed());
+        if call.is_some() {
+            return Ok(call);
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether an earlier session of the same run allowed this call. A restarted agent would
+/// otherwise run it again if its session had ended in between.
+///
+/// This applies only to a call that its request ID alone identifies. A nonce that the caller chose
+/// has a meaning only within its session.
+pub(crate) fn was_allowed_in_predecessor(
+    ctx: &ApplyContext<'_>,
+    session: &Session,
+    call: &PreExec,
+) -> Result<bool, Fault> {
+    let Some(request) = call.request.as_ref().filter(|_| session.predecessors.is_some()) else {
+        return Ok(false);
+    };
+    if call.nonce != derive_nonce(&request.id) {
+        return Ok(false);
+    }
+    let earlier = find_allowed_in_predecessors(ctx, session, &request.id)?;
+    Ok(earlier.is_some_and(|earlier| earlier.tool == call.tool && earlier.digest == call.digest))
+}
+
 /// Checks that a call number is within the window. Numbers must be unique but can arrive in any
 /// order, and the window bounds how many are stored.
 pub(crate) fn check_call_number(session: &Session, number: u64) -> Result<(), InvalidError> {

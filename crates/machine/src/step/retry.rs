@@ -4,8 +4,8 @@
 //! kill switch has been engaged. The retry is therefore decided again, but only on the facts that
 //! can invalidate a verdict, such as halts and the session's status. An ALLOW is also invalid if an
 //! account has been suspended or overdrawn, or if the guards have changed and now stop the call.
-//! The limits that the call itself has counted toward are not checked again. Throughout this module,
-//! `earlier` is the call's stored row.
+//! The limits that the call itself has counted toward are not checked again. Throughout this
+//! module, `earlier` is the call's stored row.
 //!
 //! HITL is the verdict that requires human approval. A halt is an engaged kill switch. A nonce is a
 //! number that only one allowed call of a session can use, which prevents replays.

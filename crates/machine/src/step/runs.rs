@@ -12,6 +12,7 @@ use decision::{AgentId, OrganizationId, SessionId};
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::principal::Principal;
 use crate::refusal::{AccessError, Refusal};
+use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, Timer};
 use crate::scope::{RunId, Scope};
 
@@ -116,6 +117,17 @@ pub(crate) fn enter(
     session.trip.clone_from(&run.trip);
     session.labels = run.labels.take();
     let previous = run.session.clone();
+    let mut predecessors = Vec::new();
+    for id in previous
+        .iter()
+        .chain(run.earlier_sessions.iter().rev())
+        .take(PREDECESSORS_MAX)
+    {
+        if ctx.rows.session(id)?.is_some() {
+            predecessors.push(id.clone());
+        }
+    }
+    session.predecessors = Some(predecessors).filter(|ids| !ids.is_empty());
     run.advance(session.id.clone());
     (run.is_open, run.changed_at) = (true, ctx.now());
     save(ctx, run)?;

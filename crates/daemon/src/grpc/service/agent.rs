@@ -39,7 +39,9 @@ pub async fn register(
 ) -> Result<proto::RegisterResponse, RpcError> {
     // A node whose emergency stop is engaged opens no sessions and allows no calls. The other
     // handlers in this file still work, so that agents can report outcomes and end sessions.
-    state.emergency.check()?;
+    if !message.lookup_only {
+        state.emergency.check()?;
+    }
     let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
         let (organization, agent) = (&register.organization, &register.agent);
@@ -49,8 +51,9 @@ pub async fn register(
         );
         return Err(state.admission.deny(ctx, "agent", reason));
     }
-    let registered = match find_existing(state, ctx, &register).await? {
+    let registered = match find_existing(state, ctx, &register, message.lookup_only).await? {
         Some(registered) => registered,
+        None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
         None => {
             state.limits.check_registration(ctx)?;
             state.propose(ctx, register).await?
@@ -66,13 +69,17 @@ async fn find_existing(
     state: &ServerState,
     ctx: &RequestContext,
     register: &Register,
+    include_ended: bool,
 ) -> Result<Option<Registered>, RpcError> {
     if register.session_key.is_none() {
         return Ok(None);
     }
     // This lookup does not go through `propose`, so apply the identity's rate limit here.
     state.limits.check_identity(ctx)?;
-    let find = |view: &StateView<'_>| query::find_by_session_key(view, register, log_index(view));
+    let find = |view: &StateView<'_>| match include_ended {
+        true => query::latest_session(view, register, log_index(view)),
+        false => query::find_by_session_key(view, register, log_index(view)),
+    };
     state.cluster.read(ctx, find).await
 }
 
