@@ -173,7 +173,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         session_id: text("ses_1"),
         call_number: 1,
         tool_name: text("read"),
-        params_json: b"{}".to_vec(),
+        params_json: br#"{"k":0}"#.to_vec(),
         nonce: 1,
         request_id: text("r"),
         ..Default::default()
@@ -213,7 +213,10 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.params_json = b"[2]".to_vec()
             }),
             ("params_json", Unchanged, |message| {
-                message.params_json = b" { } ".to_vec()
+                message.params_json = br#" { "k": 0 } "#.to_vec()
+            }),
+            ("secret_params", Unchanged, |message| {
+                message.secret_params = vec![text("/k")]
             }),
             ("estimated_cost_nanos", Changed, |message| {
                 message.estimated_cost_nanos = Some(0)
