@@ -18,7 +18,7 @@ use crate::rpc_client::RpcClient;
 #[derive(utoipa::OpenApi)]
 #[openapi(info(
     title = "Haltgate",
-    description = "Decides whether an AI agent may run a tool call. Run the tool only if the response has status 200 and the verdict ALLOW.",
+    description = "Decides whether an AI agent may run a tool call. Run the tool only if the response has status 200 and the verdict ALLOW, and is not replayed.",
     license(name = "Apache-2.0", identifier = "Apache-2.0")
 ))]
 struct ApiDoc;
@@ -27,10 +27,11 @@ struct ApiDoc;
 const NAME: &str = "[A-Za-z0-9_-][A-Za-z0-9._-]{0,63}";
 /// The patterns of string fields and parameters, by name. The server also accepts non-ASCII tool
 /// names (docs/internals/specification.md, section 18).
-const PATTERNS: [(&str, &str); 12] = [
+const PATTERNS: [(&str, &str); 13] = [
     ("Idempotency-Key", "[!-~]{1,64}"),
     ("agent", NAME),
     ("approval", NAME),
+    ("attempt", "[!-~]{1,64}"),
     ("call", "[!-~]{1,64}"),
     ("framework", "[ -~]{1,256}"),
     ("guard", NAME),
@@ -144,9 +145,10 @@ impl BodyVariant {
         if let Some(properties) = body["properties"].as_object_mut() {
             properties.retain(|name, _| !self.removed_fields.contains(&name.as_str()));
         }
-        if let Some(required) = body["required"].as_array_mut() {
-            required.extend(self.required.iter().map(|name| json!(name)));
-        }
+        // A body whose own fields are all optional has no list yet.
+        let mut required = body["required"].as_array().cloned().unwrap_or_default();
+        required.extend(self.required.iter().map(|name| json!(name)));
+        body["required"] = json!(required);
         body
     }
 }

@@ -71,9 +71,11 @@ pub struct Outcome {
     /// Whether this is a partial outcome that further reports will follow.
     partial: Option<bool>,
     /// The `session_key` that the call was made with.
+    #[schema(nullable = false)]
     session_key: Option<String>,
     agent: Option<String>,
     /// The `request_id` of the call.
+    #[schema(nullable = false)]
     call: Option<String>,
 }
 
