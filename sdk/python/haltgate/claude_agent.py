@@ -142,9 +142,10 @@ _calls: ContextVar[dict[tuple[str | None, str | None], _Call]] = ContextVar("hal
 _CALLS_ATTRIBUTE = "_haltgate_calls"
 
 
-async def _handle_request(handle: Callable[..., Any], query: Query, /, *args: Any) -> Any:
+async def _start(start: Callable[..., Any], query: Query) -> Any:
+    """Sets `_calls` for the task that reads from Claude Code, and for the hooks that it runs."""
     with assigned(_calls, vars(query).setdefault(_CALLS_ATTRIBUTE, {})):
-        return await handle(query, *args)
+        return await start(query)
 
 
 async def _close(close: Callable[..., Any], query: Query) -> Any:
@@ -161,7 +162,7 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
                 call.execution.finish()
 
 
-intercept(Query, "_handle_control_request", _handle_request)
+intercept(Query, "start", _start)
 intercept(Query, "close", _close)
 
 

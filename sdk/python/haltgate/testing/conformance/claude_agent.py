@@ -52,6 +52,8 @@ async def run_async(scenario: Scenario) -> None:
             allowed_tools=[] if scenario.on_question else [f"mcp__{server}"],
             setting_sources=[],
             cwd=home,
+            # Claude Code logs every injected fault, which would clutter the output.
+            stderr=lambda line: None,
             env=environment(home, url),
         )
         if scenario.tampered_amount:
