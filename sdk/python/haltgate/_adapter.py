@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import re
 import sys
 import threading
 import time
@@ -23,6 +22,7 @@ from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
@@ -46,6 +46,8 @@ _MAX_EDITS = 4
 # The number of pending or paused calls that a session remembers. A forgotten call still fails
 # closed: it needs a new approval.
 _MAX_REMEMBERED_CALLS = 1_000
+# The cluster rejects longer names of subagents.
+_MAX_SUBAGENT_LENGTH = 256
 
 
 @dataclass(frozen=True)
@@ -233,10 +235,10 @@ class Authorizer:
         names, parent = [origin.subagent], _running.get()
         if parent and parent._has_started and parent._call._session is self._session:
             names.append(parent._call.id)
-        name = "/".join(filter(None, names))
-        if re.fullmatch(r"[!-~]{0,64}", name):
-            return name or None
-        return hashlib.sha256(name.encode(errors="replace")).hexdigest()
+        name = quote("/".join(filter(None, names)), errors="replace")
+        if len(name) > _MAX_SUBAGENT_LENGTH:
+            return hashlib.sha256(name.encode()).hexdigest()
+        return name or None
 
 
 class Execution:

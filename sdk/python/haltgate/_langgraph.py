@@ -25,7 +25,9 @@ import dataclasses
 import json
 import threading
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from langgraph._internal._constants import (
@@ -45,9 +47,13 @@ from langgraph.errors import GraphInterrupt
 from langgraph.prebuilt.tool_node import ToolCallRequest
 from langgraph.types import Interrupt
 
+from haltgate._outbox import log
+
 # The key that marks a saved call. Its value is the ID of the task that the call belongs to.
 _TASK_KEY = "haltgate_task"
 _COUNTERS = ("interrupt_counter", "subgraph_counter")
+# Identifies the async call that is running in this context. A tool can run a `ToolNode` itself.
+_enclosing_call: ContextVar[object] = ContextVar("haltgate_enclosing_call", default=None)
 
 
 class _Task:
@@ -59,8 +65,8 @@ class _Task:
         """The calls that earlier attempts saved, by `ToolStep.key`, once they are loaded."""
         self.interrupts: list[Any] = []
         """The interrupts that ended the previous attempt, as `_describe` returns them."""
-        self.running: set[asyncio.Future[None]] = set()
-        """A future for each async call, which completes when the call ends or pauses."""
+        self.running: dict[asyncio.Future[None], object] = {}
+        """A future for each running async call, and the future of the call that contains it."""
 
 
 class ToolStep:
@@ -127,23 +133,28 @@ class ToolStep:
                 saver.put_writes(self._checkpoint, self._interrupted_writes(error), self.key)
             raise
         if saver and self._must_save:
-            saver.put_writes(self._checkpoint, self._writes(outcome), self.key)
+            with _logging_errors():
+                saver.put_writes(self._checkpoint, self._writes(outcome), self.key)
         return outcome["result"]
 
     async def arun(self, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Works like `run`. An interrupt takes effect after the task's other calls have ended."""
+        running, parent = self._task.running, _enclosing_call.get()
         ended = asyncio.get_running_loop().create_future()
-        self._task.running.add(ended)
+        running[ended], token = parent, _enclosing_call.set(ended)
         try:
             try:
                 return await self._arun(handler)
             finally:
+                _enclosing_call.reset(token)
+                del running[ended]
                 ended.set_result(None)
         except Exception:
             # `ToolNode` does not wait for its other calls after an exception. They would still be
             # running when the task runs again, and would then run twice.
             await asyncio.sleep(0)
-            await asyncio.wait(self._task.running)
+            if siblings := [call for call in list(running) if running.get(call) is parent]:
+                await asyncio.wait(siblings)
             raise
 
     async def _arun(self, handler: Callable[[], Awaitable[Any]]) -> Any:
@@ -162,7 +173,8 @@ class ToolStep:
                 await saver.aput_writes(self._checkpoint, self._interrupted_writes(error), self.key)
             raise
         if saver and self._must_save:
-            await saver.aput_writes(self._checkpoint, self._writes(outcome), self.key)
+            with _logging_errors():
+                await saver.aput_writes(self._checkpoint, self._writes(outcome), self.key)
         return outcome["result"]
 
     def suspension(self, value: Any) -> GraphInterrupt:
@@ -253,6 +265,15 @@ class ToolStep:
         record = {_TASK_KEY: self._task_id, **self._numbers, "interrupt_counter": answered}
         # Checkpointers replace an earlier write only in a few channels, of which this is one.
         return [(RESUME, {**record, **outcome})]
+
+
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    """Keeps a failure to save a result from making a tool that has succeeded look failed."""
+    try:
+        yield
+    except Exception:  # noqa: BLE001 (a checkpointer or its serializer can raise anything)
+        log.exception("cannot save a tool's result; a resumed graph will authorize the call again")
 
 
 def _describe(interrupts: Any) -> list[Any]:

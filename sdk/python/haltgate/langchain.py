@@ -18,7 +18,7 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
 from langgraph.errors import GraphBubbleUp, ParentCommand
-from langgraph.prebuilt.tool_node import _get_all_injected_args
+from langgraph.prebuilt.tool_node import _get_all_injected_args, is_invalid_resume
 from langgraph.types import Command
 from pydantic import PrivateAttr
 
@@ -284,6 +284,11 @@ def _recording_pauses(execution: Execution) -> Iterator[None]:
         raise
     except GraphBubbleUp:
         execution.paused()
+        raise
+    except Exception as error:
+        if is_invalid_resume(error):
+            # The answer does not match the question's schema, so the question is still open.
+            execution.paused()
         raise
 
 

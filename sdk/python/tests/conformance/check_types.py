@@ -24,6 +24,7 @@ files = [
     file
     for name in (*COMMON, f"**/{adapter.replace('-', '_')}.py")
     for file in SDK.glob(f"haltgate/{name}")
+    if file.name != "_langgraph.py" or adapter == "langchain"
 ]
 readmes = (SDK / "README.md").read_text() + (SDK / "../../README.md").read_text()
 with tempfile.TemporaryDirectory() as directory:

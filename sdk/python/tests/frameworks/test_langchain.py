@@ -12,7 +12,7 @@ pytest.importorskip("langchain")
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain.tools import InjectedState, InjectedToolCallId, ToolRuntime
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
 from langchain_core.tracers.context import collect_runs
 from langgraph.checkpoint.memory import InMemorySaver
@@ -391,3 +391,55 @@ def test_replaying_a_checkpoint_needs_a_new_approval(session: Any, cluster: Any)
     checkpoint = graph.get_state(THREAD).config
     assert graph.invoke(Command(resume="yes"), THREAD)["messages"][2].text == "paid: yes"
     assert graph.invoke(None, checkpoint)["__interrupt__"][0].value["type"] == "tool_approval"
+
+
+def test_invalid_answer_does_not_use_up_the_approval(session: Any, cluster: Any) -> None:
+    def gated(amount: int) -> str:
+        """Asks for a number."""
+        return f"paid: {interrupt('How much?', response_schema=int)}"
+
+    graph = build("create_agent", session, [gated], [("gated", 5)])
+    (pending,) = graph.invoke(START, THREAD)["__interrupt__"]
+    cluster.decide(pending.value["approval"], "approved")
+    graph.invoke(Command(resume=True), THREAD)
+    with pytest.raises(ValueError, match="valid integer"):
+        graph.invoke(Command(resume="many"), THREAD)
+    assert graph.invoke(Command(resume=3), THREAD)["messages"][2].text == "paid: 3"
+
+
+def test_saved_command_is_applied_after_the_resumption(session: Any, cluster: Any) -> None:
+    sent = []
+
+    def mail(amount: int, runtime: ToolRuntime) -> Any:
+        """Sends mail."""
+        sent.append(amount)
+        return Command(
+            update={"messages": [ToolMessage("sent", tool_call_id=runtime.tool_call_id)]}
+        )
+
+    tools = [mail, *Scenario(session, []).tools.functions(is_async=False)]
+    graph = build("ToolNode", session, tools, [("mail", 1), ("gated", 5)])
+    (pending,) = graph.invoke(START, THREAD)["__interrupt__"]
+    cluster.decide(pending.value["approval"], "approved")
+    messages = graph.invoke(Command(resume=True), THREAD)["messages"]
+    assert (sent, [message.text for message in messages[2:]]) == ([1], ["sent", "paid 5"])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_subagent_can_wait_for_approval(kind: str, session: Any, cluster: Any) -> None:
+    scenario = Scenario(session, [("gated", 5), ("free", 1)])
+    subagent = create_agent(
+        **model_kwargs(scenario),
+        tools=scenario.tools.functions(is_async=False),
+        middleware=[HaltgateMiddleware(session, suspend=True)],
+    )
+
+    def delegate(amount: int) -> str:
+        """Starts a subagent."""
+        return str(subagent.invoke(START)["messages"][-1].text)
+
+    graph = build(kind, session, [delegate], [("delegate", 1)])
+    (pending,) = graph.invoke(START, THREAD)["__interrupt__"]
+    cluster.decide(pending.value["approval"], "approved")
+    assert graph.invoke(Command(resume=True), THREAD)["messages"][2].text == "done"
+    assert scenario.tools.runs == [("free", 1), ("gated", 5)]

@@ -399,7 +399,9 @@ def test_denied_call_is_not_delivered_in_any_format(
 ) -> None:
     run = f"formats {route} {variant} {stream}"
     _, body = proxy.complete(f"+{variant} denied read", run, stream, route=route)
-    assert MARK not in body and re.search("Haltgate|Access forbidden|closed the responses stream", body), body
+    assert MARK not in body and re.search(
+        "Haltgate|Access forbidden|closed the responses stream", body
+    ), body
 
 
 @with_and_without_streaming

@@ -89,7 +89,8 @@ def build_tools(scenario: Scenario, is_async: bool) -> list[BaseTool]:
     metadata = {"mcp": {"server": {"name": scenario.namespace}}} if scenario.namespace else None
     return [
         StructuredTool.from_function(
-            *((None, function) if is_async else (function, None)),
+            func=None if is_async else function,
+            coroutine=function if is_async else None,
             description="Pays an amount.",
             args_schema=scenario.tools.schemas.get(function.__name__),
             metadata=metadata,
@@ -105,7 +106,7 @@ def build_agent(scenario: Scenario, is_async: bool, checkpointer: Any) -> Any:
     model, tools = model_kwargs(scenario)["model"], build_tools(scenario, is_async)
     if scenario.variant != "ToolNode":
         return create_agent(model, tools, middleware=[guard, *others], checkpointer=checkpointer)
-    graph = StateGraph(MessagesState)
+    graph: Any = StateGraph(MessagesState)
     graph.add_node("model", lambda state: {"messages": [model.invoke(state["messages"])]})
     node = ToolNode(
         tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call
