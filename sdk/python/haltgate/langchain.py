@@ -17,8 +17,8 @@ from langchain.agents.middleware.types import ToolCallRequest
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
-from langgraph.errors import GraphBubbleUp, ParentCommand
-from langgraph.prebuilt.tool_node import _get_all_injected_args, is_invalid_resume
+from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
+from langgraph.prebuilt.tool_node import _get_all_injected_args
 from langgraph.types import Command
 from pydantic import PrivateAttr
 
