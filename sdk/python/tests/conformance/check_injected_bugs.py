@@ -7,6 +7,7 @@ corresponding check to fail.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import io
 import sys
 from collections.abc import Iterator
@@ -122,7 +123,11 @@ def suite_output(bug: Any, check: str) -> str:
     return out.getvalue()
 
 
+driver = importlib.import_module(f"haltgate.testing.conformance.{sys.argv[1].replace('-', '_')}")
 for bug, check, message in BUGS:
+    # In some frameworks, a namespace is already a part of the tool's name.
+    if bug is ignores_namespaces and "namespace" in driver.UNSUPPORTED:
+        continue
     output = suite_output(bug, check)
     if f"skipped {check}" in output:
         continue
