@@ -8,7 +8,6 @@ here only need to make the framework change an argument.
 
 import uuid
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -296,10 +295,7 @@ def cancel_during_request(target: Target, is_allowed_first: bool) -> None:
         def around_verdict(send: Callable[[], Response]) -> Response:
             response = send() if is_allowed_first else None
             trial.cancel_and_wait()
-            # A canceled call sends nothing more. Another thread stands in for the network, in which
-            # the request is still in flight.
-            with ThreadPoolExecutor(1) as network:
-                return response or network.submit(send).result()
+            return response or send()
 
         trial.client.around_verdict = around_verdict
         trial.run(("free", 5))

@@ -80,7 +80,10 @@ class RecordingClient(Haltgate):
         if self.fault:
             return self.fault(attempt)
         if self.around_verdict:
-            return self.around_verdict(lambda: self._request_verdict(attempt, body))
+            # The request counts as sent. The copy is in flight, where a cancellation cannot stop it.
+            in_flight = copy.deepcopy(attempt)
+            attempt.request.send_count += 1
+            return self.around_verdict(lambda: self._request_verdict(in_flight, body))
         return self._request_verdict(attempt, body)
 
     def _request_verdict(self, attempt: Attempt, body: dict[str, Any]) -> Response:
