@@ -20,15 +20,9 @@ const FILES: [&str; 5] = [
 ];
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
-const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
-    (
-        "GuardConfig",
-        MissingKeys::DefaultFrom("crate::guard_config::default_config"),
-    ),
-    (
-        "Breakers",
-        MissingKeys::DefaultFrom("crate::guard_config::default_breakers"),
-    ),
+const GUARD_MESSAGES: [(&str, MissingKeys); 16] = [
+    ("GuardConfig", MissingKeys::Zero),
+    ("Breakers", MissingKeys::Zero),
     ("ToolPrice", MissingKeys::Rejected),
     ("ModelPrice", MissingKeys::Rejected),
     ("TokenPrice", MissingKeys::Rejected),
@@ -41,17 +35,16 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 15] = [
     ("ToolFact", MissingKeys::Zero),
     ("Inspect", MissingKeys::Zero),
     ("DecisionType", MissingKeys::Zero),
-    // In a guard file, this message is a plain list and not a table that contains one.
+    // In a guard file, these messages are plain lists and not tables that contain one.
     ("ToolList", MissingKeys::Transparent),
+    ("RuleList", MissingKeys::Transparent),
 ];
 
 /// The handling of keys that a guard file omits.
 enum MissingKeys {
-    /// They take their values from the message that this function returns.
-    DefaultFrom(&'static str),
     /// They are an error, unless the field is optional.
     Rejected,
-    /// They take protobuf's zero values.
+    /// They are absent if the field is optional, and otherwise take protobuf's zero values.
     Zero,
     /// The message has no keys, because it is serialized as its only field.
     Transparent,
@@ -72,10 +65,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     for (name, missing_keys) in GUARD_MESSAGES {
         let options = match missing_keys {
-            MissingKeys::DefaultFrom(function) => format!("default = \"{function}\", deny_unknown_fields"),
-            MissingKeys::Rejected => "deny_unknown_fields".to_owned(),
-            MissingKeys::Zero => "default, deny_unknown_fields".to_owned(),
-            MissingKeys::Transparent => "transparent".to_owned(),
+            MissingKeys::Rejected => "deny_unknown_fields",
+            MissingKeys::Zero => "default, deny_unknown_fields",
+            MissingKeys::Transparent => "transparent",
         };
         let derived = format!("#[derive(serde::Serialize, serde::Deserialize)]\n#[serde({options})]");
         let path = format!("shackle.v1.{name}");
@@ -92,24 +84,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Returns the serde attribute for a field. Enums are serialized by name. An empty value is skipped
-/// unless it is required or should be visible to readers of the file.
+/// unless it is required.
 fn attribute(field: &FieldDescriptor, missing_keys: &MissingKeys) -> Option<String> {
     if let Kind::Enum(enum_type) = field.kind() {
         let enum_type = snake_case(enum_type.name());
-        return Some(format!(
-            "#[serde(with = \"crate::guard_config::enum_serde::{enum_type}\")]"
-        ));
+        let module = format!("crate::guard_config::enum_serde::{enum_type}");
+        return Some(match field.supports_presence() {
+            true => {
+                format!("#[serde(with = \"{module}::optional\", skip_serializing_if = \"Option::is_none\")]")
+            }
+            false => format!("#[serde(with = \"{module}\")]"),
+        });
     }
     let skip_if_empty = match missing_keys {
         MissingKeys::Zero => true,
-        // Numbers and booleans are always written, even if they disable a limit. The version is an
-        // exception, because the cluster assigns it.
-        MissingKeys::DefaultFrom(_) => {
-            field.is_list()
-                || field.supports_presence()
-                || field.kind() == Kind::String
-                || field.name() == "version"
-        }
         MissingKeys::Rejected => field.field_descriptor_proto().proto3_optional(),
         MissingKeys::Transparent => false,
     };

@@ -45,6 +45,7 @@ const LAYERS: &[&str] = &[
     "signed_command::verify",
     "signed_command",
     "row_overlay",
+    "guard::inheritance",
     "guard::applicable_guards",
     "guard::ancestors",
     "guard::evaluate",

@@ -34,8 +34,8 @@ fn cluster_with_guard(guard: sp::GuardConfig) -> (Cluster, tokio::runtime::Runti
 
 fn always_require_approval() -> sp::GuardConfig {
     sp::GuardConfig {
-        hitl_mode: sp::HitlMode::HitlAlways.into(),
-        pause_scope: sp::PauseScope::Session.into(),
+        hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
+        pause_scope: Some(sp::PauseScope::Session.into()),
         ..sp::GuardConfig::default()
     }
 }
@@ -137,7 +137,7 @@ fn retried_turn_runs_each_call_once() {
     };
     let (cluster, runtime) = cluster_with_guard(sp::GuardConfig {
         rules: vec![rule],
-        pause_scope: sp::PauseScope::Session.into(),
+        pause_scope: Some(sp::PauseScope::Session.into()),
         ..sp::GuardConfig::default()
     });
     runtime.block_on(async {
@@ -185,7 +185,7 @@ fn retried_turn_runs_each_call_once() {
 #[test]
 fn pending_approval_survives_restart_and_expired_approval_is_denied() {
     let (mut cluster, runtime) = cluster_with_guard(sp::GuardConfig {
-        approval_ttl_seconds: 120,
+        approval_ttl_seconds: Some(120),
         ..always_require_approval()
     });
     let _runtime_guard = runtime.enter();
@@ -225,7 +225,7 @@ fn pending_approval_survives_restart_and_expired_approval_is_denied() {
             &cluster,
             "org/acme",
             sp::GuardConfig {
-                approval_ttl_seconds: 1,
+                approval_ttl_seconds: Some(1),
                 ..always_require_approval()
             },
         )

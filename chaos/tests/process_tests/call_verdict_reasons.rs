@@ -88,7 +88,7 @@ fn cases() -> Vec<Case> {
         (
             "policy_violation:params_required",
             sp::GuardConfig {
-                require_params: true,
+                require_params: Some(true),
                 ..guard()
             },
             vec![("read", "")],
@@ -98,7 +98,7 @@ fn cases() -> Vec<Case> {
         (
             "parent_guard_denied:g7",
             sp::GuardConfig {
-                budget_usd: 0.015,
+                budget_usd: Some(0.015),
                 ..guard()
             },
             vec![read_a, read_b],
@@ -106,8 +106,8 @@ fn cases() -> Vec<Case> {
         (
             "rate_exceeded",
             sp::GuardConfig {
-                rate_max_calls: 1,
-                rate_window_seconds: 600,
+                rate_max_calls: Some(1),
+                rate_window_seconds: Some(600),
                 ..guard()
             },
             vec![read_a, read_b],
@@ -115,8 +115,8 @@ fn cases() -> Vec<Case> {
         (
             "window_exceeded",
             sp::GuardConfig {
-                window_max_calls: 1,
-                window_duration_s: 600,
+                window_max_calls: Some(1),
+                window_duration_s: Some(600),
                 ..guard()
             },
             vec![read_a, read_b],
@@ -124,7 +124,7 @@ fn cases() -> Vec<Case> {
         (
             "global_limit",
             sp::GuardConfig {
-                max_total_calls: 1,
+                max_total_calls: Some(1),
                 ..guard()
             },
             vec![read_a, read_b],
@@ -132,7 +132,7 @@ fn cases() -> Vec<Case> {
         (
             "max_repeat_exceeded",
             sp::GuardConfig {
-                max_repeat_calls: 1,
+                max_repeat_calls: Some(1),
                 ..guard()
             },
             vec![read_a, read_a],
@@ -140,7 +140,7 @@ fn cases() -> Vec<Case> {
         (
             "name_repeat_exceeded",
             breakers(sp::Breakers {
-                name_streak: 1,
+                name_streak: Some(1),
                 ..sp::Breakers::default()
             }),
             vec![read_a, read_b],
@@ -148,9 +148,9 @@ fn cases() -> Vec<Case> {
         (
             "retry_storm",
             breakers(sp::Breakers {
-                storm_calls: 2,
-                storm_window: 2,
-                storm_ignores_progress: true,
+                storm_calls: Some(2),
+                storm_window: Some(2),
+                storm_ignores_progress: Some(true),
                 ..sp::Breakers::default()
             }),
             vec![read_a, read_b],
@@ -158,8 +158,8 @@ fn cases() -> Vec<Case> {
         (
             "loop_detected",
             breakers(sp::Breakers {
-                cycle_longest: 2,
-                cycle_rounds: 1,
+                cycle_longest: Some(2),
+                cycle_rounds: Some(1),
                 ..sp::Breakers::default()
             }),
             vec![read_a, read_b, read_a],
@@ -167,7 +167,7 @@ fn cases() -> Vec<Case> {
         (
             "hitl_all_calls",
             sp::GuardConfig {
-                hitl_mode: sp::HitlMode::HitlAlways.into(),
+                hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
                 ..guard()
             },
             vec![read_a],
@@ -175,8 +175,8 @@ fn cases() -> Vec<Case> {
         (
             "session_paused",
             sp::GuardConfig {
-                hitl_mode: sp::HitlMode::HitlAlways.into(),
-                pause_scope: sp::PauseScope::Session.into(),
+                hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
+                pause_scope: Some(sp::PauseScope::Session.into()),
                 ..guard()
             },
             vec![read_a, read_b],
@@ -198,7 +198,7 @@ fn cases() -> Vec<Case> {
             "observe:escalation:tool_not_allowed",
             sp::GuardConfig {
                 allowed_tools: tools(&[]),
-                mode: sp::GuardMode::Observe.into(),
+                mode: Some(sp::GuardMode::Observe.into()),
                 ..guard()
             },
             vec![read_a],
@@ -306,10 +306,10 @@ async fn stateful_rules_return_documented_reasons() {
     // Rules R5, R5b and R8: the session's budget is exhausted, would be exceeded, or is low enough
     // to require approval. Rule Q3: the session times out, here one second after its first call.
     let guard = |timeout_seconds, hitl_mode: sp::HitlMode| sp::GuardConfig {
-        budget_usd: 0.02,
-        timeout_seconds,
-        hitl_mode: hitl_mode.into(),
-        hitl_budget_threshold: 0.5,
+        budget_usd: Some(0.02),
+        timeout_seconds: Some(timeout_seconds),
+        hitl_mode: Some(hitl_mode.into()),
+        hitl_budget_threshold: Some(0.5),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", guard(0, sp::HitlMode::HitlNever)).await;

@@ -49,9 +49,9 @@ async fn ttls_expire_on_time_while_log_time_is_ahead() {
     // Store a guard (a set of limits and rules) under which `search` receives a ticket and `pay`
     // needs approval. Both the ticket and the approval request expire after two seconds.
     let guard = sp::GuardConfig {
-        ticket_ttl_seconds: 2,
-        approval_ttl_seconds: 2,
-        pause_scope: sp::PauseScope::Call.into(),
+        ticket_ttl_seconds: Some(2),
+        approval_ttl_seconds: Some(2),
+        pause_scope: Some(sp::PauseScope::Call.into()),
         tool_overrides: vec![sp::ToolOverride {
             tool: "pay".to_owned(),
             ask: true,
@@ -120,8 +120,8 @@ async fn status_lists_latch_after_session_is_deleted() {
     let mut cluster = Cluster::launch(1, "");
     cluster.set_budget("org/acme", "5.00");
     let guard = sp::GuardConfig {
-        latch_scope: sp::LatchScope::Agent.into(),
-        max_repeat_calls: 2,
+        latch_scope: Some(sp::LatchScope::Agent.into()),
+        max_repeat_calls: Some(2),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", guard).await;

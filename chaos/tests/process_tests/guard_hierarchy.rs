@@ -20,8 +20,8 @@ fn guard(parent: &str) -> sp::GuardConfig {
     sp::GuardConfig {
         parent_guard_id: parent.to_owned(),
         agents: vec!["bot-*".to_owned()],
-        // The root has a budget of one dollar. For the others, 0 means no limit of their own.
-        budget_usd: if parent.is_empty() { 1.0 } else { 0.0 },
+        // The root has a budget of one dollar. The others have no limit of their own.
+        budget_usd: parent.is_empty().then_some(1.0),
         ..sp::GuardConfig::default()
     }
 }

@@ -220,8 +220,8 @@ async fn cli_escapes_untrusted_text() {
     let cluster = Cluster::launch(1, "");
     cluster.set_budget("org/acme", "5.00");
     let guard = sp::GuardConfig {
-        hitl_mode: sp::HitlMode::HitlAlways.into(),
-        pause_scope: sp::PauseScope::Call.into(),
+        hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
+        pause_scope: Some(sp::PauseScope::Call.into()),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", guard).await;

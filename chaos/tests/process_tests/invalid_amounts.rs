@@ -121,7 +121,7 @@ fn guards(usd: f64) -> [sp::GuardConfig; 4] {
     let config = sp::GuardConfig::default;
     [
         sp::GuardConfig {
-            budget_usd: usd,
+            budget_usd: Some(usd),
             ..config()
         },
         sp::GuardConfig {
@@ -129,13 +129,13 @@ fn guards(usd: f64) -> [sp::GuardConfig; 4] {
             ..config()
         },
         sp::GuardConfig {
-            probabilistic_deny: true,
-            deny_jitter_ratio: usd,
+            probabilistic_deny: Some(true),
+            deny_jitter_ratio: Some(usd),
             ..config()
         },
         sp::GuardConfig {
-            hitl_mode: sp::HitlMode::HitlOnBudgetThreshold.into(),
-            hitl_budget_threshold: usd,
+            hitl_mode: Some(sp::HitlMode::HitlOnBudgetThreshold.into()),
+            hitl_budget_threshold: Some(usd),
             ..config()
         },
     ]

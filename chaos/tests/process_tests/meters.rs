@@ -362,9 +362,9 @@ async fn approval_shows_meter_model_and_tokens() {
     let cluster = Cluster::launch(1, "");
     cluster.set_budget("org/acme", "unlimited");
     let guard = sp::GuardConfig {
-        budget_usd: 1.0,
+        budget_usd: Some(1.0),
         // The value 1 is `HITL_ON_DENY`, which asks for approval instead of denying the call.
-        hitl_mode: 1,
+        hitl_mode: Some(1),
         ..Default::default()
     };
     put_guard(&cluster, "org/acme", guard).await;

@@ -29,7 +29,7 @@ fn new_leader_resends_unrecorded_notification() {
     let cluster = Cluster::launch(3, &settings);
     cluster.set_budget("org/acme", "10.00");
     let guard = sp::GuardConfig {
-        hitl_mode: sp::HitlMode::HitlAlways.into(),
+        hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
         ..sp::GuardConfig::default()
     };
     runtime.block_on(put_guard(&cluster, "org/acme", guard));

@@ -67,7 +67,7 @@ async fn pending_params_are_erased_after_decision() {
     let mut cluster = Cluster::launch(3, "[raft]\nsnapshot_every = 100000\nretained_entries = 100\n");
     cluster.set_budget("org/acme", "1000.00");
     let require_approval = sp::GuardConfig {
-        hitl_mode: sp::HitlMode::HitlAlways.into(),
+        hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", require_approval).await;

@@ -89,6 +89,6 @@ fn denying_guard(round: u64) -> sp::GuardConfig {
             }],
             ..sp::Rule::default()
         }],
-        ..wire::guard_config::default_config()
+        ..sp::GuardConfig::default()
     }
 }

@@ -36,7 +36,7 @@ async fn start_cluster() -> Cluster {
     cluster.issue("eve", "cluster/admin/eve");
     cluster.set_budget("org/acme", "100.00");
     let tickets = sp::GuardConfig {
-        ticket_ttl_seconds: 600,
+        ticket_ttl_seconds: Some(600),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", tickets).await;

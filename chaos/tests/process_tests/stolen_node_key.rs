@@ -161,7 +161,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
     let cluster = Cluster::launch(3, "[cluster]\nrequire_signed_commands = true\n");
     cluster.set_budget("org/acme", "5.00");
     let guard = sp::GuardConfig {
-        hitl_mode: sp::HitlMode::HitlAlways.into(),
+        hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
         ..Default::default()
     };
     put_guard(&cluster, "org/acme", guard).await;

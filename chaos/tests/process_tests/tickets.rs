@@ -15,7 +15,7 @@ async fn ticket_is_redeemed_once_across_nodes_and_failover() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     let config = sp::GuardConfig {
-        ticket_ttl_seconds: 120,
+        ticket_ttl_seconds: Some(120),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", config).await;

@@ -169,7 +169,10 @@ impl Entry {
     /// Returns the guard's body if this entry records a guard. `policy_digest` is the SHA-256 hash
     /// of these bytes.
     pub fn guard_body(&self) -> Option<&[u8]> {
-        let records_guard = matches!(self.kind, Kind::Genesis | Kind::GuardPut | Kind::GuardRecorded);
+        let records_guard = matches!(
+            self.kind,
+            Kind::Genesis | Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded
+        );
         (records_guard && self.facts.is_some()).then(|| self.facts())
     }
 }
@@ -289,6 +292,10 @@ decision::string_enum! {
         70 PeriodClosed "period_closed",
         /// An allocation was created from an account or returned to it.
         71 Allocation "allocation",
+        /// A guard was deleted.
+        72 GuardDeleted "guard_deleted",
+        /// An account was deleted. `detail` contains its limit and its spend.
+        73 BudgetDeleted "budget_deleted",
         /// A session's circuit breaker tripped. `reason` is the cause.
         76 CircuitTripped "circuit_tripped",
     }

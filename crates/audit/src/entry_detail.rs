@@ -289,7 +289,7 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut | Kind::GuardRecorded => Self::GuardVersion {
+            Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded => Self::GuardVersion {
                 guard: words.next()?.to_owned(),
                 version: words.value("version")?,
             },

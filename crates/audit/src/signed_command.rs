@@ -52,7 +52,7 @@ decision::string_enum! {
         7 Allocate "allocate",
         /// Returns an allocation to its account.
         8 Return "return",
-        /// Writes one or more guards.
+        /// Writes or deletes one or more guards.
         9 PutGuards "put_guards",
         /// Decides an approval request.
         10 Decide "decide",
@@ -78,6 +78,8 @@ decision::string_enum! {
         20 SetAuthorities "set_authorities",
         /// Opens the console, and delegates signing to the browser key that the command names.
         21 OpenConsole "open_console",
+        /// Deletes an account.
+        70 DeleteBudget "delete_budget",
     }
 }
 
@@ -102,6 +104,7 @@ impl CommandKind {
             | Self::RemoveMeter
             | Self::Allocate
             | Self::Return
+            | Self::DeleteBudget
             | Self::PutGuards
             | Self::ResetCircuit
             | Self::ResetLatch

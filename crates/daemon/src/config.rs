@@ -47,7 +47,7 @@ pub struct Config {
     /// The default guard of a new cluster. It is read only at bootstrap; afterward the replicated
     /// guard applies. The keys are those of `GuardConfig` in shackle.proto, and the defaults are
     /// those of `machine::Guard`.
-    #[serde(default = "guard_config::default_config")]
+    #[serde(default)]
     pub guard: GuardConfig,
     /// Resource and rate limits.
     #[serde(default)]

@@ -120,6 +120,18 @@ impl RuleSet {
         RuleSet(self.0 & other.0)
     }
 
+    /// Returns the rules that are not in `other`.
+    #[must_use]
+    pub const fn without(self, other: RuleSet) -> RuleSet {
+        RuleSet(self.0 & !other.0)
+    }
+
+    /// Returns the rules that are in either set.
+    #[must_use]
+    pub const fn union(self, other: RuleSet) -> RuleSet {
+        RuleSet(self.0 | other.0)
+    }
+
     /// Returns whether `rule` is in the set.
     pub const fn contains(self, rule: Rule) -> bool {
         self.0 & bit(rule) != 0

@@ -124,6 +124,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::FireTimers => op::fire_timers::apply(ctx),
         Command::SetBudget(set) => op::budget::set(ctx, set),
         Command::GrantBudget(grant) => op::budget::grant(ctx, grant),
+        Command::DeleteBudget(delete) => op::budget::delete(ctx, delete),
         Command::SetMeter(set) => op::set_meter::apply(ctx, set),
         Command::AllocateBudget(allocate) => op::allocation::allocate(ctx, allocate),
         Command::ReturnAllocation(command) => op::allocation::return_to_source(ctx, command),

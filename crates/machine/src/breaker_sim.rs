@@ -85,7 +85,7 @@ impl<'g> BreakerSimulator<'g> {
                 record_loop_denial(history, &call, self.guard, &decision.reason);
                 self.tripped = warnings_exhausted(history, self.guard);
             }
-            _ => remember_call(history, &call, &self.guard.breakers),
+            _ => remember_call(history, &call, &self.guard.breakers, None),
         }
         let reasons = [decision.reason].into_iter().chain(decision.also);
         reasons

@@ -140,6 +140,8 @@ decision::stored! {
         38 ReturnAllocation(ReturnAllocation),
         /// Replaces the command-signing CAs.
         42 SetAuthorities(SetAuthorities),
+        /// Deletes an account.
+        70 DeleteBudget(DeleteBudget),
     }
 }
 
@@ -171,7 +173,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    EndConsole SetAuthorities;
+    EndConsole DeleteBudget SetAuthorities;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
@@ -481,6 +483,18 @@ decision::stored! {
         /// The authenticated caller.
         0 by: Principal,
         /// The guard account that has the allocation.
+        1 account: AccountId,
+        /// The idempotency key.
+        2 request: Request,
+        /// The caller's justification, for the audit log.
+        3 justification: String,
+    }
+
+    /// Deletes an account.
+    pub struct DeleteBudget {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The account to delete.
         1 account: AccountId,
         /// The idempotency key.
         2 request: Request,

@@ -94,8 +94,8 @@ impl Canonical {
         self.0
     }
 
-    /// Decodes the field with this tag from a canonical encoding. An absent optional field gives
-    /// `Some(None)`. The result is `None` if a required field is absent or the data is corrupt.
+    /// Decodes the field with this tag from a canonical encoding. The result is `None` if the
+    /// field is absent or the data is corrupt.
     pub fn field<'b, T: Decode<'b, ()>>(bytes: &'b [u8], tag: u8) -> Option<T> {
         // Skip the label, which ends at the first newline.
         let mut rest = bytes.splitn(2, |byte| *byte == b'\n').nth(1)?;
@@ -107,7 +107,7 @@ impl Canonical {
             }
             rest = tail;
         }
-        T::nil()
+        None
     }
 }
 

@@ -5,3 +5,4 @@
 pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod evaluate;
+mod inheritance;

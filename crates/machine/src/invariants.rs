@@ -327,9 +327,7 @@ impl Check<'_> {
         self.hold_accounts(id, number, hold);
         for account in &hold.accounts {
             // If the account was an allocation that has been returned, its source now has the hold.
-            let source = self
-                .find_account(account)
-                .and_then(|row| hold.returned_to(account, row));
+            let source = hold.returned_to(account, self.find_account(account));
             let sum = self.held.entry(source.unwrap_or(account).clone()).or_default();
             *sum = sum.saturating_add(hold.open);
         }

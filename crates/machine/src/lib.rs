@@ -66,6 +66,7 @@ pub use guard::ancestors::lint_warnings;
 pub use guard::applicable_guards::GuardPath;
 pub use query::is_due;
 pub use refusal::Refusal;
+pub use row::guard::{Setting, SettingSet};
 pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use row_overlay::{Change, Overlay};

@@ -13,6 +13,7 @@
 
 mod accounts;
 mod api_keys;
+mod previews;
 mod runs;
 
 use std::collections::BTreeSet;
@@ -23,11 +24,12 @@ use std::str::FromStr;
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
 pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
+pub use previews::{GuardPreview, preview_budget_deletion, preview_guard};
 pub use runs::{latest_session, runs, session_or_run_view};
 
 use crate::active_halts::{ActiveHalts, full_scope, stored_scope};
 use crate::command::Register;
-use crate::guard::applicable_guards::{GuardPath, find_with_fallback};
+use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};
@@ -432,7 +434,9 @@ pub fn guards<R: Rows>(
     page: Page<ScopeCursor>,
 ) -> Result<Listed<(GuardScope, SharedGuard), ScopeCursor>, Fault> {
     let item = |scope: &Scope, row| match (GuardScope::from_scope(scope.clone()), row) {
-        (Some(scope), Row::SharedGuard(guard)) => Some((scope, guard)),
+        (Some(scope), Row::SharedGuard(guard)) if !guard.deleted || scope == GuardScope::Default => {
+            Some((scope, guard))
+        }
         _ => None,
     };
     let key = |scope| GuardScope::from_scope(scope).map(Key::Guard);
@@ -442,20 +446,6 @@ pub fn guards<R: Rows>(
         listed.items.insert(0, (GuardScope::Ceiling, ceiling));
     }
     Ok(listed)
-}
-
-/// Returns the guard of a scope, together with the scope that it is stored under. If `effective` is
-/// set and the scope has no guard, this falls back to the organization's guard and then to the
-/// default.
-pub fn guard<R: Rows>(
-    rows: &R,
-    scope: &GuardScope,
-    effective: bool,
-) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
-    if effective {
-        return find_with_fallback(rows, scope.clone());
-    }
-    Ok(rows.guard(scope)?.map(|guard| (scope.clone(), guard)))
 }
 
 /// Lists the unfinished approvals that the caller may access. If `all` is set, finished approvals

@@ -132,6 +132,8 @@ decision::stored! {
         22 Signature(CommandKind, ProofError),
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
+        #[error("{0}: only a cluster operator can delete an organization's budget")]
+        70 DeletesBudget(AccountId),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -262,6 +264,8 @@ decision::stored! {
         36 ForeignSigningKey { 0 from: String, 1 owner: String },
         #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
         37 ForwardedTrustStore,
+        #[error("a command that deletes a guard must not have any settings")]
+        70 DeletionWithSettings,
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -379,6 +383,22 @@ decision::stored! {
         60 TooManyStoppedRuns(AccountId, u32),
         #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
         61 TooManyLabeledRuns(AccountId, u32),
+        #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
+        70 GuardHalted(GuardScope),
+        #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
+        71 GuardHasDependent(GuardScope, GuardScope),
+        #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
+        72 GuardHasSessions(GuardScope, u32),
+        #[error("cannot delete guard {0}, because budget is allocated to it; return the allocation with `haltgate budget return` first")]
+        73 GuardHasAllocation(GuardScope),
+        #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
+        74 DeletedGuardInUse(GuardScope),
+        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents or guards; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
+        75 TooManyToCheck(OrganizationId, usize),
+        #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
+        76 AccountHasHolds(AccountId, NanoUsd),
+        #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter remove` first")]
+        77 AccountHasMeters(AccountId),
     }
 }
 

@@ -322,8 +322,14 @@ pub trait Read: Rows {
         self.get(&())
     }
 
-    /// Reads the guard of a scope.
+    /// Reads the guard of a scope. The default guard always exists; deleting it only empties it.
     fn guard(&self, scope: &GuardScope) -> Result<Option<SharedGuard>, Fault> {
+        let guard = self.guard_or_deletion(scope)?;
+        Ok(guard.filter(|guard| !guard.deleted || *scope == GuardScope::Default))
+    }
+
+    /// Reads the guard of a scope, or the row that records its deletion.
+    fn guard_or_deletion(&self, scope: &GuardScope) -> Result<Option<SharedGuard>, Fault> {
         self.get(scope)
     }
 

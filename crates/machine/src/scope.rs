@@ -183,16 +183,6 @@ impl GuardScope {
         }
     }
 
-    /// Returns the scope whose guard applies if this scope has none: the organization for an agent,
-    /// and the default for an organization.
-    pub(crate) fn fallback(&self) -> Option<Self> {
-        match self {
-            Self::Agent(organization, _) => Some(Self::Organization(organization.clone())),
-            Self::Organization(_) => Some(Self::Default),
-            Self::Ceiling | Self::Default | Self::Named(..) => None,
-        }
-    }
-
     /// Returns the ID of a named guard, or `None` for any other scope.
     pub fn named(&self) -> Option<&GuardId> {
         match self {

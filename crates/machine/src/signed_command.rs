@@ -56,6 +56,12 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(CommandKind::Return, &command.request, &command.justification)
                 .with("account", &command.account)
         }
+        Command::DeleteBudget(command) => with_request(
+            CommandKind::DeleteBudget,
+            &command.request,
+            &command.justification,
+        )
+        .with("account", &command.account),
         Command::SetMeter(command) => {
             let (kind, meter) = match &command.change {
                 MeterChange::Put(meter) => (CommandKind::SetMeter, format!("{} {meter}", meter.name)),

@@ -21,7 +21,7 @@ use decision::{
 use machine::Guard;
 use machine::command::{Limit, Principal};
 use machine::query::{
-    AccountFilter, Listed, Page, SessionFilter, accounts, approvals, guard, guards, halted, halts, latched,
+    AccountFilter, Listed, Page, SessionFilter, accounts, approvals, guards, halted, halts, latched,
     open_holds, revoked, sessions,
 };
 use machine::row::{
@@ -526,27 +526,14 @@ fn outermost_engaged_halt_is_reported() {
 }
 
 #[test]
-fn effective_guard_is_the_most_specific_one() {
+fn scope_without_a_guard_inherits_the_higher_ones() {
     let rows = sample_rows();
-    let guard_scope = |scope: &str, effective| {
-        guard(&rows, &scope.parse().unwrap(), effective)
-            .unwrap()
-            .map(|(scope, _)| scope.to_string())
-    };
-    let rows = [
-        ("default", false, Some("default")),
-        ("org/acme", false, Some("org/acme")),
-        ("org/acme/agent/bot-1", false, None),
-        ("org/acme/agent/bot-1", true, Some("org/acme")),
-        ("org/other/agent/bot-1", true, Some("default")),
-        ("org/other", false, None),
-    ];
-    for (scope, effective, expected) in rows {
-        assert_eq!(
-            guard_scope(scope, effective).as_deref(),
-            expected,
-            "{scope} {effective}"
-        );
+    for (scope, lowest) in [
+        ("org/acme/agent/bot-1", "org/acme"),
+        ("org/other/agent/bot-1", "default"),
+    ] {
+        let path = machine::GuardPath::for_scope(&rows, &scope.parse().unwrap(), None).unwrap();
+        assert_eq!(path.enforced().last().unwrap().0.to_string(), lowest, "{scope}");
     }
 }
 

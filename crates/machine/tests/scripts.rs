@@ -183,7 +183,7 @@ impl Script {
                 Command::EndSession(EndSession { by, session })
             }
             "fire-timers" => Command::FireTimers,
-            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return-allocation" => {
+            "budget" | "grant" | "adjust" | "meter" | "allocate" | "return-allocation" | "delete-budget" => {
                 self.budget_command(name, args)?
             }
             "guard" => {

@@ -162,6 +162,7 @@ fn apply_random_signed_commands(authority: &Authority) -> (World, BTreeMap<Comma
         Generator::default(),
         BTreeMap::new(),
     );
+    generator.deletes = true;
     while world.log_index < 20_000 {
         let steps = steps.new_tree(&mut runner).unwrap().current();
         for mut command in generator.commands(&world.rows, &world.chain, &mut world.now, &steps) {
@@ -195,6 +196,9 @@ fn signed_commands_are_applied_and_cannot_be_altered() {
     let (world, first_by_kind) = apply_random_signed_commands(&Authority::new());
     let (signed, unsigned) = verify_export(&world.chain).unwrap();
     assert!(signed > 500 && unsigned == 0, "{signed}, {unsigned}");
+    assert!(first_by_kind.contains_key(&CommandKind::DeleteBudget));
+    assert!(world.chain.iter().any(|entry| entry.kind == Kind::GuardDeleted));
+    assert_eq!(machine::invariants::violations(&world.rows), [""; 0]);
     assert!(first_by_kind.len() >= 14, "{:?}", first_by_kind.keys());
     for (verb, (mut before, original)) in first_by_kind {
         // Discard the audit log, so that it contains only the entries of the command under test.

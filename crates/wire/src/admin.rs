@@ -16,6 +16,7 @@
 
 pub mod approval;
 pub mod dry_run;
+pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
@@ -26,7 +27,7 @@ use std::str::FromStr;
 
 use decision::{CredentialId, Digest, DurationNs, GuardId, MeterName, NanoUsd, Timestamp};
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, EndConsole, Engage, GrantBudget,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, DeleteBudget, EndConsole, Engage, GrantBudget,
     IssueCredential, Limit, MeterChange, Principal, PutGuard, Release, ResetLatch, RetireKey,
     ReturnAllocation, RevokeCredential, SessionAction, SetBudget, SetMeter, SetRevocation,
 };
@@ -296,6 +297,20 @@ pub fn return_allocation(
     })
 }
 
+/// Parses a `Budgets.Delete` request.
+pub fn delete_budget(
+    message: &proto::BudgetsDeleteRequest,
+    caller: Principal,
+) -> Result<DeleteBudget, ValidationError> {
+    let (account, fingerprint) = account_request("delete_budget", &message.scope, &message.justification)?;
+    Ok(DeleteBudget {
+        by: caller,
+        account,
+        request: fingerprint.finish(&message.request_id)?,
+        justification: message.justification.clone(),
+    })
+}
+
 /// Validates the scope and justification of a budget request. Returns the account and a request
 /// fingerprint that covers both fields, to which the caller adds the remaining ones.
 fn account_request(
@@ -376,6 +391,40 @@ pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result
     })
 }
 
+/// Parses a `Guards.Preview` request into the command that it previews. The request ID of that
+/// command is a placeholder.
+pub fn preview_guard(
+    message: &proto::GuardsPreviewRequest,
+    caller: Principal,
+) -> Result<PutGuard, ValidationError> {
+    let (scope, guard) = match &message.config {
+        Some(config) => scoped_guard(&message.scope, Some(config))?,
+        None => (parse_scope(&message.scope)?, Guard::deletion(0)),
+    };
+    Ok(PutGuard {
+        by: caller,
+        scope,
+        guard,
+        request: Fingerprint::new("put_guard").finish("preview")?,
+        justification: String::new(),
+    })
+}
+
+/// Parses the scope of a `Guards.Get` request, and the named guard that it selects.
+pub fn get_guard(
+    message: &proto::GuardsGetRequest,
+) -> Result<(GuardScope, Option<GuardId>), ValidationError> {
+    let scope: GuardScope = parse_scope(&message.scope)?;
+    let named = crate::validate::optional("guard_id", &message.guard_id, GuardId::parse)?;
+    if named.is_some() && (!message.effective || scope.organization().is_none()) {
+        return reject(
+            "guard_id",
+            "requires `effective` and a scope within an organization",
+        );
+    }
+    Ok((scope, named))
+}
+
 /// Parses the `scope` and `config` fields of a request that writes a guard.
 pub(crate) fn scoped_guard(
     scope: &str,
@@ -387,13 +436,11 @@ pub(crate) fn scoped_guard(
     Ok((scope, guard))
 }
 
-/// Converts a stored guard to a message, leaving `updated_by` and `updated_at_ns` empty.
+/// Converts a stored guard to a message.
 pub fn stored_guard(scope: &GuardScope, guard: &Guard) -> proto::Guard {
     proto::Guard {
         scope: scope.to_string(),
         config: Some(guard_config(guard)),
-        updated_by: String::new(),
-        updated_at_ns: 0,
     }
 }
 

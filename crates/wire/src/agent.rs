@@ -34,7 +34,7 @@ use unicode_security::{MixedScript as _, skeleton};
 
 use crate::enum_map;
 use crate::error::{Code, RpcError};
-use crate::guard_config::guard_config;
+use crate::guard_config::effective_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::protocol_version::{Version, negotiate};
@@ -428,7 +428,7 @@ pub fn register_response(
         session_id: registered.session.as_str().to_owned(),
         daemon_version: daemon_version.to_owned(),
         negotiated_protocol: negotiated.to_string(),
-        active_config: Some(guard_config(&registered.guard)),
+        active_config: Some(effective_config(&registered.guard)),
         daemon_time_ns: nanoseconds(registered.position.time),
     }
 }

@@ -3,8 +3,8 @@
 //! In a message, 0 usually disables a limit. In a `Guard`, a disabled limit is `None`.
 //!
 //! Guard files in TOML and JSON are deserialized directly into `GuardConfig`, using serde
-//! attributes that `build.rs` adds. A key that a file omits takes its value from
-//! [`default_config`].
+//! attributes that `build.rs` adds. A key that a file omits is absent from the message, and the
+//! guard does not set it.
 //!
 //! A guard is a set of limits and policy rules for agents. Its breakers are the detectors for loops
 //! and repeated failures. The default guard is the one that a node's configuration defines.
@@ -13,15 +13,17 @@ mod breakers;
 mod catalog;
 pub(crate) mod enum_serde;
 pub mod file;
+mod presence;
 mod prices;
 mod rules;
 pub(crate) mod setting;
 
 use std::collections::BTreeMap;
 
-use decision::{Breakers, Pattern, ToolPattern};
-use machine::Guard;
+use decision::{Pattern, ToolPattern};
 use machine::row::guard::LIST_MAX;
+use machine::{Guard, SettingSet};
+use presence::{Field, require};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
@@ -31,41 +33,76 @@ use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};
 
-/// Returns the built-in default guard, which supplies the keys that a guard file omits.
-pub fn default_config() -> proto::GuardConfig {
-    guard_config(&Guard::default())
+/// Converts the combined settings of a guard path to a message, including those that have their
+/// default values. Lists that each guard applies separately, such as the rules, are left out.
+pub fn effective_config(guard: &Guard) -> proto::GuardConfig {
+    guard_config(
+        &guard.only(
+            machine::Setting::ALL
+                .iter()
+                .filter(|setting| setting.is_merged)
+                .collect(),
+        ),
+    )
 }
 
-/// Returns the breakers of the built-in default guard.
-pub fn default_breakers() -> proto::Breakers {
-    breakers::write(&Breakers::default())
-}
-
-/// Defines [`guard`] and [`guard_config`]. Each entry maps a field of [`Guard`] to one or more
-/// fields of `GuardConfig`. The [`Setting`] implementation for their types performs the conversion.
+/// Defines [`guard`] and [`guard_config`]. Each entry maps a field of [`Guard`] to one or two
+/// fields of `GuardConfig`. The [`Setting`] implementation for their types performs the conversion,
+/// and [`Field`] determines whether the message sets them. Of two fields, the second is the main
+/// one.
 ///
-/// Both structs are listed exhaustively, so a field without an entry is a compile error.
+/// The message is listed exhaustively, so a field without an entry is a compile error.
 macro_rules! settings {
-    ($($setting:ident = $field_name:ident $(, $extra_field:ident)*;)*) => {
+    ($($setting:ident = $field_name:ident $(, $main_field:ident)?;)*) => {
         /// Parses and validates a guard. For optimistic concurrency control, `version` may name the
         /// stored version that this guard replaces. Otherwise it is 0.
         ///
         /// # Errors
         /// Fails if a field is invalid. The error contains the path of that field.
         pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
-            let proto::GuardConfig { $($field_name $(, $extra_field)*),* } = config.clone();
+            let proto::GuardConfig {
+                breakers, tool_prices, model_prices, other_models, $($field_name $(, $main_field)?),*
+            } = config.clone();
             let defaults = Guard::default();
-            Ok(Guard {
-                // `$field_name` is the message field that errors refer to.
-                $($setting: Setting::read(stringify!($field_name), ($field_name $(, $extra_field)*), defaults.$setting)?,)*
-            })
+            let mut explicit = SettingSet::EMPTY;
+            if other_models.is_some() {
+                explicit.insert(&machine::Setting::other_models);
+            }
+            let guard = Guard {
+                $($setting: {
+                    $(require(stringify!($field_name), &$field_name, stringify!($main_field), &$main_field)?;)?
+                    let wire = ($field_name $(, $main_field)?);
+                    if wire.is_present() {
+                        explicit.insert(&machine::Setting::$setting);
+                        // `$field_name` is the message field that errors refer to.
+                        Setting::read(stringify!($field_name), wire.value(), defaults.$setting)?
+                    } else {
+                        defaults.$setting
+                    }
+                },)*
+                breakers: breakers::read(&breakers.unwrap_or_default(), &mut explicit)
+                    .map_err(|invalid| invalid.nested_in("breakers"))?,
+                prices: Setting::read("tool_prices", (tool_prices, model_prices, other_models), defaults.prices)?,
+                ..Guard::default()
+            };
+            Ok(guard.with_explicit(explicit))
         }
 
-        /// Converts a guard to a message.
-        #[expect(unused_parens, reason = "a setting with one field expands to a parenthesized pattern and not a tuple")]
+        /// Converts a guard to a message that has only the fields that the guard sets.
         pub fn guard_config(guard: &Guard) -> proto::GuardConfig {
-            $(let ($field_name $(, $extra_field)*) = guard.$setting.write();)*
-            proto::GuardConfig { $($field_name $(, $extra_field)*),* }
+            let explicit = guard.explicit_settings();
+            let (tool_prices, model_prices, other_models) = guard.prices.write();
+            let mut config = proto::GuardConfig {
+                breakers: breakers::write(&guard.breakers, explicit),
+                tool_prices,
+                model_prices,
+                other_models: other_models.filter(|_| explicit.contains(&machine::Setting::other_models)),
+                ..proto::GuardConfig::default()
+            };
+            $(if explicit.contains(&machine::Setting::$setting) {
+                (config.$field_name $(, config.$main_field)?) = Field::present(guard.$setting.write());
+            })*
+            config
         }
     };
 }
@@ -95,10 +132,8 @@ settings! {
     mode = mode;
     allowed_tools = allowed_tools;
     rate = rate_window_seconds, rate_max_calls;
-    breakers = breakers;
     max_tokens = max_tokens;
     max_cost = max_cost_usd;
-    prices = tool_prices, model_prices, other_models;
     tool_limits = tool_overrides;
     on_deny_rules = on_deny_rules;
     latch_scope = latch_scope;

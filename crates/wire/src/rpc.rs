@@ -56,10 +56,14 @@ macro_rules! rpcs {
                 BudgetsAdjust        Adjust              adjust(BudgetsAdjustRequest)                   BudgetsAdjustResponse        OPERATE         one
                 BudgetsAllocate          Allocate            allocate(BudgetsAllocateRequest)                       BudgetsAllocateResponse          OPERATE         one
                 BudgetsReturn         Return              r#return(BudgetsReturnRequest)                   BudgetsReturnResponse         OPERATE         one
+                BudgetsDelete         Delete              delete(BudgetsDeleteRequest)                     BudgetsDeleteResponse         OPERATE         one
+                BudgetsPreviewDelete  PreviewDelete       preview_delete(BudgetsPreviewDeleteRequest)      BudgetsPreviewDeleteResponse  READ            one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
+                GuardsDelete          Delete              delete(GuardsDeleteRequest)                      GuardsDeleteResponse          OPERATE         one
+                GuardsPreview         Preview             preview(GuardsPreviewRequest)                    GuardsPreviewResponse         READ            one
                 GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             READ            one
                 GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            READ            one
                 GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           READ            one

@@ -186,7 +186,7 @@ fn put_guard_reports_path_of_invalid_field() {
         request_id: "r".to_owned(),
         scope: "org/acme".to_owned(),
         config: Some(shackle::GuardConfig {
-            budget_usd: f64::NAN,
+            budget_usd: Some(f64::NAN),
             ..Default::default()
         }),
         justification: String::new(),

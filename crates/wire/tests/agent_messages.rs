@@ -206,7 +206,7 @@ fn invalid_doubles_are_rejected_in_estimates_and_heartbeats() {
         }
 
         let budget = proto::GuardConfig {
-            budget_usd: usd,
+            budget_usd: Some(usd),
             ..Default::default()
         };
         assert_eq!(
@@ -224,7 +224,7 @@ fn invalid_doubles_are_rejected_in_estimates_and_heartbeats() {
             "{usd:e}"
         );
         let ratio = proto::GuardConfig {
-            deny_jitter_ratio: usd,
+            deny_jitter_ratio: Some(usd),
             ..Default::default()
         };
         assert_eq!(
@@ -233,7 +233,7 @@ fn invalid_doubles_are_rejected_in_estimates_and_heartbeats() {
             "{usd:e}"
         );
         let ratio = proto::GuardConfig {
-            hitl_budget_threshold: usd,
+            hitl_budget_threshold: Some(usd),
             ..Default::default()
         };
         assert_eq!(

@@ -188,7 +188,7 @@ fn fully_configured_guard() -> Guard {
         max_organization_sessions: Some(100),
         ticket_ttl: Some(DurationNs::from_secs(30)),
         warn_at: Some(percent(80)),
-        max_overdraft: Some(NanoUsd::ZERO),
+        max_overdraft: NanoUsd::ZERO,
         rules: rules(),
         max_call: Some(usd(5)),
         required_guard: GuardId::parse("root").ok(),
@@ -201,6 +201,7 @@ fn fully_configured_guard() -> Guard {
         label_hold: None,
         policy_keys: None,
         default_tokens: Some(500),
+        ..Guard::default()
     }
 }
 
@@ -222,14 +223,7 @@ fn guard_round_trips_through_message() {
     for original in guards() {
         assert_eq!(guard(&guard_config(&original)).unwrap(), original);
     }
-    // In an empty message, the limits of the base protocol (SP/1.0) are disabled, and Haltgate's
-    // extensions have their defaults.
-    let empty = Guard {
-        max_repeat_calls: None,
-        error_amplification: false,
-        ..Guard::default()
-    };
-    assert_eq!(guard(&proto::GuardConfig::default()).unwrap(), empty);
+    assert_eq!(guard(&proto::GuardConfig::default()).unwrap(), Guard::default());
 }
 
 #[test]
@@ -272,6 +266,45 @@ fn omitted_keys_take_default_values() {
 }
 
 #[test]
+fn guard_keeps_exactly_the_keys_that_were_set() {
+    // Most of these values are the defaults, which must not be mistaken for omitted keys.
+    let files = [
+        "",
+        "approval_ttl_seconds = 300\n",
+        "max_total_calls = 0\n",
+        "error_amplification = true\n",
+        "hitl_mode = \"never\"\n",
+        "mode = \"enforce\"\n",
+        "on_deny_rules = []\n",
+        "[breakers]\nloop_repeats = 5\n",
+        "[breakers]\nstorm_calls = 5\npolling_tools = []\n",
+        "[other_models]\ninput_usd = 15.0\noutput_usd = 75.0\n",
+    ];
+    let mut digests = std::collections::BTreeSet::new();
+    for file in files {
+        let parsed = guard(&toml::from_str(file).unwrap()).unwrap();
+        let stored = Guard::from_body(&parsed.body()).unwrap();
+        assert_eq!(toml::to_string(&guard_config(&stored)).unwrap(), file);
+        assert!(digests.insert(stored.digest()), "{file}");
+    }
+}
+
+#[test]
+fn parameter_without_its_main_key_is_rejected() {
+    for (file, main_key) in [
+        ("window_duration_s = 60", "window_max_calls"),
+        ("rate_window_seconds = 60", "rate_max_calls"),
+        ("hitl_budget_threshold = 0.5", "hitl_mode"),
+        ("deny_jitter_ratio = 0.5", "probabilistic_deny"),
+        ("breakers.storm_window = 20", "storm_calls"),
+        ("breakers.cycle_rounds = 3", "cycle_longest"),
+    ] {
+        let error = guard(&toml::from_str(file).unwrap()).unwrap_err().to_string();
+        assert!(error.contains(main_key), "{file}: {error}");
+    }
+}
+
+#[test]
 fn guard_file_with_typo_is_rejected() {
     // Each row is an invalid file and a part of the expected error message.
     let rows = [
@@ -299,33 +332,37 @@ fn guard_file_with_typo_is_rejected() {
 #[test]
 fn malformed_guard_reports_invalid_field() {
     let rows: [(&str, Change<proto::GuardConfig>); 42] = [
-        ("budget_usd", |config| config.budget_usd = -1.0),
-        ("budget_scope", |config| config.budget_scope = 3),
-        ("budget_scope", |config| config.budget_scope = -1),
-        ("hitl_mode", |config| config.hitl_mode = 4),
+        ("budget_usd", |config| config.budget_usd = Some(-1.0)),
+        ("budget_scope", |config| config.budget_scope = Some(3)),
+        ("budget_scope", |config| config.budget_scope = Some(-1)),
+        ("hitl_mode", |config| config.hitl_mode = Some(4)),
         ("hitl_budget_threshold", |config| {
-            config.hitl_budget_threshold = f64::NAN
+            config.hitl_mode = Some(0);
+            config.hitl_budget_threshold = Some(f64::NAN);
         }),
-        ("unsettled_policy", |config| config.unsettled_policy = 2),
-        ("trip_policy", |config| config.trip_policy = 3),
-        ("pause_scope", |config| config.pause_scope = 2),
-        ("mode", |config| config.mode = 2),
-        ("latch_scope", |config| config.latch_scope = 2),
-        ("window_duration_s", |config| config.window_max_calls = 1),
-        ("rate_window_seconds", |config| config.rate_max_calls = 1),
+        ("unsettled_policy", |config| config.unsettled_policy = Some(2)),
+        ("trip_policy", |config| config.trip_policy = Some(3)),
+        ("pause_scope", |config| config.pause_scope = Some(2)),
+        ("mode", |config| config.mode = Some(2)),
+        ("latch_scope", |config| config.latch_scope = Some(2)),
+        ("window_duration_s", |config| config.window_max_calls = Some(1)),
+        ("rate_window_seconds", |config| config.rate_max_calls = Some(1)),
         ("parent_guard_id", |config| {
             config.parent_guard_id = "a/b".to_owned()
         }),
-        ("deny_jitter_ratio", |config| config.deny_jitter_ratio = 1.1),
-        ("warn_ratio", |config| config.warn_ratio = -0.1),
+        ("deny_jitter_ratio", |config| {
+            config.probabilistic_deny = Some(true);
+            config.deny_jitter_ratio = Some(1.1);
+        }),
+        ("warn_ratio", |config| config.warn_ratio = Some(-0.1)),
         ("default_cost_usd", |config| {
             config.default_cost_usd = Some(f64::INFINITY)
         }),
         ("max_overdraft_usd", |config| {
             config.max_overdraft_usd = Some(-1.0)
         }),
-        ("max_cost_usd", |config| config.max_cost_usd = 1e-12),
-        ("max_tokens", |config| config.max_tokens = u64::MAX),
+        ("max_cost_usd", |config| config.max_cost_usd = Some(1e-12)),
+        ("max_tokens", |config| config.max_tokens = Some(u64::MAX)),
         ("agents", |config| config.agents = vec!["a/*".to_owned()]),
         ("agents", |config| config.agents = vec![String::new()]),
         ("agents", |config| config.agents = vec!["a".to_owned(); 65]),
@@ -368,29 +405,34 @@ fn malformed_guard_reports_invalid_field() {
         ("tool_overrides[0].tool", |config| {
             config.tool_overrides = vec![Default::default()]
         }),
-        ("breakers.name_streak", |config| breakers(config).name_streak = 65),
-        ("breakers.storm_window", |config| {
-            breakers(config).storm_window = 65
+        ("breakers.name_streak", |config| {
+            breakers(config).name_streak = Some(65)
         }),
-        ("breakers.storm_calls", |config| breakers(config).storm_calls = 11),
+        ("breakers.storm_window", |config| {
+            breakers(config).storm_window = Some(65)
+        }),
+        ("breakers.storm_calls", |config| {
+            breakers(config).storm_calls = Some(11)
+        }),
         ("breakers.cycle_longest", |config| {
-            breakers(config).cycle_longest = 9
+            breakers(config).cycle_longest = Some(9)
         }),
         ("breakers.cycle_rounds", |config| {
-            breakers(config).cycle_rounds = 33
+            breakers(config).cycle_rounds = Some(33)
         }),
         ("breakers.error_outcomes", |config| {
-            breakers(config).error_outcomes = 65;
-            breakers(config).error_ratio = 0.5;
+            breakers(config).error_outcomes = Some(65);
+            breakers(config).error_ratio = Some(0.5);
         }),
         ("breakers.error_ratio", |config| {
-            breakers(config).error_outcomes = 10
+            breakers(config).error_outcomes = Some(10)
         }),
         ("breakers.error_ratio", |config| {
-            breakers(config).error_ratio = 2.0
+            breakers(config).error_outcomes = Some(10);
+            breakers(config).error_ratio = Some(2.0);
         }),
         ("breakers.polling_tools", |config| {
-            breakers(config).polling_tools = vec![String::new()]
+            breakers(config).polling_tools = Some(list(&[""]))
         }),
     ];
     for (field, change) in rows {
@@ -414,7 +456,9 @@ fn malformed_guard_reports_invalid_field() {
 fn on_deny_rules_accepts_only_eligible_rules() {
     let parse = |name: &str| {
         guard(&proto::GuardConfig {
-            on_deny_rules: vec![name.to_owned()],
+            on_deny_rules: Some(proto::RuleList {
+                rules: vec![name.to_owned()],
+            }),
             ..Default::default()
         })
     };

@@ -11,12 +11,13 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
+    clippy::indexing_slicing,
     reason = "a panic in a test reports its location"
 )]
 
-use machine::{Guard, ToolLimit};
+use machine::{Guard, Setting, SettingSet, ToolLimit};
 use serde_json::{Map, Value, json};
-use wire::guard_config::{guard, guard_config, keys};
+use wire::guard_config::{effective_config, guard, guard_config, keys};
 use wire::proto::shackle::v1::GuardConfig;
 
 /// How the values of a setting are combined if two guards apply to a session.
@@ -53,8 +54,10 @@ fn values(key: &str) -> (Combination, Value) {
         "required_guard" => (Independent, json!(["", "root", "other"])),
         "agents" => (Independent, json!([[], ["bot-1"], ["bot-*"]])),
         "default_tokens" => (Tighter, json!([0, 10, 500])),
-        "follow_approvals" | "shared_session" => (Tighter, json!([null, true, false])),
-        "budget_usd" => (Independent, json!([0.0, 1.0, 2.0])),
+        "follow_approvals" | "shared_session" => (Tighter, json!([true, false])),
+        "budget_usd" => (Tighter, json!([0.0, 2.0, 1.0])),
+        // Zero selects the default for these limits.
+        "max_sessions_per_agent" | "max_sessions_per_organization" => (Tighter, json!([200_000, 0, 20, 10])),
         "budget_scope" => (
             Independent,
             json!(["per_session", "per_agent", "per_organization"]),
@@ -66,7 +69,7 @@ fn values(key: &str) -> (Combination, Value) {
             Independent,
             json!([[], [{ "model": "a", "price": token_price(1.0) }]]),
         ),
-        "other_models" => (Independent, json!([token_price(0.0), token_price(1.0)])),
+        "other_models" => (Tighter, json!([token_price(0.0), token_price(1.0)])),
         "rules" => {
             let given = json!({
                 "labels": [{ "label": "l", "at_least": 2 }], "sinks": ["write"], "types": ["t"],
@@ -105,7 +108,7 @@ fn values(key: &str) -> (Combination, Value) {
         "deny_jitter_ratio" | "hitl_budget_threshold" => (Tighter, json!([0.1, 0.2, 0.3])),
         "default_cost_usd" => (Tighter, json!([0.0, 0.5, 1.0])),
         // For this setting, 0 is a valid amount and does not disable the limit.
-        "max_overdraft_usd" => (Tighter, json!([null, 2.0, 1.0, 0.0])),
+        "max_overdraft_usd" => (Independent, json!([2.0, 1.0, 0.0])),
         "hitl_mode" => (
             Tighter,
             json!(["on_deny", "never", "on_budget_threshold", "always"]),
@@ -135,9 +138,17 @@ fn values(key: &str) -> (Combination, Value) {
     }
 }
 
+/// Returns a message in which every number and flag is present.
+fn all_settings() -> GuardConfig {
+    let mut config = base();
+    config["breakers"]["storm_ignores_progress"] = json!(true);
+    config["breakers"]["storm_successes"] = json!(1);
+    effective_config(&guard(&serde_json::from_value(Value::Object(config)).unwrap()).unwrap())
+}
+
 /// Returns test values based on the type of a setting, ordered from loosest to tightest.
 fn values_for_type(key: &str) -> Value {
-    let defaults = serde_json::to_value(guard_config(&Guard::default())).unwrap();
+    let defaults = serde_json::to_value(all_settings()).unwrap();
     let default_value = key.split('.').try_fold(&defaults, |value, key| value.get(key));
     match default_value {
         Some(Value::Bool(_)) => json!([false, true]),
@@ -149,10 +160,8 @@ fn values_for_type(key: &str) -> Value {
 
 /// Returns all keys of a guard. Each key of `breakers` is listed separately.
 fn all_keys() -> Vec<String> {
-    let defaults = serde_json::to_value(wire::guard_config::default_breakers()).unwrap();
+    let defaults = serde_json::to_value(all_settings().breakers).unwrap();
     let breakers = defaults.as_object().unwrap().keys().cloned();
-    // This key is not serialized if it is empty, as it is by default.
-    let breakers = breakers.chain(["polling_tools".to_owned()]);
     // `keys` omits these, because the default guard cannot have them.
     let others = ["version", "parent_guard_id", "agents"].map(str::to_owned);
     keys()
@@ -181,7 +190,9 @@ fn guard_with(key: &str, value: &Value) -> Guard {
 /// Returns `first` after it has been tightened with the settings of `second`.
 fn tightened(first: &Guard, second: &Guard) -> Guard {
     let mut combined = first.clone();
-    combined.tighten(second);
+    for setting in Setting::ALL {
+        setting.tighten(&mut combined, second);
+    }
     // A duplicate override has no additional effect, so remove duplicates before comparing.
     let mut limits: Vec<ToolLimit> = Vec::new();
     for limit in combined.tool_limits {
@@ -190,7 +201,8 @@ fn tightened(first: &Guard, second: &Guard) -> Guard {
         }
     }
     combined.tool_limits = limits;
-    combined
+    combined.explicit_defaults = SettingSet::EMPTY;
+    combined.with_explicit(first.explicit_settings().union(second.explicit_settings()))
 }
 
 #[test]
@@ -237,7 +249,9 @@ fn combining_guards_never_loosens_a_setting() {
                     Combination::Tighter => (tight, tight),
                     Combination::Independent => (loose, tight),
                 };
-                assert_eq!((&loose_first, &tight_first), expected, "{key} {values}");
+                let all = loose.explicit_settings().union(tight.explicit_settings());
+                let expected = (expected.0.only(all), expected.1.only(all));
+                assert_eq!((loose_first, tight_first), expected, "{key} {values}");
             }
         }
     }

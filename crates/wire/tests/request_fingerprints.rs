@@ -446,6 +446,42 @@ fn check_allocation_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>)
     ];
     let request = |message: &_| wire::admin::return_allocation(message, caller()).unwrap().request;
     check_fields(unchecked, "BudgetsReturnRequest", &base, request, &rows);
+    check_deletions(unchecked);
+}
+
+fn check_deletions(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::BudgetsDeleteRequest {
+        request_id: text("r"),
+        scope: text("org/acme"),
+        justification: text("test"),
+    };
+    let rows: [Row<admin::BudgetsDeleteRequest>; 2] = [
+        ("scope", Changed, |message| message.scope = text("org/other")),
+        ("justification", Changed, |message| {
+            message.justification = text("other")
+        }),
+    ];
+    let request = |message: &_| wire::admin::delete_budget(message, caller()).unwrap().request;
+    check_fields(unchecked, "BudgetsDeleteRequest", &base, request, &rows);
+    let base = admin::GuardsDeleteRequest {
+        request_id: text("r"),
+        scope: text("org/acme"),
+        ..Default::default()
+    };
+    let rows: [Row<admin::GuardsDeleteRequest>; 4] = [
+        ("scope", Changed, |message| message.scope = text("org/other")),
+        ("version", Changed, |message| message.version = 2),
+        ("justification", Changed, |message| {
+            message.justification = text("other")
+        }),
+        ("signature", Changed, |message| message.signature = vec![1; 64]),
+    ];
+    let request = |message: &_| {
+        wire::admin::guard_bundle::delete_guard(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(unchecked, "GuardsDeleteRequest", &base, request, &rows);
 }
 
 fn check_budget_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
@@ -727,7 +763,7 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
     let base = admin::GuardsPutRequest {
         request_id: text("r"),
         scope: text("org/acme"),
-        config: Some(guard_config::default_config()),
+        config: Some(guard_config::effective_config(&machine::Guard::default())),
         justification: text("test"),
         signature: Vec::new(),
     };

@@ -304,7 +304,6 @@ pub async fn large_guards(cluster: Arc<Cluster>, node: usize) {
         guards: Vec::from_iter((0..16).map(|agent| admin::Guard {
             scope: format!("org/acme/agent/big-{}-{agent}", number % 8),
             config: Some(config.clone()),
-            ..Default::default()
         })),
         ..Default::default()
     };

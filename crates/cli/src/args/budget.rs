@@ -20,6 +20,26 @@ pub enum Budget {
         /// `org/ORG`, `org/ORG/agent/AGENT`, `org/ORG/guard/GUARD` or `session/SESSION`.
         scope: Option<String>,
     },
+    /// List the budget accounts that you may access.
+    #[command(after_help = examples!["haltgate budget list", "haltgate budget list org/acme"])]
+    List {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// List only the accounts within this scope, such as `org/ORG`.
+        scope: Option<String>,
+    },
+    /// Delete an account, with its limit and the record of what it has spent.
+    ///
+    /// The account must have no meters, allocations or running calls. Only a cluster-wide role can
+    /// delete the account of an organization.
+    #[command(after_help = examples!["haltgate budget delete org/acme/agent/bot-1 --dry-run"])]
+    Delete {
+        #[command(flatten)]
+        account: AccountArgs,
+        /// Print the effect of the deletion without changing anything.
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Set an account's spending limit.
     #[command(after_help = examples![
         "haltgate budget set org/acme 100.00",

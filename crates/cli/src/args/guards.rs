@@ -1,8 +1,8 @@
 //! Arguments of `guard`, `policy`, `check` and `breakers`.
 //!
-//! A guard is a set of limits and policy rules, and its scope names what it applies to. The
-//! `default` guard is the fallback, and the `ceiling` applies to every session and cannot be
-//! loosened by tenants. A guard's tool catalog describes the tools and assigns inspectors to their
+//! A guard is a set of limits and policy rules, and its scope names what it applies to. An agent
+//! inherits the settings of the `ceiling`, the `default` guard and its organization's guard. A
+//! guard's tool catalog describes the tools and assigns inspectors to their
 //! parameters. An inspector analyzes one kind of parameter, such as a shell command. A circuit
 //! breaker stops a session that is stuck in a loop.
 
@@ -16,19 +16,41 @@ use super::{MeterArgs, RemoteArgs, parse_pair};
 pub enum Guard {
     /// Create or replace the guard of a scope from a TOML file.
     ///
-    /// The file replaces the entire guard. docs/reference/guard-file.md describes its keys.
-    #[command(after_help = examples!["haltgate guard put org/acme guard.toml --justification 'limit payments'"])]
+    /// The file replaces the entire guard. Keys that it omits are inherited from the guards above
+    /// it. docs/reference/guard-file.md describes the keys.
+    #[command(after_help = examples![
+        "haltgate guard put org/acme guard.toml --dry-run",
+        "haltgate guard put org/acme guard.toml --justification 'limit payments'",
+    ])]
     Put(PutGuard),
-    /// Print the guard that applies to a scope, in the format that `put` accepts.
-    #[command(after_help = examples!["haltgate guard show org/acme > guard.toml"])]
+    /// Delete the guard of a scope.
+    ///
+    /// The scope then has only the settings that it inherits. A named guard cannot be deleted while
+    /// another guard refers to it, or while it has open sessions, an allocation or a halt.
+    #[command(after_help = examples![
+        "haltgate guard delete org/acme/agent/bot-1 --dry-run",
+        "haltgate guard delete org/acme/agent/bot-1 --justification 'agent retired'",
+    ])]
+    Delete(ChangeGuard),
+    /// Print the settings of a guard, in the format that `put` accepts.
+    #[command(after_help = examples![
+        "haltgate guard show org/acme > guard.toml",
+        "haltgate guard show --effective org/acme/agent/bot-1",
+    ])]
     Show {
         #[command(flatten)]
         remote: RemoteArgs,
         /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
         #[arg(default_value = "default")]
         scope: String,
+        /// List every setting that applies to the scope, and the guard that it comes from.
+        #[arg(long)]
+        effective: bool,
+        /// Include this named guard, as if a session had selected it.
+        #[arg(long, value_name = "NAME", requires = "effective")]
+        guard: Option<String>,
     },
-    /// List the guards that you may access, with their main limits.
+    /// List the guards that you may access, with the main limits that each one sets.
     #[command(after_help = examples!["haltgate guard list"])]
     List(RemoteArgs),
     /// Print predefined policy rules to append to a guard file.
@@ -57,11 +79,21 @@ pub enum Guard {
 #[derive(Debug, Args)]
 pub struct PutGuard {
     #[command(flatten)]
+    pub change: ChangeGuard,
+    /// Guard file (TOML).
+    pub file: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct ChangeGuard {
+    #[command(flatten)]
     pub remote: RemoteArgs,
     /// `default`, `ceiling`, `org/ORG`, `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD`.
     pub scope: String,
-    /// Guard file (TOML).
-    pub file: PathBuf,
+    /// Print how the effective settings would change, and mark those that become less strict,
+    /// without changing anything.
+    #[arg(long)]
+    pub dry_run: bool,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
     #[arg(default_value = "", hide_default_value = true)]
@@ -120,8 +152,11 @@ pub enum Bundle {
         #[arg(long, value_name = "FILE")]
         with: PathBuf,
         /// Scopes and their guard files.
-        #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
+        #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required_unless_present = "delete")]
         guards: Vec<(String, String)>,
+        /// Sign the deletion of this version of a guard instead, for `haltgate guard delete`.
+        #[arg(long, value_name = "SCOPE=VERSION", value_parser = parse_pair, conflicts_with = "guards")]
+        delete: Option<(String, String)>,
     },
     /// Create a key for signing guards and print its public key.
     ///

@@ -15,7 +15,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 
-use crate::args::{AdjustBudget, AllocateBudget, Budget, Meter, Output, SetMeter};
+use crate::args::{AccountArgs, AdjustBudget, AllocateBudget, Budget, Meter, Output, SetMeter};
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::output;
@@ -71,15 +71,26 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             };
             remote.connect()?.call(request).await?.account
         }
-        Budget::Show { remote, scope } => {
-            let remote = remote.connect()?;
-            let Some(scope) = scope else {
-                let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
-                output.list(&Vec::from_iter(accounts.iter().map(account_json)), COLUMNS);
-                return Ok(());
-            };
-            remote.call(admin::BudgetsGetRequest { scope }).await?.account
+        Budget::Show {
+            remote,
+            scope: Some(scope),
+        } => {
+            remote
+                .connect()?
+                .call(admin::BudgetsGetRequest { scope })
+                .await?
+                .account
         }
+        Budget::Show { remote, scope } | Budget::List { remote, scope } => {
+            let request = admin::BudgetsListRequest {
+                scope: scope.unwrap_or_default(),
+                ..Default::default()
+            };
+            let accounts = remote.connect()?.list(request).await?;
+            output.list(&Vec::from_iter(accounts.iter().map(account_json)), COLUMNS);
+            return Ok(());
+        }
+        Budget::Delete { account, dry_run } => return delete(account, dry_run, output).await,
         Budget::Meter(command) => return meter(command, output).await,
         Budget::Allocate(args) => {
             let AllocateBudget {
@@ -107,6 +118,45 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
     };
     output.object(&updated.as_ref().map_or(Value::Null, account_json), COLUMNS);
     print_meters(output, &meters(updated.as_slice()));
+    Ok(())
+}
+
+/// Deletes an account, or only prints the effect if `dry_run` is set.
+async fn delete(args: AccountArgs, dry_run: bool, output: Output) -> Result<(), CliError> {
+    let (remote, scope) = (args.remote.connect()?, args.scope);
+    let preview = remote
+        .call(admin::BudgetsPreviewDeleteRequest { scope: scope.clone() })
+        .await;
+    if dry_run {
+        let preview = preview?;
+        let mut value = preview.account.as_ref().map_or(Value::Null, account_json);
+        output::add_fields(
+            &mut value,
+            json!({ "dry_run": true, "less_strict": preview.less_strict, "effect": preview.effect }),
+        );
+        output.object(&value, "scope limit spent available");
+        if output == Output::Table {
+            let mark = if preview.less_strict { "LESS STRICT  " } else { "" };
+            output::outln!("{mark}{}\ndry run: nothing was changed", preview.effect);
+        }
+        return Ok(());
+    }
+    let request = admin::BudgetsDeleteRequest {
+        request_id: request_id(),
+        scope: scope.clone(),
+        justification: args.justification,
+    };
+    let mut value = remote
+        .call(request)
+        .await?
+        .account
+        .as_ref()
+        .map_or(Value::Null, account_json);
+    if let Ok(preview) = preview {
+        output::warning(&preview.effect);
+    }
+    output::add_fields(&mut value, json!({ "deleted": true }));
+    output.summary(value, format!("account {scope} deleted"));
     Ok(())
 }
 

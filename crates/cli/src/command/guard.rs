@@ -2,9 +2,8 @@
 //! accepts.
 //!
 //! A guard is a set of limits and policy rules, and its scope names what it applies to, such as
-//! `org/acme`. A scope without its own guard inherits a more general one. A guard can also name a
-//! parent guard, whose rules apply as well unless the parent is in observe mode, in which it only
-//! records the calls that it would have stopped.
+//! `org/acme`. A guard stores only the settings that its author set, and inherits the others from
+//! the guards above it. The effective settings of a scope are the result.
 
 mod bundle;
 pub mod files;
@@ -12,12 +11,13 @@ mod import_tools;
 
 use client::request_id;
 use serde_json::{Value, json};
+use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::{GuardConfig, GuardMode};
+use wire::proto::shackle::v1::GuardConfig;
 
-use crate::args::{Guard, Output, PutGuard, Tools};
+use crate::args::{ChangeGuard, Guard, Output, PutGuard, Tools};
 use crate::connection::Remote;
-use crate::error::{CliError, ExitStatus};
+use crate::error::CliError;
 use crate::output;
 
 const COLUMNS: &str =
@@ -29,11 +29,36 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
         Guard::Preset { presets } => output::outln!("{}", files::presets(&presets).trim_end()),
         Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,
-        Guard::Show { remote, scope } => {
-            let guard = fetch(&remote.connect()?, &scope, true).await?;
+        Guard::Delete(args) => delete(args, output).await?,
+        Guard::Show {
+            remote,
+            scope,
+            effective: true,
+            guard,
+        } => {
+            let request = admin::GuardsGetRequest {
+                scope,
+                effective: true,
+                guard_id: guard.unwrap_or_default(),
+            };
+            let settings = remote.connect()?.call(request).await?.settings;
             match output {
-                Output::Json => output::outln!("{}", guard_json(guard)?),
-                Output::Table => output::outln!("{}", as_file(&scope, guard)?.trim_end()),
+                Output::Json => output::outln!("{}", Value::from_iter(settings.iter().map(setting_json))),
+                // The value is last, because a rule can be much wider than the other columns.
+                Output::Table => {
+                    let row = |setting: &admin::EffectiveSetting| {
+                        let (key, value) = (&setting.key, &setting.value);
+                        json!({ "key": key, "source": setting.source(), "value": value })
+                    };
+                    output::table(&Vec::from_iter(settings.iter().map(row)), "key source value");
+                }
+            }
+        }
+        Guard::Show { remote, scope, .. } => {
+            let config = fetch(&remote.connect()?, &scope).await?;
+            match output {
+                Output::Json => output::outln!("{}", guard_json(admin::Guard { scope, config })?),
+                Output::Table => output::outln!("{}", as_file(&scope, config.as_ref())?.trim_end()),
             }
         }
         Guard::List(remote) => {
@@ -54,38 +79,31 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Replaces the guard of a scope, and warns about each restriction that the new guard removes.
-async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
-    let PutGuard {
-        remote,
-        scope,
-        file,
-        justification,
-        signature,
-    } = args;
+/// Replaces the guard of a scope, and warns about each setting that becomes less strict.
+async fn put(PutGuard { change, file }: PutGuard, output: Output) -> Result<(), CliError> {
     let config = files::read(&file)?;
-    let remote = remote.connect()?;
-    let warnings = match replaced_guard(&remote, &scope).await? {
-        Some(mut before) => {
-            // A rule is not removed if the new guard inherits it from its parent.
-            if let Some(parent) = enforced_parent(&remote, &scope, &config).await {
-                before.rules.retain(|rule| !parent.rules.contains(rule));
-            }
-            removals(&before, &config)
-        }
-        None => vec![format!(
-            "{scope} had no guard before; check that the name is correct"
-        )],
-    };
+    let (remote, scope) = (change.remote.connect()?, change.scope);
+    let preview = preview(&remote, &scope, Some(config.clone())).await;
+    if change.dry_run {
+        print_preview(&preview?, output);
+        return Ok(());
+    }
+    // A mistyped name would create a guard that no session uses.
+    let is_new = scope.contains("/guard/") && matches!(fetch(&remote, &scope).await, Ok(None));
     let request = admin::GuardsPutRequest {
         request_id: request_id(),
         scope: scope.clone(),
         config: Some(config),
-        justification,
-        signature: bundle::parse_signature(&signature)?,
+        justification: change.justification,
+        signature: bundle::parse_signature(&change.signature)?,
     };
     let response = remote.call(request).await?;
-    warnings.iter().for_each(|warning| output::warning(warning));
+    if is_new {
+        output::warning(&format!(
+            "{scope} had no guard before; check that the name is correct"
+        ));
+    }
+    warn_if_less_strict(preview);
     bundle::print_lint_warnings(&response.lint_warnings);
     let guard = response.guard.unwrap_or_default();
     let saved = guard.config.clone().unwrap_or_default();
@@ -95,76 +113,119 @@ async fn put(args: PutGuard, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Fetches the guard of a scope. If `effective` is set, a scope without its own guard returns the
-/// guard that it inherits.
-async fn fetch(remote: &Remote, scope: &str, effective: bool) -> Result<admin::Guard, CliError> {
+/// Deletes the guard of a scope, and warns about each setting that becomes less strict.
+async fn delete(change: ChangeGuard, output: Output) -> Result<(), CliError> {
+    let (remote, scope) = (change.remote.connect()?, change.scope);
+    let preview = preview(&remote, &scope, None).await;
+    if change.dry_run {
+        print_preview(&preview?, output);
+        return Ok(());
+    }
+    // A signature covers the version that it deletes. If the guard cannot be read, the request
+    // fails as well, and reports the reason.
+    let stored = fetch(&remote, &scope).await.ok().flatten();
+    let request = admin::GuardsDeleteRequest {
+        request_id: request_id(),
+        scope: scope.clone(),
+        version: stored.map_or(0, |stored| stored.version),
+        justification: change.justification,
+        signature: bundle::parse_signature(&change.signature)?,
+    };
+    let version = remote.call(request).await?.version;
+    warn_if_less_strict(preview);
+    let value = json!({ "scope": scope, "version": version, "deleted": true });
+    output.summary(
+        value,
+        format!("guard {scope} deleted (recorded as version {version})"),
+    );
+    Ok(())
+}
+
+/// Fetches the guard of a scope, or `None` if the scope has none.
+async fn fetch(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
+    let request = admin::GuardsGetRequest {
+        scope: scope.to_owned(),
+        ..Default::default()
+    };
+    match remote.pool.call(&request, remote.timeout).await {
+        Ok(response) => Ok(response.guard.and_then(|guard| guard.config)),
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Previews writing `config`, or deleting the guard if it is `None`.
+async fn preview(
+    remote: &Remote,
+    scope: &str,
+    config: Option<GuardConfig>,
+) -> Result<admin::GuardsPreviewResponse, CliError> {
     let scope = scope.to_owned();
-    let response = remote.call(admin::GuardsGetRequest { scope, effective }).await?;
-    Ok(response.guard.unwrap_or_default())
+    remote.call(admin::GuardsPreviewRequest { scope, config }).await
 }
 
-/// Returns the parent of a new guard, or `None` if it has none, if the parent cannot be read, or if
-/// the parent is in observe mode.
-async fn enforced_parent(remote: &Remote, scope: &str, config: &GuardConfig) -> Option<GuardConfig> {
-    let parent_id = Some(&config.parent_guard_id).filter(|id| !id.is_empty())?;
-    let organization = scope.strip_prefix("org/")?.split('/').next()?;
-    let parent_scope = format!("org/{organization}/guard/{parent_id}");
-    let parent = fetch(remote, &parent_scope, false).await.ok()?.config?;
-    (parent.mode() != GuardMode::Observe).then_some(parent)
+fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
+    bundle::print_lint_warnings(&preview.lint_warnings);
+    if preview.truncated {
+        output::warning("too many guards inherit from this one to show all of their changes");
+    }
+    let change_json = |change: &admin::SettingChange| {
+        json!({
+            "scope": change.scope, "key": change.key(), "less_strict": change.less_strict,
+            "before": change.before.as_ref().map(setting_json), "after": change.after.as_ref().map(setting_json),
+        })
+    };
+    if output == Output::Json {
+        let changes = Value::from_iter(preview.changes.iter().map(change_json));
+        return output::outln!(
+            "{}",
+            json!({ "dry_run": true, "changes": changes, "truncated": preview.truncated })
+        );
+    }
+    for change in &preview.changes {
+        let mark = if change.less_strict { "LESS STRICT" } else { "" };
+        output::outln!("{mark:11}  {}", describe(change));
+    }
+    let less_strict = preview.changes.iter().filter(|change| change.less_strict).count();
+    output::outln!(
+        "dry run: nothing was changed (differences: {}, less strict: {less_strict})",
+        preview.changes.len()
+    );
 }
 
-/// Returns the guard that a put will replace: the scope's own guard, or else the inherited one.
-async fn replaced_guard(remote: &Remote, scope: &str) -> Result<Option<GuardConfig>, CliError> {
-    for effective in [false, true] {
-        match fetch(remote, scope, effective).await {
-            Ok(guard) => return Ok(guard.config),
-            // The scope has no such guard, or the user may not read it.
-            Err(error) if error.status() == ExitStatus::Failure => {}
-            Err(error) => return Err(error),
-        }
+/// Prints what a change has made less strict, according to the preview that preceded it.
+fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliError>) {
+    let Ok(preview) = preview else {
+        return output::warning("could not determine whether the change is less strict");
+    };
+    for change in preview.changes.iter().filter(|change| change.less_strict) {
+        output::warning(&format!("less strict: {}", describe(change)));
     }
-    Ok(None)
 }
 
-/// Describes the restrictions that are in `before` but not in `after`.
-fn removals(before: &GuardConfig, after: &GuardConfig) -> Vec<String> {
-    let mut removed = Vec::new();
-    for old in &before.rules {
-        if after.rules.iter().all(|new| new.id != old.id) {
-            removed.push(format!("the new guard removes rule {}", old.id));
-        }
-    }
-    for tool in before.tool_overrides.iter().map(|old| &old.tool) {
-        if after.tool_overrides.iter().all(|new| new.tool != *tool) {
-            removed.push(format!("the new guard removes the limits for tool {tool}"));
-        }
-    }
-    for tool in before.tools.iter().map(|old| &old.tool) {
-        if after.tools.iter().all(|new| new.tool != *tool) {
-            removed.push(format!("the new guard removes the catalog entry for tool {tool}"));
-        }
-    }
-    if before.allowed_tools.is_some() && after.allowed_tools.is_none() {
-        removed.push("the new guard removes allowed_tools, so every tool is allowed".to_owned());
-    }
-    let parent = &before.parent_guard_id;
-    if !parent.is_empty() && *parent != after.parent_guard_id {
-        removed.push(format!("the new guard no longer has the parent {parent}"));
-    }
-    removed
+fn describe(change: &admin::SettingChange) -> String {
+    output::one_line(&format!(
+        "{}: {}: {}",
+        change.scope,
+        change.key(),
+        change.description()
+    ))
 }
 
-/// Formats a guard as TOML. The version of an inherited guard is reset to 0, because a put for this
-/// scope would not replace that version.
-fn as_file(scope: &str, guard: admin::Guard) -> Result<String, CliError> {
-    let mut config = guard.config.unwrap_or_default();
-    let mut header = format!("# {}, version {}\n", guard.scope, config.version);
-    if guard.scope != scope {
-        header = format!("# {scope} has no guard of its own and inherits this one:\n{header}");
-        config.version = 0;
-    }
-    let file = toml::to_string(&config).map_err(display_error)?;
-    Ok(header + &file)
+fn setting_json(setting: &admin::EffectiveSetting) -> Value {
+    let value = serde_json::from_str::<Value>(&setting.value).unwrap_or_default();
+    json!({ "key": setting.key, "value": value, "source": setting.source(), "observed": setting.observed })
+}
+
+/// Formats a guard as TOML.
+fn as_file(scope: &str, config: Option<&GuardConfig>) -> Result<String, CliError> {
+    let Some(config) = config else {
+        return Ok(format!(
+            "# {scope} has no guard of its own. Use --effective to see what it inherits."
+        ));
+    };
+    let file = toml::to_string(config).map_err(display_error)?;
+    Ok(format!("# {scope}, version {}\n{file}", config.version))
 }
 
 /// Returns the guard with the same keys as in a file, plus its scope and version.
@@ -188,55 +249,19 @@ pub fn display_error(error: impl std::fmt::Display) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::haltgate::admin::v1 as admin;
     use wire::proto::shackle::v1::GuardConfig;
 
-    use super::{as_file, removals};
+    use super::as_file;
 
     #[test]
-    fn removed_restrictions_are_reported() {
-        let file = |text: &str| toml::from_str::<GuardConfig>(text).unwrap();
-        let before = file(
-            r#"
-            allowed_tools = ["pay", "mail.*"]
-            rules = [{ id = "a", effect = "ask" }, { id = "b", effect = "deny" }]
-            tool_overrides = [{ tool = "pay", ask = true }]
-            "#,
-        );
-        let after = file(r#"rules = [{ id = "b", effect = "ask" }]"#);
-        assert_eq!(
-            removals(&before, &after),
-            [
-                "the new guard removes rule a",
-                "the new guard removes the limits for tool pay",
-                "the new guard removes allowed_tools, so every tool is allowed"
-            ]
-        );
-        assert!(removals(&before, &before).is_empty());
-        assert!(removals(&after, &before).is_empty());
-
-        let child = file(r#"parent_guard_id = "team""#);
-        assert_eq!(
-            removals(&child, &file("")),
-            ["the new guard no longer has the parent team"]
-        );
-        assert!(removals(&file(""), &child).is_empty());
-    }
-
-    #[test]
-    fn guard_show_output_round_trips() {
+    fn guard_show_prints_only_the_keys_that_were_set() {
+        let file = "approval_ttl_seconds = 300\n";
         let config = GuardConfig {
             version: 3,
-            ..wire::guard_config::default_config()
+            ..toml::from_str(file).unwrap()
         };
-        let guard = admin::Guard {
-            scope: "default".to_owned(),
-            config: Some(config.clone()),
-            ..admin::Guard::default()
-        };
-        let own: GuardConfig = toml::from_str(&as_file("default", guard.clone()).unwrap()).unwrap();
-        assert_eq!(own, config);
-        let inherited: GuardConfig = toml::from_str(&as_file("org/acme", guard).unwrap()).unwrap();
-        assert_eq!(inherited, GuardConfig { version: 0, ..config });
+        let shown = as_file("org/acme", Some(&config)).unwrap();
+        assert_eq!(shown, format!("# org/acme, version 3\nversion = 3\n{file}"));
+        assert_eq!(toml::from_str::<GuardConfig>(&shown).unwrap(), config);
     }
 }

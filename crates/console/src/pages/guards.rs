@@ -4,10 +4,7 @@
 //! A guard is a set of limits and policy rules. Its scope names the agents to which it applies,
 //! such as `org/acme` for a whole organization.
 
-use std::collections::BTreeSet;
-
 use axum::response::Response;
-use serde_json::Value;
 use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
@@ -22,7 +19,7 @@ use crate::layout::{Notice, Refresh, incomplete_response};
 use crate::pages::approvals::reason_text;
 use crate::widgets::{
     action_button, code_block, code_editor, collapsible, dollars, field, form_section, labeled,
-    next_page_link, property_list, reason_input, rows, text_input, time,
+    next_page_link, property_list, reason_input, rows, text_input,
 };
 
 const PAGE_SIZE: u32 = 20;
@@ -82,48 +79,42 @@ async fn save_guard(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcE
 fn parse_config(fields: &CsrfForm) -> Result<GuardConfig, RpcError> {
     let text = fields.text("config");
     if text.is_empty() {
-        let reason = "is empty, which would apply the default guard; specify at least one setting";
+        let reason = "is empty; specify at least one setting, or use `haltgate guard delete`";
         return Err(ValidationError::new("config", reason).into());
     }
     wire::guard_config::file::parse(&text)
         .map_err(|error| ValidationError::new("config", error.message()).into())
 }
 
-/// Lists the settings that differ between the submitted guard and the current one. An omitted
-/// setting reverts to its default, so it can also be a change.
+/// Lists the effective settings that saving the submitted guard would change.
 async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
     let scope = fields.text("scope");
-    // Convert the submitted configuration to a validated guard, and later back again. The round
-    // trip fills in the defaults, so that it can be compared with the current configuration.
-    let submitted = wire::guard_config::guard(&parse_config(fields)?)?;
-    let request = admin::GuardsGetRequest {
+    let request = admin::GuardsPreviewRequest {
         scope: scope.clone(),
-        effective: true,
+        config: Some(parse_config(fields)?),
     };
-    let current = ctx.call(request).await?.guard.ok_or_else(incomplete_response)?;
-    let settings = |config: &GuardConfig| match serde_json::to_value(config) {
-        Ok(Value::Object(settings)) => Ok(settings),
-        Ok(_) => Err(incomplete_response()),
-        Err(error) => Err(RpcError::new(Code::Internal, error.to_string())),
+    let preview = ctx.call(request).await?;
+    let change = |change: &admin::SettingChange| {
+        html![
+            tag("b").children(change.key()),
+            format!(": {}", change.description()),
+            (change.scope != scope).then(|| format!(" for {}", change.scope)),
+            change.less_strict.then(|| tag("b").children(" (less strict)")),
+        ]
     };
-    let before = settings(&current.config.unwrap_or_default())?;
-    let after = settings(&wire::guard_config::guard_config(&submitted))?;
-    let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-    let changed = names
-        .into_iter()
-        .filter(|name| *name != "version" && before.get(*name) != after.get(*name));
-    let display = |value: Option<&Value>| value.map_or("off".to_owned(), Value::to_string);
-    let change = |name: &String| {
-        let (old, new) = (display(before.get(name)), display(after.get(name)));
-        html![tag("b").children(name), format!(": from {old} to {new}")]
-    };
+    let mut notes = Vec::from_iter(
+        preview
+            .lint_warnings
+            .iter()
+            .map(|warning| format!("Warning: {warning}.")),
+    );
+    if preview.truncated {
+        notes.push("Too many guards inherit from this one to show all of their changes.".to_owned());
+    }
     Ok(html![
         tag("h2").children(format!("Changes to {scope}")),
-        (current.scope != scope).then(|| tag("p").children(format!(
-            "This scope has no guard and inherits from {}.",
-            current.scope
-        ))),
-        rows(changed.map(change), "No changes."),
+        rows(preview.changes.iter().map(change), "No changes."),
+        (!notes.is_empty()).then(|| tag("p").children(notes.join(" "))),
     ])
 }
 
@@ -203,10 +194,7 @@ fn row(ctx: &PageContext, guard: &admin::Guard) -> Result<Html, RpcError> {
     let source = code_block(&text, &format!("Guard of {scope}"));
     Ok(html![
         tag("span").class("name").children(scope),
-        property_list()
-            .row("Version", config.version)
-            .row("Updated by", &guard.updated_by)
-            .row("Updated at", time(guard.updated_at_ns)),
+        property_list().row("Version", config.version),
         collapsible(format!("Show {scope}"), source),
         ctx.can_call(Rpc::GuardsPut)
             .then(|| collapsible(format!("Change {scope}…"), editor_form(ctx, scope, &text))),
@@ -238,7 +226,7 @@ fn editor_form(ctx: &PageContext, scope: &str, guard_toml: &str) -> Html {
     let content = html![
         field("Scope", text_input("scope").attr("value", scope).required()),
         labeled(
-            "Guard file (TOML); omitted settings use their default values",
+            "Guard file (TOML); omitted settings are inherited",
             code_editor("config", 16, Html::editable(guard_toml))
         ),
         field("Justification", reason_input("justification")),

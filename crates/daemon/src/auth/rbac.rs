@@ -302,6 +302,7 @@ mod tests {
                 CommandKind::Grant => Rpc::BudgetsGrant,
                 CommandKind::Adjust => Rpc::BudgetsAdjust,
                 CommandKind::Allocate => Rpc::BudgetsAllocate,
+                CommandKind::DeleteBudget => Rpc::BudgetsDelete,
                 CommandKind::Return => Rpc::BudgetsReturn,
                 CommandKind::PutGuards => Rpc::GuardsPut,
                 CommandKind::Decide => Rpc::ApprovalsDecide,

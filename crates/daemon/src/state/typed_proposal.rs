@@ -5,10 +5,10 @@
 
 use cluster::{Entropy as _, SystemEntropy};
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, EndConsole, EndSession, Engage,
-    GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register,
-    Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SetAuthorities, SetBudget, SetMeter,
-    SetRevocation,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
+    Engage, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem,
+    Register, Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SetAuthorities, SetBudget,
+    SetMeter, SetRevocation,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -101,6 +101,7 @@ proposals! {
         target |command| account_target(&command.account);
     ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition),
         target |command| account_target(&command.account);
+    DeleteBudget => DeleteBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition), target |command| account_target(&command.account);
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition,             target |command| account_target(&command.scope);
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition), target |_| Target::CheckedLater;

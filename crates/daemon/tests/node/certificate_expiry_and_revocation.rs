@@ -41,7 +41,7 @@ type ResponseStream = Pin<Box<dyn Stream<Item = Result<(), Status>> + Send>>;
 /// Requires approval for the tool `pay`, calls it, and returns the ID of the pending approval.
 async fn create_pending_call(node: &TestNode, session: &str) -> Result<String, BoxError> {
     let require_approval = shackle::GuardConfig {
-        pause_scope: shackle::PauseScope::Call.into(),
+        pause_scope: Some(shackle::PauseScope::Call.into()),
         tool_overrides: vec![shackle::ToolOverride {
             tool: "pay".to_owned(),
             ask: true,

@@ -162,7 +162,7 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
         }
         for config in [
             shackle::GuardConfig {
-                budget_usd: usd,
+                budget_usd: Some(usd),
                 ..Default::default()
             },
             shackle::GuardConfig {
@@ -170,7 +170,7 @@ async fn invalid_amounts_are_rejected_without_changing_state() {
                 ..Default::default()
             },
             shackle::GuardConfig {
-                deny_jitter_ratio: usd,
+                deny_jitter_ratio: Some(usd),
                 ..Default::default()
             },
         ] {

@@ -406,7 +406,7 @@ async fn agents_share_the_budget_of_a_parent_guard() {
         .unwrap()
         .into_inner();
     assert_eq!(
-        second_session.active_config.unwrap().max_repeat_calls,
+        second_session.active_config.unwrap().max_repeat_calls(),
         1,
         "the strictest limit must apply"
     );
@@ -552,7 +552,7 @@ async fn check_is_read_only_and_limited_to_the_callers_scope() {
         (checked.reason.as_str(), checked.hold_nanos),
         ("within_thresholds", 0)
     );
-    assert_eq!(checked.effective.unwrap().max_repeat_calls, 4);
+    assert_eq!(checked.effective.unwrap().max_repeat_calls(), 4);
     let by_session = admin::GuardsCheckRequest {
         subject: Some(Subject::SessionId(session)),
         ..by_agent.clone()

@@ -10,6 +10,7 @@ mod console_escaping;
 mod defaults;
 mod fixture;
 mod grpc_api;
+mod guard_inheritance;
 mod guards;
 mod http_api;
 mod large_arguments;

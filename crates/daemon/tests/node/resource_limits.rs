@@ -199,7 +199,7 @@ async fn writes_of_one_identity_share_a_rate_limit() {
     let mut agent = node.agent().await.unwrap();
     // Enable tickets (signed authorizations for one call), so that Redeem has a ticket to use.
     let tickets = shackle::GuardConfig {
-        ticket_ttl_seconds: 60,
+        ticket_ttl_seconds: Some(60),
         ..Default::default()
     };
     let put = admin::GuardsPutRequest {

@@ -51,8 +51,8 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
     let session = node.fund_and_register(&mut agent).await?;
     let root = node.connect("cluster/admin/root").await?;
     let require_approval = shackle::GuardConfig {
-        hitl_mode: shackle::HitlMode::HitlAlways.into(),
-        budget_usd: 1.0,
+        hitl_mode: Some(shackle::HitlMode::HitlAlways.into()),
+        budget_usd: Some(1.0),
         ..Default::default()
     };
     for scope in ["org/acme", "org/acme/guard/team"] {
@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 41] = [
+const LOOKUPS: [&str; 45] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -120,6 +120,10 @@ const LOOKUPS: [&str; 41] = [
     "Budgets.List",
     "Budgets.Allocate, session",
     "Budgets.Return, session",
+    "Budgets.Delete, session",
+    "Budgets.PreviewDelete, session",
+    "Guards.Delete",
+    "Guards.Preview",
     "Guards.Get",
     "Guards.Put",
     "Guards.PutBundle",
@@ -397,12 +401,36 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             budgets.list(list).await.map(drop)
         }
-        "Guards.Get" => {
-            let effective = false;
-            guards
-                .get(admin::GuardsGetRequest { scope, effective })
-                .await
-                .map(drop)
+        "Guards.Get" => guards
+            .get(admin::GuardsGetRequest {
+                scope,
+                ..Default::default()
+            })
+            .await
+            .map(drop),
+        "Guards.Preview" => guards
+            .preview(admin::GuardsPreviewRequest { scope, config: None })
+            .await
+            .map(drop),
+        "Guards.Delete" => {
+            let delete = admin::GuardsDeleteRequest {
+                request_id,
+                scope,
+                ..Default::default()
+            };
+            guards.delete(delete).await.map(drop)
+        }
+        "Budgets.Delete, session" => {
+            let delete = admin::BudgetsDeleteRequest {
+                request_id,
+                scope: session_scope,
+                justification,
+            };
+            budgets.delete(delete).await.map(drop)
+        }
+        "Budgets.PreviewDelete, session" => {
+            let preview = admin::BudgetsPreviewDeleteRequest { scope: session_scope };
+            budgets.preview_delete(preview).await.map(drop)
         }
         "Guards.Put" | "Guards.PutBundle" => {
             let put = admin::GuardsPutRequest {

@@ -86,36 +86,11 @@ impl Loops {
         ]
     }
 
-    /// Returns whether any detector is enabled.
-    pub fn is_enabled(&self) -> bool {
-        self.thresholds().iter().any(Option::is_some)
-    }
-
     /// Returns the configuration key of the first threshold that is out of range.
     pub fn out_of_range(&self) -> Option<&'static str> {
         let is_invalid = |(_, min, max), value: Option<u32>| value.is_some_and(|n| n < min || n > max);
         let mut rows = RANGES.into_iter().zip(self.thresholds());
         rows.find_map(|(range, value)| is_invalid(range, value).then_some(range.0))
-    }
-
-    /// Returns settings that deny a call if either `self` or `other` would deny it.
-    #[must_use]
-    pub fn tightened(&self, other: &Loops) -> Loops {
-        Loops {
-            warnings_before_trip: self.warnings_before_trip.min(other.warnings_before_trip),
-            repeats: min_limit(self.repeats, other.repeats),
-            max_repeats_same_result: min_limit(self.max_repeats_same_result, other.max_repeats_same_result),
-            max_repeats_any_result: min_limit(self.max_repeats_any_result, other.max_repeats_any_result),
-            max_polling_repeats: min_limit(self.max_polling_repeats, other.max_polling_repeats),
-            unreported_streak_threshold: min_limit(
-                self.unreported_streak_threshold,
-                other.unreported_streak_threshold,
-            ),
-            failure_excess_threshold: min_limit(
-                self.failure_excess_threshold,
-                other.failure_excess_threshold,
-            ),
-        }
     }
 }
 
@@ -352,16 +327,6 @@ impl LoopState {
 fn is_repeated(earlier: &PastCall, later: &PastCall, result_aware: bool) -> bool {
     let changed = matches!((earlier.result, later.result), (Some(left), Some(right)) if left != right);
     earlier.call == later.call && !later.polling && !(result_aware && changed)
-}
-
-/// Returns the lower of two limits. `None` means that there is no limit.
-pub(crate) fn min_limit(left: Option<u32>, right: Option<u32>) -> Option<u32> {
-    merge_options(left, right, u32::min)
-}
-
-/// Combines two optional settings with `combine`, or returns the one that is set.
-pub(super) fn merge_options<T>(left: Option<T>, right: Option<T>, combine: fn(T, T) -> T) -> Option<T> {
-    left.into_iter().chain(right).reduce(combine)
 }
 
 /// Returns the last `count` items, or all items if there are fewer.

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 
 use minicbor::{Decode, Encode};
 
-use crate::breaker::loops::{Loops, fingerprint, last_n, merge_options, min_limit};
+use crate::breaker::loops::{Loops, fingerprint, last_n};
 use crate::value::digest::Digest;
 use crate::value::id::ToolName;
 use crate::value::money::PerBillion;
@@ -190,7 +190,8 @@ impl Default for Storm {
 
 impl Storm {
     /// Combines two settings by taking the stricter value of each field.
-    fn tightened(self, other: Storm) -> Storm {
+    #[must_use]
+    pub fn tightened(self, other: Storm) -> Storm {
         Storm {
             calls: self.calls.min(other.calls),
             window: self.window.max(other.window),
@@ -254,11 +255,6 @@ impl Breakers {
         }
     }
 
-    /// Returns whether any loop, streak, retry storm or cycle detector is enabled.
-    fn has_detectors(&self) -> bool {
-        self.has_pattern_detectors() || self.loops.is_some_and(|loops| loops.is_enabled())
-    }
-
     /// Returns whether the streak, retry storm or cycle detector is enabled.
     pub fn has_pattern_detectors(&self) -> bool {
         self.name_streak.is_some() || self.storm.is_some() || self.cycle.is_some()
@@ -309,44 +305,6 @@ impl Breakers {
         {
             Some(field) => Err(BreakersError { field }),
             None => Ok(()),
-        }
-    }
-
-    /// Returns settings that trip if either `self` or `other` would trip. An exemption applies only
-    /// if both have it.
-    #[must_use]
-    pub fn tightened(&self, other: &Breakers) -> Breakers {
-        // A guard without detectors does not affect the number of warnings of the other guard.
-        let warnings = match (self.has_detectors(), other.has_detectors()) {
-            (true, false) => self.warnings(),
-            (false, true) => other.warnings(),
-            (true, true) | (false, false) => self.warnings().min(other.warnings()),
-        };
-        let loops = merge_options(self.loops, other.loops, |left, right| left.tightened(&right));
-        Breakers {
-            loops: loops.map(|loops| Loops {
-                warnings_before_trip: warnings,
-                ..loops
-            }),
-            name_streak: min_limit(self.name_streak, other.name_streak),
-            storm: merge_options(self.storm, other.storm, Storm::tightened),
-            cycle: merge_options(self.cycle, other.cycle, |left, right| Cycle {
-                longest: left.longest.max(right.longest),
-                rounds: left.rounds.min(right.rounds),
-            }),
-            error_rate: merge_options(self.error_rate, other.error_rate, |left, right| ErrorRate {
-                outcomes: left.outcomes.min(right.outcomes),
-                ratio: left.ratio.min(right.ratio),
-            }),
-            denials: min_limit(self.denials, other.denials),
-            result_aware: self.result_aware && other.result_aware,
-            ignore_subagents: self.ignore_subagents || other.ignore_subagents,
-            polling_tools: self
-                .polling_tools
-                .iter()
-                .filter(|pattern| other.polling_tools.contains(pattern))
-                .cloned()
-                .collect(),
         }
     }
 

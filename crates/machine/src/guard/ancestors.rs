@@ -12,64 +12,59 @@ use std::collections::BTreeSet;
 use decision::tool_catalog::Kind;
 use decision::{Keyword, Signal, Signals};
 
-use crate::guard::applicable_guards::{ancestry, find_with_fallback};
+use crate::guard::applicable_guards::{GuardPath, ancestry};
 use crate::row::{Fault, Guard, Read as _, Rows, SharedGuard};
 use crate::scope::GuardScope;
 
-/// Returns the guards that apply wherever this guard applies: the ceiling and the guard's
-/// ancestors. For a named guard, the result also has the organization's guard, or the default guard
-/// if the organization has none. A parent that does not exist yet is skipped.
+/// Returns the other guards that apply wherever this guard applies: the ceiling, the default guard,
+/// the organization's guard and the guard's ancestors. A parent that does not exist yet is skipped.
 pub(crate) fn on_path(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut ancestors = load_existing(rows, [GuardScope::Ceiling])?;
-    if let GuardScope::Named(organization, _) = scope {
-        let organization_scope = GuardScope::Organization(organization.clone());
-        ancestors.extend(find_with_fallback(rows, organization_scope)?);
-    }
-    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent) {
-        let parent_scope = GuardScope::Named(organization.clone(), parent.clone());
-        if rows.guard(&parent_scope)?.is_some() {
-            ancestors.extend(ancestry(rows, organization, Some(parent))?);
+    let higher = match scope {
+        GuardScope::Ceiling => return Ok(Vec::new()),
+        GuardScope::Default | GuardScope::Organization(_) => GuardScope::Default,
+        GuardScope::Agent(organization, _) | GuardScope::Named(organization, _) => {
+            GuardScope::Organization(organization.clone())
         }
-    }
+    };
+    let mut ancestors = GuardPath::for_scope(rows, &higher, None)?.guards().to_vec();
+    ancestors.extend(parents(rows, scope, guard)?);
     ancestors.retain(|(other, _)| other != scope);
     Ok(ancestors)
 }
 
-/// Returns the guards whose policy keys must sign a change to this guard. These are its ancestors,
-/// the guards that it replaces or overrides, and their ancestors. The result can contain
+/// Returns the guard's parent and that parent's ancestors, or nothing if the parent does not exist.
+pub(crate) fn parents(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    guard: &Guard,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    if let (Some(organization), Some(parent)) = (scope.organization(), &guard.parent) {
+        let parent_scope = GuardScope::Named(organization.clone(), parent.clone());
+        if rows.guard(&parent_scope)?.is_some() {
+            return ancestry(rows, organization, Some(parent));
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Returns the guards whose policy keys must sign a change to this guard. These are the guards
+/// above it, the guard that it replaces, and the parents of that guard. The result can contain
 /// duplicates.
 pub(crate) fn guards_that_must_sign(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut ancestors = on_path(rows, scope, guard)?;
-    let mut overridden = Vec::new();
-    if let Some(organization) = scope.organization() {
-        overridden.push(GuardScope::Default);
-        overridden.push(GuardScope::Organization(organization.clone()));
+    let mut signers = on_path(rows, scope, guard)?;
+    if let Some(replaced) = rows.guard(scope)? {
+        signers.extend(parents(rows, scope, &replaced)?);
+        signers.push((scope.clone(), replaced));
     }
-    overridden.push(scope.clone());
-    for (scope, replaced) in load_existing(rows, overridden)? {
-        ancestors.extend(on_path(rows, &scope, &replaced)?);
-        ancestors.push((scope, replaced));
-    }
-    Ok(ancestors)
-}
-
-fn load_existing(
-    rows: &(impl Rows + ?Sized),
-    scopes: impl IntoIterator<Item = GuardScope>,
-) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
-    let mut guards = Vec::new();
-    for scope in scopes {
-        guards.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
-    }
-    Ok(guards)
+    Ok(signers)
 }
 
 /// Returns a warning for each label, tool type or signal that a guard's rules test but that neither

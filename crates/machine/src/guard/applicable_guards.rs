@@ -1,18 +1,21 @@
 //! The guard path of a session, and the effective guard that results from it.
 //!
 //! A guard is a set of limits and policy rules, and a session's guard path is the list of all
-//! guards that apply to it. The path has the guard that is assigned to the agent, the named guard
-//! that the session registered under, and the ancestors of both. It also has the ceiling, which is
-//! the cluster operator's guard for all tenants.
+//! guards that apply to it. From the highest to the lowest, these are the ceiling (the cluster
+//! operator's guard for all tenants), the default guard, the organization's guard, the agent's
+//! guard, and the named guard that the session registered under. Each is preceded by its ancestors.
 //!
-//! The effective guard combines them by taking the strictest value of each limit (section 9 of the
-//! specification).
+//! The effective guard combines the settings of the guards that are enforced (section 9 of the
+//! specification). A guard in observe mode has no part in it.
 
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
+use crate::guard::inheritance::{combine, lowest_budget};
+use crate::row::guard::{Setting, SettingSet};
+use crate::row::price::Tokens;
 use crate::row::session::SharedBy;
-use crate::row::{Account, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
+use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
 use crate::scope::{AccountId, GuardScope};
 
 /// The maximum depth of a guard tree.
@@ -24,9 +27,8 @@ pub const GUARD_DEPTH_MAX: usize = 16;
 pub struct GuardPath {
     guards: Vec<(GuardScope, SharedGuard)>,
     effective: SharedGuard,
-    /// The combination of only the enforcing guards. It is `None` unless some guard is in observe
-    /// mode.
-    enforced: Option<SharedGuard>,
+    /// The combination of all guards. It is `None` unless some guard is in observe mode.
+    observed: Option<SharedGuard>,
     digest: Digest,
     is_shared: bool,
 }
@@ -46,55 +48,72 @@ impl GuardPath {
         }
         Ok(Self {
             effective: path.effective.for_shared_session().into(),
-            enforced: path.enforced.map(|guard| guard.for_shared_session().into()),
+            observed: path.observed.map(|guard| guard.for_shared_session().into()),
             is_shared,
             ..path
         })
     }
 
-    /// Loads the guard path for an agent. It consists of the agent's assigned guard with its
-    /// ancestors, the guard `named` with its ancestors, and the ceiling.
+    /// Loads the guard path for a session of an agent that registers under the guard `named`.
     pub fn for_agent(
         rows: &(impl Rows + ?Sized),
         organization: &OrganizationId,
         agent: &AgentId,
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
-        let assigned = assigned(rows, organization, agent)?;
-        // The budget and its scope always come from the agent's assigned guard.
-        let (budget, scope) = (assigned.1.budget, assigned.1.budget_scope);
-        let mut guards = ancestry(rows, organization, assigned.1.parent.as_ref())?;
-        guards.push(assigned);
-        for (scope, guard) in ancestry(rows, organization, named)? {
-            if !guards.iter().any(|(known, _)| *known == scope) {
-                guards.push((scope, guard));
+        Self::for_scope(
+            rows,
+            &GuardScope::Agent(organization.clone(), agent.clone()),
+            named,
+        )
+    }
+
+    /// Loads the guards that apply wherever the guard of `scope` applies, followed by the guard
+    /// `named` and its ancestors. The scope need not have a guard of its own.
+    pub fn for_scope(
+        rows: &(impl Rows + ?Sized),
+        scope: &GuardScope,
+        named: Option<&GuardId>,
+    ) -> Result<Self, Fault> {
+        let default = rows.guard(&GuardScope::Default)?;
+        let default = default.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))?;
+        let mut guards = Vec::new();
+        if let Some(organization) = scope.organization() {
+            let mut add = |more: Vec<(GuardScope, SharedGuard)>| {
+                for (scope, guard) in more {
+                    if guards.iter().all(|(known, _)| *known != scope) {
+                        guards.push((scope, guard));
+                    }
+                }
+            };
+            for scope in [GuardScope::Organization(organization.clone()), scope.clone()] {
+                if let Some(guard) = rows.guard(&scope)? {
+                    add(ancestry(rows, organization, guard.parent.as_ref())?);
+                    add(vec![(scope, guard)]);
+                }
             }
+            add(ancestry(rows, organization, named)?);
         }
-        let ceiling = rows.guard(&GuardScope::Ceiling)?;
-        // Combines all guards or, if `enforcing` is set, only those that are not in observe mode. A
-        // guard in observe mode only records what it would deny.
-        let merged = |enforcing: bool| {
-            // A single guard needs no merging, so reuse it instead of copying it.
-            if let ([(_, only)], None, false) = (guards.as_slice(), &ceiling, enforcing) {
-                return only.clone();
-            }
-            let mut included = guards
-                .iter()
-                .map(|(_, guard)| &**guard)
-                .filter(|guard| !enforcing || guard.mode == Mode::Enforce);
-            let mut combined = included.next().cloned().unwrap_or_else(Guard::unlimited);
-            included.for_each(|guard| combined.tighten(guard));
-            ceiling.iter().for_each(|ceiling| combined.apply_ceiling(ceiling));
-            (combined.budget, combined.budget_scope) = (budget, scope);
-            combined.into()
+        // A default guard that sets nothing is left out if the organization or the agent has a
+        // guard, which makes the common path one guard long.
+        let sets_nothing =
+            default.deleted || default.explicit_settings() == SettingSet::of(&[Setting::version]);
+        if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
+            guards.insert(0, (GuardScope::Default, default));
+        }
+        guards.extend(
+            rows.guard(&GuardScope::Ceiling)?
+                .map(|ceiling| (GuardScope::Ceiling, ceiling)),
+        );
+        let effective = match guards.as_slice() {
+            // A single guard needs no combining, so reuse it instead of copying it.
+            [(_, only)] if only.mode == Mode::Enforce => only.clone(),
+            guards => combine(enforced(guards)).into(),
         };
-        let observing = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
-        let (effective, enforced) = (merged(false), observing.then(|| merged(true)));
-        // The ceiling is also appended to the path, so that its lists, prices and rules apply.
-        guards.extend(ceiling.map(|ceiling| (GuardScope::Ceiling, ceiling)));
+        let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
         Ok(Self {
             effective,
-            enforced,
+            observed: is_observed.then(|| combine(highest_first(&guards)).into()),
             digest: combined_digest(&guards),
             is_shared: false,
             guards,
@@ -106,35 +125,32 @@ impl GuardPath {
         self.is_shared
     }
 
-    /// Returns the combination of all guards.
+    /// Returns the combination of the guards that are enforced. Only its merged settings are
+    /// meaningful; the others must be read from the individual guards.
     pub fn effective(&self) -> &Guard {
         &self.effective
     }
 
-    /// Returns the combination of the enforcing guards, or `None` if no guard is in observe mode.
-    pub fn enforced(&self) -> Option<&Guard> {
-        self.enforced.as_deref()
+    /// Returns the combination that would apply if every guard were enforced, or `None` if no guard
+    /// is in observe mode. It must be used only to record what those guards would do.
+    pub fn observed(&self) -> Option<&Guard> {
+        self.observed.as_deref()
     }
 
-    /// Returns the guard that decides whether a session's circuit breaker trips. Guards in observe
-    /// mode, which only report what they would deny, are excluded.
-    pub fn guard_for_trips(&self) -> &Guard {
-        self.enforced().unwrap_or(&self.effective)
+    /// Iterates over the guards that are not in observe mode, from the ceiling down.
+    pub fn enforced(&self) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+        enforced(&self.guards)
     }
 
-    /// Returns whether the session's own budget is enforced. It is not if the agent's assigned
-    /// guard is in observe mode.
-    pub fn enforces_own_account(&self) -> bool {
-        self.guards
-            .iter()
-            .filter(|(scope, _)| scope.named().is_none())
-            .all(|(_, guard)| guard.mode == Mode::Enforce)
-    }
-
-    /// Returns the cluster operator's ceiling, if one is set.
-    pub fn ceiling(&self) -> Option<&Guard> {
-        let (scope, last) = self.guards.last()?;
-        (*scope == GuardScope::Ceiling).then_some(last)
+    /// Returns the lowest budget that the guards set for one kind of account, and the mode in which
+    /// it applies. A budget in observe mode counts only if no enforced guard sets one.
+    pub fn budget(&self, account: BudgetScope) -> Option<(NanoUsd, Mode)> {
+        match lowest_budget(self.enforced(), account) {
+            Some(budget) => Some((budget, Mode::Enforce)),
+            // An organization's account is always enforced, so observe mode cannot open it.
+            None if account == BudgetScope::Organization => None,
+            None => lowest_budget(highest_first(&self.guards), account).map(|budget| (budget, Mode::Observe)),
+        }
     }
 
     /// Returns the individual guards, outermost first, followed by the ceiling.
@@ -144,7 +160,7 @@ impl GuardPath {
 
     /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
     pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
-        let ceiling_index = self.guards.len() - usize::from(self.ceiling().is_some());
+        let ceiling_index = ceiling_index(&self.guards);
         let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
         all.clone().skip(ceiling_index).chain(all.take(ceiling_index))
     }
@@ -162,9 +178,13 @@ impl GuardPath {
     /// Returns the expected cost of a call. The highest listed price of the tool is a minimum,
     /// which the caller's estimate can only raise. For an unlisted tool, the estimate replaces the
     /// default cost, unless the guard requires that a call costs at least its hold.
-    pub(crate) fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
-        let prices = self.guards.iter().map(|(_, guard)| &guard.prices);
-        match prices.filter_map(|prices| prices.tool_cost(tool)).max() {
+    pub fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
+        let listed = self.listed_price(
+            |guard| guard.prices.tool_cost(tool),
+            &Setting::default_cost,
+            |guard| guard.default_cost,
+        );
+        match listed {
             Some(listed) => listed.max(estimate.unwrap_or_default()),
             None => self.estimate_or_default(estimate, self.effective.default_cost),
         }
@@ -183,6 +203,38 @@ impl GuardPath {
             Some(estimate) => estimate,
             None => default,
         }
+    }
+
+    /// Returns the cost of a model's tokens.
+    pub(crate) fn token_cost(&self, model: &str, tokens: Tokens) -> NanoUsd {
+        let unlisted = |guard: &Guard| guard.prices.other_models.cost(tokens);
+        let listed = self.listed_price(
+            |guard| guard.prices.token_cost(model, tokens),
+            &Setting::other_models,
+            unlisted,
+        );
+        listed.unwrap_or_else(|| unlisted(&self.effective))
+    }
+
+    /// Returns the highest price that an enforced guard lists for an item, if any does.
+    ///
+    /// `setting` is the price for unlisted items, which `unlisted` reads. If a guard sets it, and
+    /// neither that guard nor a higher one lists the item, it is a minimum. A lower guard could
+    /// otherwise undercut it by listing the item.
+    fn listed_price(
+        &self,
+        listed: impl Fn(&Guard) -> Option<NanoUsd>,
+        setting: &Setting,
+        unlisted: impl Fn(&Guard) -> NanoUsd,
+    ) -> Option<NanoUsd> {
+        let (mut highest, mut minimum) = (None, NanoUsd::ZERO);
+        for (_, guard) in self.enforced() {
+            highest = highest.max(listed(guard));
+            if highest.is_none() && guard.explicit_settings().contains(setting) {
+                minimum = minimum.max(unlisted(guard));
+            }
+        }
+        highest.map(|highest| highest.max(minimum))
     }
 
     /// Iterates over the named guards on the path, outermost first.
@@ -242,29 +294,23 @@ fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     }
 }
 
-/// Returns the guard that is assigned to an agent: its own, or else its organization's, or else the
-/// default. These three are never merged.
-pub(crate) fn assigned(
-    rows: &(impl Rows + ?Sized),
-    organization: &OrganizationId,
-    agent: &AgentId,
-) -> Result<(GuardScope, SharedGuard), Fault> {
-    let found = find_with_fallback(rows, GuardScope::Agent(organization.clone(), agent.clone()))?;
-    found.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))
+/// Returns the index of the ceiling in a path, or the length of the path if there is no ceiling.
+fn ceiling_index(guards: &[(GuardScope, SharedGuard)]) -> usize {
+    let has_ceiling = matches!(guards.last(), Some((GuardScope::Ceiling, _)));
+    guards.len().saturating_sub(usize::from(has_ceiling))
 }
 
-/// Returns the guard of a scope, or else that of the nearest [fallback](GuardScope::fallback) scope
-/// that has one.
-pub(crate) fn find_with_fallback(
-    rows: &(impl Rows + ?Sized),
-    scope: GuardScope,
-) -> Result<Option<(GuardScope, SharedGuard)>, Fault> {
-    for scope in std::iter::successors(Some(scope), GuardScope::fallback) {
-        if let Some(guard) = rows.guard(&scope)? {
-            return Ok(Some((scope, guard)));
-        }
-    }
-    Ok(None)
+fn highest_first(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+    let (others, ceiling) = guards.split_at(ceiling_index(guards));
+    ceiling.iter().chain(others)
+}
+
+fn enforced(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
+    highest_first(guards).filter(|(_, guard)| guard.mode == Mode::Enforce)
 }
 
 /// Returns a named guard and its ancestors, outermost first. The result is empty if `named` is
@@ -284,7 +330,8 @@ pub(crate) fn ancestry(
         if ancestry.len() >= GUARD_DEPTH_MAX {
             return Err(Fault::Missing(key));
         }
-        let guard = rows.guard(&scope)?.ok_or(Fault::Missing(key))?;
+        // An ended session can outlive its guard, which then remains as a deletion.
+        let guard = rows.guard_or_deletion(&scope)?.ok_or(Fault::Missing(key))?;
         next.clone_from(&guard.parent);
         ancestry.push((scope, guard));
     }

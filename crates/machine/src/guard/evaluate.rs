@@ -15,6 +15,9 @@
 //! ancestors. They are evaluated again as each descendant's catalog is added. A rule applies if it
 //! matches in any of these evaluations.
 //!
+//! INVARIANT: a guard in observe mode never affects an enforced guard. The enforced guards are
+//! evaluated without its catalog, and it cannot add a label that one of their rules tests.
+//!
 //! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
 //! that apply to it. The ceiling is the cluster operator's guard, which applies to every session. A
 //! guard in observe mode only records what it would deny. A label is a mark on a session that
@@ -75,16 +78,45 @@ pub fn evaluate_arguments(
 }
 
 /// Inspects the parameters and evaluates each guard's rules.
-///
-/// The work per call is limited by a step budget, called fuel. Guards are evaluated from the
-/// outermost inward, so that a descendant cannot use up the fuel that its ancestors need. Guards in
-/// observe mode have a separate budget, so that they cannot use up that of the enforcing guards.
 fn inspect<'p>(
     path: &'p GuardPath,
     input: &CallInput<'_>,
-    mut context: CallContext<'p>,
+    context: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
+    let mut inspected = Inspected {
+        version: INSPECTORS_VERSION,
+        signals: Signals::NONE,
+        hits: vec![Hits::default(); path.guards().len()],
+    };
+    let mut signals = inspect_in_mode(path, Mode::Enforce, input, context, inspectors, &mut inspected);
+    if path.observed().is_some() {
+        signals = inspect_in_mode(path, Mode::Observe, input, context, inspectors, &mut inspected);
+    }
+    inspected.signals |= signals;
+    inspected
+}
+
+/// Iterates over the guards whose catalogs the guards in `mode` see, from the ceiling down.
+fn visible_guards(path: &GuardPath, mode: Mode) -> impl Iterator<Item = (usize, &Guard)> {
+    path.top_down()
+        .filter(move |(_, guard)| mode == Mode::Observe || guard.mode == Mode::Enforce)
+}
+
+/// Evaluates the rules of the guards in `mode`, and returns the call's signals. It adds the
+/// matching rules to `inspected`, together with the signals that made them match, in case a later
+/// inspection no longer reports those.
+///
+/// The work per call is limited by a step budget, called fuel. Guards are evaluated from the
+/// outermost inward, so that a descendant cannot use up the fuel that its ancestors need.
+fn inspect_in_mode<'p>(
+    path: &'p GuardPath,
+    mode: Mode,
+    input: &CallInput<'_>,
+    mut context: CallContext<'p>,
+    inspectors: &mut Inspectors,
+    inspected: &mut Inspected,
+) -> Signals {
     // `tool` accumulates what the catalogs so far say about the tool. `inspected_catalog_rows` is
     // the number of catalog entries that it had at the last inspection.
     let (mut tool, mut inspected_catalog_rows) = (Tool::default(), None);
@@ -92,18 +124,20 @@ fn inspect<'p>(
     context.is_partial = inspection
         .as_ref()
         .is_some_and(|inspection| inspection.is_partial);
-    let (mut enforcing, mut observing) = (Fuel::for_params(input.params), Fuel::for_params(input.params));
-    // For each guard so far, `results` has the guard, whether its rules ignore `context`, and the
-    // rules that have matched. `tested_signals` retains the signals that made a rule match, in case
-    // a later inspection no longer reports them.
-    let (mut results, mut tested_signals, mut needs_inspection) = (BTreeMap::new(), Signals::NONE, false);
-    for (index, guard) in path.top_down() {
+    let (mut fuel, mut needs_inspection) = (Fuel::for_params(input.params), false);
+    // For each guard so far that is in `mode`, this has the guard and whether its rules ignore
+    // `context`.
+    let mut evaluated = BTreeMap::new();
+    let mut guards = visible_guards(path, mode).peekable();
+    while let Some((index, guard)) = guards.next() {
         tool.merge(guard.tools.as_ref(), input.tool);
         let ignores_context = guard.rules.iter().all(Rule::is_plain);
-        results.insert(index, (guard, ignores_context, Hits::default()));
+        if guard.mode == mode {
+            evaluated.insert(index, (guard, ignores_context));
+        }
         // The parameters are inspected only once a guard has rules that need the results, or at the
         // last guard. After that, they are inspected again whenever a catalog adds to the tool.
-        needs_inspection |= !ignores_context || results.len() == path.guards().len();
+        needs_inspection |= !ignores_context || guards.peek().is_none();
         let previous_context = context;
         if needs_inspection && inspected_catalog_rows.replace(tool.entry_count) != Some(tool.entry_count) {
             let new_inspections = tool.inspect.drain(..);
@@ -116,29 +150,23 @@ fn inspect<'p>(
             context.target = tool.target;
         }
         // Evaluate this guard's rules, and those of its ancestors again if the context has changed.
-        for (guard_index, (guard, ignores_context, hits)) in &mut results {
-            if *guard_index == index || !*ignores_context && context != previous_context {
-                let fuel = match guard.mode {
-                    Mode::Enforce => &mut enforcing,
-                    Mode::Observe => &mut observing,
-                };
-                let new_hits = Hits::evaluate_call(&guard.rules, input, &context, fuel);
-                tested_signals |= new_hits
+        for (guard_index, (guard, ignores_context)) in &evaluated {
+            if (*guard_index == index || !*ignores_context && context != previous_context)
+                && let Some(hits) = inspected.hits.get_mut(*guard_index)
+            {
+                let new_hits = Hits::evaluate_call(&guard.rules, input, &context, &mut fuel);
+                inspected.signals |= new_hits
                     .matching_rules(&guard.rules)
                     .map(|rule| rule.matching_signals(context.signals))
                     .collect::<Signals>();
                 if new_hits.unresolved != 0 {
-                    tested_signals |= context.signals & Signals::UNRESOLVED;
+                    inspected.signals |= context.signals & Signals::UNRESOLVED;
                 }
                 hits.merge(new_hits);
             }
         }
     }
-    Inspected {
-        version: INSPECTORS_VERSION,
-        signals: context.signals | tested_signals,
-        hits: results.into_values().map(|(.., hits)| hits).collect(),
-    }
+    context.signals
 }
 
 /// Returns whether the call's rule results were computed for exactly this guard path. It is always
@@ -220,41 +248,71 @@ impl RuleEvaluation {
     /// results.
     fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
         (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
-        let mut tool = Tool::default();
-        for (depth, (_, guard)) in path.top_down().enumerate() {
-            let before = (tool.types.len(), tool.operations.len());
-            tool.merge(guard.tools.as_ref(), &call.tool);
-            self.check_tool_type(guard, &tool);
-            // If this catalog gave the tool a new type or operation, the outer guards must allow
-            // that too.
-            if before != (tool.types.len(), tool.operations.len()) {
-                path.top_down()
-                    .take(depth)
-                    .for_each(|(_, guard)| self.check_tool_type(guard, &tool));
+        let enforced_tool = self.describe_tool(path, Mode::Enforce, call);
+        let observed_tool = path
+            .observed()
+            .map(|_| self.describe_tool(path, Mode::Observe, call));
+        let observed_tool = observed_tool.as_ref().unwrap_or(&enforced_tool);
+        let may_add = |mode: Mode, label: &Keyword| {
+            let enforced_rules = path.enforced().flat_map(|(_, guard)| &guard.rules);
+            mode == Mode::Enforce
+                || enforced_rules
+                    .flat_map(Rule::required_labels)
+                    .all(|tested| tested != label)
+        };
+        for label in &observed_tool.adds_labels {
+            if enforced_tool.adds_labels.contains(label) || may_add(Mode::Observe, label) {
+                self.findings.labels.add(label);
+                self.labels_if_allowed.insert(label.clone());
             }
         }
-        for label in &tool.adds_labels {
-            self.findings.labels.add(label);
-        }
-        self.level = tool.level;
+        self.level = observed_tool.level;
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
-            let hits = hits.filter_by_state(&guard.rules, &tool, &self.findings.labels);
+            let tool = match guard.mode {
+                Mode::Enforce => &enforced_tool,
+                Mode::Observe => observed_tool,
+            };
+            let added_labels = |rule: &Rule| -> Vec<Keyword> {
+                let labels = rule.labels.iter().flatten();
+                labels
+                    .filter(|label| may_add(guard.mode, label))
+                    .cloned()
+                    .collect()
+            };
+            let hits = hits.filter_by_state(&guard.rules, tool, &self.findings.labels);
             for rule in hits.matching_rules(&guard.rules) {
-                self.rule_labels.extend(rule.labels.iter().flatten().cloned());
+                self.rule_labels.extend(added_labels(rule));
                 self.points = self.points.saturating_add(rule.points.unwrap_or(0));
                 self.level = self.level.max(rule.level.unwrap_or(0));
             }
             // In observe mode, a call runs even if a rule could not be evaluated. Add that rule's
             // labels as a precaution.
-            self.labels_if_allowed.extend(
-                hits.unevaluable_rules(&guard.rules)
-                    .flat_map(|rule| rule.labels.iter().flatten().cloned()),
-            );
+            self.labels_if_allowed
+                .extend(hits.unevaluable_rules(&guard.rules).flat_map(added_labels));
             let has_params = matches!(call.params, Params::Inspectable | Params::Opaque);
             self.matched.push(hits.effects(&guard.rules, has_params));
             self.hits.push(hits);
         }
-        self.labels_if_allowed.append(&mut tool.adds_labels);
+    }
+
+    /// Merges the catalog entries that the guards in `mode` see, and checks the tool's types and
+    /// operations against those guards.
+    fn describe_tool<'p>(&mut self, path: &'p GuardPath, mode: Mode, call: &PreExec) -> Tool<'p> {
+        let mut tool = Tool::default();
+        for (depth, (_, guard)) in visible_guards(path, mode).enumerate() {
+            let before = (tool.types.len(), tool.operations.len());
+            tool.merge(guard.tools.as_ref(), &call.tool);
+            // If this catalog gave the tool a new type or operation, the outer guards must allow
+            // that too.
+            let has_changed = before != (tool.types.len(), tool.operations.len());
+            let outer = visible_guards(path, mode).take(if has_changed { depth } else { 0 });
+            for guard in outer.map(|(_, outer)| outer).chain([guard]) {
+                if guard.mode == mode {
+                    self.check_tool_type(guard, &tool);
+                }
+            }
+        }
+        tool
     }
 
     fn check_tool_type(&mut self, guard: &Guard, tool: &Tool<'_>) {

@@ -27,11 +27,14 @@ impl Check<'_> {
         let Some(organization) = scope.organization() else {
             return self.require(guard.parent.is_none(), || format!("guard {scope} has a parent"));
         };
-        let mut next_parent = guard.parent.as_ref();
+        let mut next_parent = guard.parent.as_ref().filter(|_| !guard.deleted);
         let mut seen = BTreeSet::new();
         while let Some(parent) = next_parent {
             let key = Key::Guard(GuardScope::Named(organization.clone(), parent.clone()));
-            let Some(Row::SharedGuard(found)) = self.rows.get(&key) else {
+            let stored = self.rows.get(&key);
+            let Some(Row::SharedGuard(found)) =
+                stored.filter(|row| !matches!(row, Row::SharedGuard(found) if found.deleted))
+            else {
                 return self.require(false, || {
                     format!("guard {scope}: its parent {parent} does not exist")
                 });

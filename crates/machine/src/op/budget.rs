@@ -1,13 +1,15 @@
-//! The admin commands that change an account's limit or spend.
+//! The admin commands that change an account's limit or spend, or delete the account.
 
-use audit::Kind;
+use audit::{Entry, Kind};
 use decision::{Limit, NanoUsd};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{AdjustSpend, GrantBudget, SetBudget};
-use crate::refusal::{InvalidError, NotFoundError, PreconditionError};
+use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
+use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::Account;
-use crate::step::accounts::{AccountCommand, account_command, fits};
+use crate::row::reply::Reply;
+use crate::scope::AccountId;
+use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits};
 
 /// Sets an account's limit, and creates the account if necessary.
 pub(crate) fn set(ctx: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
@@ -53,4 +55,43 @@ pub(crate) fn adjust_spend(ctx: &mut ApplyContext<'_>, adjust: &AdjustSpend) -> 
             None => Err(InvalidError::AdjustmentOutOfRange(adjust.account.clone()).into()),
         }
     })
+}
+
+/// Deletes an account. The reply has the account as it was.
+pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> ApplyResult {
+    let command = account_command!(delete, Kind::BudgetDeleted);
+    command.run_once(ctx, |ctx, entry| {
+        let account = command.find(ctx)?;
+        match check_deletion(&delete.by, &account.id, &account) {
+            Err(Refusal::PermissionDenied(error)) => return Err(ctx.permission_denied(&delete.by, error)),
+            result => result?,
+        }
+        let sequence = ctx.record(Entry {
+            budget_before: audited_balance(&account),
+            detail: format!("{} {} spent {}", account.id, account.limit, account.spent),
+            ..entry
+        });
+        ctx.remove::<Account>(&account.id);
+        Ok(Reply::Account(account.row, ctx.position(sequence)))
+    })
+}
+
+/// Checks that an account can be deleted.
+///
+/// Deleting an account forgets its spend, so it is refused wherever the caller could not raise the
+/// limit directly. That covers a tenant's own organization, allocations and meters.
+pub(crate) fn check_deletion(by: &Principal, id: &AccountId, account: &Account) -> Result<(), Refusal> {
+    if matches!(id, AccountId::Organization(_)) && by.organization.is_some() {
+        return Err(Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone())));
+    }
+    if account.allocation.is_some() {
+        return Err(PreconditionError::IsAllocation(id.clone()).into());
+    }
+    if !account.meters().is_empty() {
+        return Err(PreconditionError::AccountHasMeters(id.clone()).into());
+    }
+    if account.held != NanoUsd::ZERO {
+        return Err(PreconditionError::AccountHasHolds(id.clone(), account.held).into());
+    }
+    Ok(())
 }

@@ -26,7 +26,7 @@ use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
-use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, not_negative_or_unset};
+use crate::row::guard::not_negative_or_unset;
 use crate::row::reply::{Reply, ReportWarning, Settled};
 use crate::row::{
     Call, Fault, Guard, Hold, IdempotencyRecord, PARTIALS_MAX, Phase, Record, Requester, Session, price,
@@ -184,7 +184,7 @@ fn settle_call(
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
-    trip_if_over_limit(ctx, &mut session, path.guard_for_trips(), number)?;
+    trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
     let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
     let detail = Detail::Settled {
         held: hold.amount,
@@ -430,27 +430,23 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
 }
 
 /// Prices the reported tokens, for a report without a cost. Returns `None` if the report has no
-/// model or no tokens, or if no guard has a price for the model.
+/// model or no tokens.
 fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
-    let prices = path.guards().iter().map(|(_, guard)| &guard.prices);
     let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
     let tokens = price::Tokens {
         input: report.tokens_in,
         cached: cached_tokens(report),
         output: report.tokens_out,
     };
-    // The ceiling is the cluster operator's guard for all tenants. If it sets a price for unlisted
-    // models, the cost according to the ceiling alone is a minimum. A tenant could otherwise lower
-    // the cost by listing a cheap price for such a model.
-    let ceiling = path.ceiling().map(|ceiling| &ceiling.prices);
-    let floor = ceiling.filter(|prices| prices.other_models != price::Prices::default().other_models);
-    price::token_cost(prices, model, tokens).max(price::token_cost(floor.into_iter(), model, tokens))
+    Some(path.token_cost(model, tokens))
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's
 /// `max_overdraft`, minus earlier charges.
 fn max_charge(guard: &Guard, hold: &Hold) -> NanoUsd {
-    let overdraft = guard.max_overdraft.unwrap_or(DEFAULT_MAX_OVERDRAFT);
-    let remaining = hold.amount.saturating_add(overdraft).saturating_sub(hold.charged);
+    let remaining = hold
+        .amount
+        .saturating_add(guard.max_overdraft)
+        .saturating_sub(hold.charged);
     remaining.max(NanoUsd::ZERO)
 }

@@ -320,13 +320,18 @@ impl UnappliedDecision<'_> {
         approval: CallApproval,
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
-        let guard = self.path.effective();
+        let (guard, observed) = (self.path.effective(), self.path.observed());
         accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
-        count_allowed_call(session, self.call, guard, ctx.now());
+        count_allowed_call(session, self.call, guard, observed, ctx.now());
         let history = session.histories.get_mut(subagent(self.path, self.call));
-        remember_call(history, self.call, &guard.breakers);
+        remember_call(
+            history,
+            self.call,
+            &guard.breakers,
+            observed.map(|observed| &observed.breakers),
+        );
         let used_approval = approval.approval.filter(|_| self.decision.approved);
         let id = used_approval.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = used_approval {
@@ -370,7 +375,7 @@ impl UnappliedDecision<'_> {
         let is_retransmission = self.decision.rule == Rule::R3;
         if !is_retryable && !is_retransmission {
             session.denials = session.denials.saturating_add(1);
-            let breakers = &self.path.guard_for_trips().breakers;
+            let breakers = &self.path.effective().breakers;
             if breakers.denials_exceeded(session.denials) {
                 trip(ctx, session, Reason::ConsecutiveDenials, number)?;
             }
@@ -513,7 +518,7 @@ impl UnappliedDecision<'_> {
                 |denied: &Denied| decision.reason == Reason::Policy(denied.rule.as_str().to_owned());
             select_denial(found).is_some_and(|denied| denied.trips && is_deciding(denied))
         };
-        match self.path.guard_for_trips().trip_policy {
+        match self.path.effective().trip_policy {
             // In a shared session, a trip stops many runs for the mistake of one, so only a rule
             // that explicitly asks for a trip causes one.
             TripPolicy::Behavior | TripPolicy::EveryDenial if self.path.is_shared() => {
@@ -524,7 +529,7 @@ impl UnappliedDecision<'_> {
             // a chance to change its behavior.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {
                 let history = session.histories.get(subagent(self.path, self.call));
-                warnings_exhausted(&history, self.path.guard_for_trips())
+                warnings_exhausted(&history, self.path.effective())
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request (rule R3) is not misbehavior, and neither is a call that

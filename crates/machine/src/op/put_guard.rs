@@ -1,5 +1,8 @@
-//! Creates or replaces one guard, or a bundle of guards atomically. A guard is a set of limits and
-//! policy rules.
+//! Creates, replaces or deletes one guard, or a bundle of guards atomically. A guard is a set of
+//! limits and policy rules.
+//!
+//! A guard is deleted by writing [`Guard::deletion`] in its place, so a deletion is authorized,
+//! signed and audited like any other change.
 //!
 //! A guard is validated when it is written. Every call reads the current guards, so a change
 //! applies to existing sessions from the next command on.
@@ -15,19 +18,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use audit::Kind;
 use decision::facts::Mode;
 use decision::session_labels::LABELS_MAX;
+use decision::{AgentId, GuardId, OrganizationId};
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::guard::ancestors;
-use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry, assigned};
-use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError, Refusal};
+use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
+use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
 use crate::row::reply::Reply;
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::row_overlay::{Overlay, RowsMut as _};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
+
+/// The most guards or agents that one command reads to find out whether a guard is in use. Other
+/// commands wait while it does so.
+const SCAN_MAX: usize = 4_096;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let error = || AccessError::Guard(put.scope.clone());
@@ -87,7 +95,7 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
             return Err(ctx.permission_denied(&put.by, error));
         }
         result?;
-        let row = Row::SharedGuard(put.guard.clone().into());
+        let row = Row::SharedGuard(stored_form(put, before.guard_or_deletion(&put.scope)?.as_deref()).into());
         after.put(Key::Guard(put.scope.clone()), row);
     }
     Ok(())
@@ -106,7 +114,7 @@ fn check_policy_signature(
 ) -> ApplyResult<()> {
     for (signer_scope, signer) in ancestors::guards_that_must_sign(rows, &put.scope, &put.guard)? {
         let Some(keys) = &signer.policy_keys else { continue };
-        let signer_ancestors = ancestors::on_path(rows, &signer_scope, &signer)?;
+        let signer_ancestors = ancestors::parents(rows, &signer_scope, &signer)?;
         let signer_is_descendant = put.scope.named().is_some()
             && signer_ancestors
                 .iter()
@@ -123,9 +131,10 @@ fn check_policy_signature(
 
 /// Validates one guard against the stored guards. `is_signed` is whether its bundle has a
 /// signature.
-fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
+pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
+    let stored = rows.guard_or_deletion(&put.scope)?;
+    let version = stored.as_ref().map_or(0, |stored| stored.version);
     let earlier = rows.guard(&put.scope)?;
-    let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
     // The command names the version that it expects to replace, or 0 to replace any version. A
     // signed command must always name the current version, so that it cannot be replayed to restore
     // an old guard.
@@ -138,6 +147,10 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
         }
         .into());
     }
+    if put.guard.deleted {
+        let earlier = earlier.ok_or_else(|| NotFoundError::Guard(put.scope.clone()))?;
+        return check_deletion(rows, put, &earlier);
+    }
     put.guard.check()?;
     put.guard.check_size()?;
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
@@ -148,11 +161,15 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
     }
     check_parent(rows, put)?;
     // Moving a named guard would change the limits and accounts of its whole subtree.
-    let changes_parent = earlier
-        .as_ref()
-        .is_some_and(|earlier| earlier.parent != put.guard.parent);
-    if changes_parent && put.scope.named().is_some() {
-        return Err(PreconditionError::ParentChanged(put.scope.clone()).into());
+    if let GuardScope::Named(organization, id) = &put.scope
+        && stored.is_some_and(|stored| stored.parent != put.guard.parent)
+    {
+        if earlier.is_some() {
+            return Err(PreconditionError::ParentChanged(put.scope.clone()).into());
+        }
+        if has_stored_sessions(rows, organization, id)? {
+            return Err(PreconditionError::DeletedGuardInUse(put.scope.clone()).into());
+        }
     }
     check_label_count(rows, put)?;
     check_leaves_no_halt(rows, put, earlier.as_deref())
@@ -161,27 +178,147 @@ fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
 /// Writes a guard, and returns it with its new version and the sequence number of its audit entry.
 /// This also creates the account of a named guard that has a budget.
 fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fault> {
-    let earlier = ctx.rows.guard(&put.scope)?;
-    let version = earlier.as_ref().map_or(0, |earlier| earlier.version);
-    let mut guard = put.guard.clone();
-    guard.version = version.saturating_add(1);
+    let earlier = ctx.rows.guard_or_deletion(&put.scope)?;
+    let guard = stored_form(put, earlier.as_deref());
     // A named guard's budget only creates its shared account. Later changes to that account are
     // made with the budget commands.
     if let GuardScope::Named(organization, id) = &put.scope {
         let account = AccountId::Guard(organization.clone(), id.clone());
-        accounts::open(ctx, account, guard.budget)?;
+        accounts::open(ctx, account, guard.budget.map(|budget| (budget, Mode::Enforce)))?;
     }
     // After a restore from a backup, the audit log may not contain the replaced guard yet.
     if let Some(earlier) = &earlier {
         guard_audit::record_replaced(ctx, &put.scope, earlier);
     }
-    let entry = ctx.admin_entry(Kind::GuardPut, &put.by, &put.request, &put.justification);
+    let kind = if guard.deleted {
+        Kind::GuardDeleted
+    } else {
+        Kind::GuardPut
+    };
+    let entry = ctx.admin_entry(kind, &put.by, &put.request, &put.justification);
     let sequence = guard_audit::record(ctx, &put.scope, &guard, entry);
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
         ctx.emit(Event::ApplicableHaltsChanged);
     }
     ctx.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
     Ok((guard, sequence))
+}
+
+/// Returns the guard as it is stored in place of `earlier`.
+pub(crate) fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
+    let version = earlier.map_or(0, |earlier| earlier.version).saturating_add(1);
+    if !put.guard.deleted {
+        return Guard {
+            version,
+            ..put.guard.clone()
+        };
+    }
+    let parent = earlier.and_then(|earlier| earlier.parent.clone());
+    Guard {
+        parent: parent.filter(|_| put.scope.named().is_some()),
+        ..Guard::deletion(version)
+    }
+}
+
+/// Checks that nothing depends on a guard that is being deleted. The account, the meters and the
+/// latch of a named guard are not deleted, so creating the guard again does not reset them.
+fn check_deletion(rows: &impl Rows, put: &PutGuard, earlier: &Guard) -> ApplyResult<()> {
+    if put.guard != Guard::deletion(put.guard.version) {
+        return Err(InvalidError::DeletionWithSettings.into());
+    }
+    let GuardScope::Named(organization, id) = &put.scope else {
+        return check_leaves_no_halt(rows, put, Some(earlier));
+    };
+    let scope = || put.scope.clone();
+    if rows.halt(&scope().into())?.is_some_and(|halt| halt.engaged) {
+        return Err(PreconditionError::GuardHalted(scope()).into());
+    }
+    if let Some(dependent) = find_dependent(rows, organization, id)? {
+        return Err(PreconditionError::GuardHasDependent(scope(), dependent).into());
+    }
+    let account = AccountId::Guard(organization.clone(), id.clone());
+    let open = rows.scope_state(&account)?.unwrap_or_default().open;
+    if open > 0 {
+        return Err(PreconditionError::GuardHasSessions(scope(), open).into());
+    }
+    if rows
+        .account(&account)?
+        .is_some_and(|account| account.allocation.is_some())
+    {
+        return Err(PreconditionError::GuardHasAllocation(scope()).into());
+    }
+    Ok(())
+}
+
+/// Returns a guard that names the guard `id` as its parent or as its required guard.
+fn find_dependent(
+    rows: &impl Rows,
+    organization: &OrganizationId,
+    id: &GuardId,
+) -> ApplyResult<Option<GuardScope>> {
+    let mut guards = Vec::new();
+    for scope in [
+        GuardScope::Ceiling,
+        GuardScope::Default,
+        GuardScope::Organization(organization.clone()),
+    ] {
+        guards.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
+    }
+    let agent = |agent| Key::Guard(GuardScope::Agent(organization.clone(), agent));
+    let named = |named| Key::Guard(GuardScope::Named(organization.clone(), named));
+    let agents = scan_all(
+        rows,
+        organization,
+        &agent(AgentId::below_all()),
+        &agent(AgentId::above_all()),
+    )?;
+    let others = scan_all(
+        rows,
+        organization,
+        &named(GuardId::below_all()),
+        &named(GuardId::above_all()),
+    )?;
+    for row in agents.into_iter().chain(others) {
+        if let (Key::Guard(scope), Row::SharedGuard(guard)) = row {
+            guards.push((scope, guard));
+        }
+    }
+    let mut dependents = guards.into_iter().filter(|(scope, guard)| {
+        let refers_to_it = [&guard.parent, &guard.required_guard]
+            .iter()
+            .any(|named| named.as_ref() == Some(id));
+        refers_to_it && !guard.deleted && scope.named() != Some(id)
+    });
+    Ok(dependents.next().map(|(scope, _)| scope))
+}
+
+/// Returns whether the cluster still stores a session, possibly an ended one, that registered under
+/// the guard `id` or below it.
+fn has_stored_sessions(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<bool> {
+    let agent = |agent| Key::ScopeState(AccountId::Agent(organization.clone(), agent));
+    let agents = scan_all(
+        rows,
+        organization,
+        &agent(AgentId::below_all()),
+        &agent(AgentId::above_all()),
+    )?;
+    Ok(agents.iter().any(|(_, row)| {
+        matches!(row, Row::ScopeState(state) if state.guards.as_ref().is_some_and(|guards| guards.contains_key(id)))
+    }))
+}
+
+/// Reads a range of an organization's rows, or fails if it has more than [`SCAN_MAX`].
+fn scan_all(
+    rows: &impl Rows,
+    organization: &OrganizationId,
+    from: &Key,
+    until: &Key,
+) -> ApplyResult<Vec<(Key, Row)>> {
+    let found = rows.scan(from, until, SCAN_MAX + 1)?;
+    if found.len() > SCAN_MAX {
+        return Err(PreconditionError::TooManyToCheck(organization.clone(), SCAN_MAX).into());
+    }
+    Ok(found)
 }
 
 /// Checks that the guard and its ancestors together use at most `LABELS_MAX` different labels. If
@@ -236,20 +373,13 @@ fn check_parent(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
 
 /// Checks that the change does not move an agent out of a halted guard tree.
 fn check_leaves_no_halt(rows: &impl Rows, put: &PutGuard, earlier: Option<&Guard>) -> ApplyResult<()> {
-    // Find the parent that applies before the change. Only the guard of an agent or an organization
-    // can move agents to another tree.
-    let (organization, parent) = match &put.scope {
-        GuardScope::Agent(organization, agent) => (
-            organization,
-            assigned(rows, organization, agent)?.1.parent.clone(),
-        ),
-        GuardScope::Organization(organization) => {
-            (organization, earlier.and_then(|earlier| earlier.parent.clone()))
-        }
-        GuardScope::Ceiling | GuardScope::Default | GuardScope::Named(..) => return Ok(()),
+    // Only the guard of an agent or an organization can move agents to another tree.
+    let (GuardScope::Agent(organization, _) | GuardScope::Organization(organization)) = &put.scope else {
+        return Ok(());
     };
-    let new_branch = ancestry(rows, organization, put.guard.parent.as_ref())?;
-    for (scope, _) in ancestry(rows, organization, parent.as_ref())? {
+    let parent = earlier.and_then(|earlier| earlier.parent.as_ref());
+    let new_branch = ancestors::on_path(rows, &put.scope, &put.guard)?;
+    for (scope, _) in ancestry(rows, organization, parent)? {
         let is_leaving = new_branch.iter().all(|(retained, _)| *retained != scope);
         let halt_scope = Scope::from(scope);
         if is_leaving && rows.halt(&halt_scope)?.is_some_and(|halt| halt.engaged) {

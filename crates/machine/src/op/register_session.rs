@@ -168,7 +168,7 @@ fn open(
     }
     let mut session = Record::new(id.clone(), session);
     let previous = runs::enter(ctx, &mut session)?;
-    accounts::open(ctx, accounts::own_account(&guard, &session), guard.budget)?;
+    accounts::open_for_session(ctx, &session, &path)?;
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),
@@ -233,7 +233,7 @@ fn check_named_guard(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRe
 
 /// Checks that every `required_guard` is on the path, so that an agent cannot avoid its guard tree.
 fn check_required_guards(path: &GuardPath) -> Result<(), Refusal> {
-    for (_, guard) in path.guards() {
+    for (_, guard) in path.enforced() {
         if let Some(required) = &guard.required_guard
             && !path.contains(required.as_str())
         {

@@ -27,6 +27,8 @@ decision::stored! {
         5 allocated: Option<NanoUsd>,
         /// Set if this account is itself an allocation.
         6 allocation: Option<Box<Allocation>>,
+        /// Set if the limit comes from a guard in observe mode, so that it is not enforced.
+        7 observed: Option<bool>,
     }
 
     /// A sub-budget of a named guard. Its whole amount is held on the source account, so calls are
@@ -53,6 +55,7 @@ impl Account {
             meters: None,
             allocated: None,
             allocation: None,
+            observed: None,
         }
     }
 

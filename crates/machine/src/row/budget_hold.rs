@@ -74,9 +74,10 @@ impl Hold {
 
     /// If the account `id` was an allocation that has since been returned, returns the source
     /// account that took over this hold.
-    pub fn returned_to(&self, id: &AccountId, account: &Account) -> Option<&AccountId> {
+    pub fn returned_to(&self, id: &AccountId, account: Option<&Account>) -> Option<&AccountId> {
         let allocations = self.allocations.as_ref()?;
         let (_, allocation) = allocations.iter().find(|(account_id, _)| account_id == id)?;
-        (account.allocation.as_deref() != Some(allocation)).then_some(&allocation.source)
+        (account.and_then(|account| account.allocation.as_deref()) != Some(allocation))
+            .then_some(&allocation.source)
     }
 }

@@ -1,10 +1,10 @@
 //! Guards, which are the limits and policy rules that a session runs under (section 9 of the
 //! specification).
 //!
-//! Several guards can apply to one session. They form its guard path, and are merged by taking the
-//! stricter value of each setting. A named guard is one that sessions register under by name, and
-//! it can have a parent. The ceiling is the cluster operator's guard, which applies to every
-//! session.
+//! A guard stores only the settings that its author set. Several guards can apply to one session.
+//! They form its guard path, and `guard::inheritance` combines their settings. A named guard is one
+//! that sessions register under by name, and it can have a parent. The ceiling is the cluster
+//! operator's guard, which applies to every session.
 //!
 //! A hold is the budget that is reserved for an allowed call until its actual cost is reported. A
 //! meter limits an account's cost, tokens or calls per calendar period. A session trips when its
@@ -19,11 +19,12 @@ use std::sync::{Arc, OnceLock};
 
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
+use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, NanoUsd, PerBillion, ToolName,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, PerBillion, ToolName,
     ToolPattern,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
@@ -31,7 +32,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
 use crate::refusal::InvalidError;
-use crate::row::price::Prices;
+use crate::row::price::{Prices, TokenPrice};
 
 /// The maximum length of a list in a guard. Guards are read for every call.
 pub const LIST_MAX: usize = 64;
@@ -50,66 +51,116 @@ pub const DEFAULT_MAX_ORGANIZATION_SESSIONS: u32 = 100_000;
 /// the damage of one incorrect report.
 pub const DEFAULT_MAX_OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
 
-/// Declares [`Guard`] from a table of settings. Each line has the form `number name: type =
-/// default, merge function[, validation function];`. The functions are defined at the end of this
-/// file.
+/// Declares [`Guard`], and a [`Setting`] for everything that an author can set or omit.
 ///
-/// The number identifies the setting in the stored encoding and in the digest, and must never be
-/// reused. A new setting must be an `Option` that defaults to `None`, so that the rows and digests
-/// of existing guards do not change. It must be refused until its state machine version is active,
-/// because older binaries would drop it.
+/// Each line of the table has the form `number name: type = default, merge function[, validation
+/// function];`. The functions are defined at the end of this file. The merge function applies only
+/// if two guards both set the setting. The parts of `breakers` and `prices` are inherited one by
+/// one, so they are listed separately, each with the path of its field.
+///
+/// The number identifies the setting in the stored encoding and in the digest. It must be below 128
+/// and must never be reused. A new setting must be refused until its state machine version is
+/// active, because older binaries cannot decode it. Changing a default also needs a new version,
+/// because defaults are not stored.
 macro_rules! guard {
     ($($(#[$doc:meta])* $number:literal $setting:ident: $type:ty = $default:expr,
-        $merge:ident $(, $validate:ident)?;)*) => {
+        $merge:ident $(, $validate:ident)?;)*
+     parts { $($part_number:literal $part:ident = $group:ident . $field:ident, $part_merge:ident;)* }
+     loops { $($loop_number:literal $loop:ident, $loop_merge:ident;)* }) => {
         /// A set of limits and policy rules: those of SP/1.0 §5.2, and Haltgate's extensions.
         /// `None` means no limit unless a field says otherwise. The API layer converts the wire
         /// value 0 to `None`.
-        #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+        ///
+        /// A field that the author omitted holds its default value. Use
+        /// [`explicit_settings`](Self::explicit_settings) to find out what the author set.
+        #[derive(Debug, Clone)]
         pub struct Guard {
-            $($(#[$doc])* #[n($number)] pub $setting: $type,)*
+            $($(#[$doc])* pub $setting: $type,)*
+            /// The settings of the loop and error detectors.
+            pub breakers: Breakers,
+            /// The prices of tools and models.
+            pub prices: Prices,
+            /// The settings that the author set to their default values.
+            pub explicit_defaults: SettingSet,
         }
 
         impl Default for Guard {
-            /// Returns the default guard. It stops loops and leaves everything else to budgets.
+            /// Returns a guard that sets nothing. The default values stop loops and leave
+            /// everything else to budgets.
             fn default() -> Self {
-                Self { $($setting: $default,)* }
+                Self {
+                    $($setting: $default,)*
+                    breakers: Breakers::default(),
+                    prices: Prices::default(),
+                    explicit_defaults: SettingSet::EMPTY,
+                }
             }
         }
 
         impl Guard {
-            fn canonical(&self) -> Canonical {
-                Canonical::new("haltgate guard v1")$(.put($number, &self.$setting))*
-            }
-
-            /// Decodes the result of [`body`](Self::body). Returns `None` if it is corrupt or has
-            /// settings that this binary does not know.
-            pub fn from_body(body: &[u8]) -> Option<Self> {
-                let guard = Self { $($setting: Canonical::field(body, $number)?,)* };
-                (guard.body() == body).then_some(guard)
-            }
-
-            /// Merges another guard on the same path into this one, taking the stricter value of
-            /// each setting.
-            pub fn tighten(&mut self, other: &Guard) {
-                $($merge(&mut self.$setting, &other.$setting);)*
-            }
-
-            /// Merges the ceiling into this guard. Settings that the ceiling leaves at their
-            /// defaults are ignored.
-            pub fn apply_ceiling(&mut self, ceiling: &Guard) {
-                let default = Guard::default();
-                $(if ceiling.$setting != default.$setting {
-                    $merge(&mut self.$setting, &ceiling.$setting);
-                })*
-            }
-
             /// Validates the settings that do not depend on the guard's scope. The API layer
             /// performs the same checks.
             pub(crate) fn check(&self) -> Result<(), InvalidError> {
                 $($($validate(stringify!($setting), &self.$setting)?;)?)*
-                Ok(())
+                valid_breakers(&self.breakers)?;
+                valid_prices(&self.prices)
             }
         }
+
+        #[expect(non_upper_case_globals, reason = "each constant is named after its field")]
+        impl Setting {
+            $($(#[$doc])* pub const $setting: Self = field_setting!($number, $merge, $setting);)*
+            $(#[doc = concat!("`", stringify!($group), ".", stringify!($field), "`.")]
+            pub const $part: Self = field_setting!($part_number, $part_merge, $group.$field);)*
+            $(#[doc = concat!("`breakers.loops.", stringify!($loop), "`.")]
+            pub const $loop: Self = loop_setting!($loop_number, $loop_merge, $loop);)*
+
+            /// All settings.
+            pub const ALL: &[Self] = &[$(Self::$setting,)* $(Self::$part,)* $(Self::$loop,)*];
+        }
+    };
+}
+
+/// Builds the [`Setting`] for a field of [`Guard`].
+macro_rules! field_setting {
+    ($number:literal, $merge:ident, $($field:ident).+) => {
+        Setting {
+            number: $number,
+            is_merged: is_merged!($merge),
+            is_equal: |one, other| one.$($field).+ == other.$($field).+,
+            copy: |guard, from| guard.$($field).+.clone_from(&from.$($field).+),
+            tighten: |guard, other| $merge(&mut guard.$($field).+, &other.$($field).+),
+            encode: |guard, body| body.put($number, &Some(&guard.$($field).+)),
+            decode: |guard, body| Canonical::field(body, $number).map(|value| guard.$($field).+ = value),
+        }
+    };
+}
+
+/// Builds the [`Setting`] for a field of [`Loops`], which a guard holds in an `Option`.
+macro_rules! loop_setting {
+    ($number:literal, $merge:ident, $field:ident) => {
+        Setting {
+            number: $number,
+            is_merged: true,
+            is_equal: |one, other| one.loops().$field == other.loops().$field,
+            copy: |guard, from| guard.update_loops(|loops| loops.$field = from.loops().$field),
+            tighten: |guard, other| {
+                guard.update_loops(|loops| $merge(&mut loops.$field, &other.loops().$field))
+            },
+            encode: |guard, body| body.put($number, &Some(guard.loops().$field)),
+            decode: |guard, body| {
+                Canonical::field(body, $number).map(|value| guard.update_loops(|loops| loops.$field = value))
+            },
+        }
+    };
+}
+
+macro_rules! is_merged {
+    (not_merged) => {
+        false
+    };
+    ($merge:ident) => {
+        true
     };
 }
 
@@ -119,9 +170,9 @@ guard! {
     /// The initial limit of the account that `budget_scope` selects. Registering a session creates
     /// that account if it does not exist. For a named guard, this is instead the initial limit of
     /// the guard's shared account, which is created when the guard is written.
-    1 budget: Option<NanoUsd> = None, not_merged, positive;
+    1 budget: Option<NanoUsd> = None, min_limit, positive;
     /// The account that `budget` applies to.
-    2 budget_scope: BudgetScope = BudgetScope::Session, not_merged;
+    2 budget_scope: BudgetScope = BudgetScope::Session, keep_first;
     /// The number of identical consecutive calls that may run.
     3 max_repeat_calls: Option<u32> = Some(4), min_limit;
     /// Whether repeating a call that just failed counts as a loop.
@@ -165,14 +216,10 @@ guard! {
     21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
     /// The limit on calls in a sliding time window.
     22 rate: Option<Rate> = None, stricter_rate, positive_rate;
-    /// The settings of the loop and error detectors.
-    23 breakers: Breakers = Breakers::default(), stricter_breakers, valid_breakers;
     /// The maximum input and output tokens of a session.
     24 max_tokens: Option<u64> = None, min_limit;
     /// The maximum total cost of a session.
     25 max_cost: Option<NanoUsd> = None, min_limit, positive;
-    /// The prices of tools and models.
-    26 prices: Prices = Prices::default(), not_merged, valid_prices;
     /// Limits for individual tools. They can only be stricter than the guard's own.
     27 tool_limits: Vec<ToolLimit> = Vec::new(), concat, bounded_list;
     /// The built-in rules whose denials [`HitlRule::OnDeny`] turns into approval requests. A denial
@@ -180,17 +227,18 @@ guard! {
     28 on_deny_rules: RuleSet = RuleSet::EMPTY, intersection;
     /// Whether a tripped circuit breaker also blocks the agent's new sessions.
     29 latch_scope: LatchScope = LatchScope::Session, larger;
-    /// The maximum open sessions per agent. The default is [`DEFAULT_MAX_AGENT_SESSIONS`].
-    30 max_agent_sessions: Option<u32> = None, min_limit;
-    /// The maximum open sessions per organization. The default is
+    /// The maximum open sessions per agent. `None` means [`DEFAULT_MAX_AGENT_SESSIONS`].
+    30 max_agent_sessions: Option<u32> = Some(DEFAULT_MAX_AGENT_SESSIONS), fewer_agent_sessions;
+    /// The maximum open sessions per organization. `None` means
     /// [`DEFAULT_MAX_ORGANIZATION_SESSIONS`].
-    31 max_organization_sessions: Option<u32> = None, min_limit;
+    31 max_organization_sessions: Option<u32> = Some(DEFAULT_MAX_ORGANIZATION_SESSIONS), fewer_organization_sessions;
     /// The lifetime of a ticket. If it is `None`, no tickets are issued.
     32 ticket_ttl: Option<DurationNs> = None, min_limit;
     /// An ALLOW carries a warning once this fraction of a limit has been used.
     33 warn_at: Option<PerBillion> = None, min_limit;
-    /// The most that a call is charged beyond its hold. The default is [`DEFAULT_MAX_OVERDRAFT`].
-    34 max_overdraft: Option<NanoUsd> = None, min_limit, not_negative_or_unset;
+    /// The most that a call is charged beyond its hold. Neither direction is stricter: a higher
+    /// value admits larger incorrect reports, and a lower one leaves real costs uncharged.
+    34 max_overdraft: NanoUsd = DEFAULT_MAX_OVERDRAFT, keep_first, not_negative;
     /// The policy rules.
     35 rules: Vec<Rule> = Vec::new(), not_merged, valid_rules;
     /// The maximum expected cost of one call, so that a single hold cannot block a shared budget.
@@ -202,7 +250,7 @@ guard! {
     38 follow_approvals: Option<bool> = None, min_limit;
     /// Whether a session may be shared by many runs. If this is `None`, the API key that opens the
     /// session decides.
-    39 shared_session: Option<bool> = None, min_limit;
+    39 shared_session: Option<bool> = None, stricter_permission;
     /// The tool catalog.
     40 tools: Option<Catalog> = None, not_merged, bounded_catalog;
     /// The operations that each tool type may perform. `None` allows every operation.
@@ -215,22 +263,175 @@ guard! {
     44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
     /// The tokens that a call holds on token meters if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
+    /// Whether this row only records that the guard was deleted. It keeps the version, so that an
+    /// old signed change cannot be replayed, and the parent, which ended sessions still need.
+    71 deleted: bool = false, not_merged;
+
+    parts {
+        46 name_streak = breakers.name_streak, min_limit;
+        47 storm = breakers.storm, stricter_storm;
+        48 cycle = breakers.cycle, stricter_cycle;
+        49 error_rate = breakers.error_rate, stricter_error_rate;
+        50 denials = breakers.denials, min_limit;
+        51 result_aware = breakers.result_aware, smaller;
+        52 polling_tools = breakers.polling_tools, common_patterns;
+        80 ignore_subagents = breakers.ignore_subagents, either;
+        23 tool_prices = prices.tools, not_merged;
+        26 model_prices = prices.models, not_merged;
+        70 other_models = prices.other_models, higher_token_price;
+    }
+    loops {
+        53 warnings_before_trip, smaller;
+        54 repeats, min_limit;
+        55 max_repeats_same_result, min_limit;
+        56 max_repeats_any_result, min_limit;
+        57 max_polling_repeats, min_limit;
+        58 unreported_streak_threshold, min_limit;
+        59 failure_excess_threshold, min_limit;
+    }
 }
 
-/// A reference-counted guard that caches its digest. Guards are stored in this form.
+/// Something that the author of a guard can set or omit, and that is inherited as a unit.
+#[derive(Debug, Clone, Copy)]
+pub struct Setting {
+    number: u8,
+    /// Whether the values of several guards are combined into one. Otherwise the setting describes
+    /// only its own guard, or each guard's value is applied separately.
+    pub is_merged: bool,
+    is_equal: fn(&Guard, &Guard) -> bool,
+    copy: fn(&mut Guard, &Guard),
+    tighten: fn(&mut Guard, &Guard),
+    encode: fn(&Guard, Canonical) -> Canonical,
+    decode: fn(&mut Guard, &[u8]) -> Option<()>,
+}
+
+impl Setting {
+    /// Returns whether two guards have the same value for this setting.
+    pub fn is_equal(&self, one: &Guard, other: &Guard) -> bool {
+        (self.is_equal)(one, other)
+    }
+
+    /// Gives `guard` the value that `from` has.
+    pub fn copy(&self, guard: &mut Guard, from: &Guard) {
+        (self.copy)(guard, from);
+    }
+
+    /// Gives `guard` the stricter of its own value and the one that `other` has.
+    pub fn tighten(&self, guard: &mut Guard, other: &Guard) {
+        (self.tighten)(guard, other);
+    }
+
+    const fn bit(&self) -> u128 {
+        1 << self.number
+    }
+}
+
+impl PartialEq for Setting {
+    fn eq(&self, other: &Self) -> bool {
+        self.number == other.number
+    }
+}
+
+impl Eq for Setting {}
+
+/// A set of settings, stored as a bit mask.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SettingSet(u128);
+
+impl SettingSet {
+    /// The empty set.
+    pub const EMPTY: Self = Self(0);
+
+    /// Returns the set of the given settings.
+    pub const fn of(settings: &[Setting]) -> Self {
+        match settings {
+            [] => Self::EMPTY,
+            [first, rest @ ..] => Self(first.bit() | Self::of(rest).0),
+        }
+    }
+
+    /// Adds a setting to the set.
+    pub fn insert(&mut self, setting: &Setting) {
+        self.0 |= setting.bit();
+    }
+
+    /// Returns whether the set has the setting.
+    pub fn contains(self, setting: &Setting) -> bool {
+        self.0 & setting.bit() != 0
+    }
+
+    /// Returns whether the two sets have a setting in common.
+    pub fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    /// Returns the settings that are in either set.
+    #[must_use]
+    pub const fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// Returns the settings that are not in `other`.
+    #[must_use]
+    pub const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// Iterates over the settings in the order of [`Setting::ALL`].
+    pub fn iter(self) -> impl Iterator<Item = &'static Setting> {
+        Setting::ALL.iter().filter(move |setting| self.contains(setting))
+    }
+}
+
+impl<'s> FromIterator<&'s Setting> for SettingSet {
+    fn from_iter<I: IntoIterator<Item = &'s Setting>>(settings: I) -> Self {
+        Self(settings.into_iter().fold(0, |bits, setting| bits | setting.bit()))
+    }
+}
+
+/// Two guards are equal if they set the same settings to the same values.
+impl PartialEq for Guard {
+    fn eq(&self, other: &Self) -> bool {
+        Setting::ALL.iter().all(|setting| setting.is_equal(self, other))
+            && self.explicit_settings() == other.explicit_settings()
+    }
+}
+
+impl Eq for Guard {}
+
+/// A guard is stored as its [body](Guard::body), which has only the settings that it sets.
+impl<C> Encode<C> for Guard {
+    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        e.bytes(&self.body())?.ok()
+    }
+}
+
+impl<'b, C> Decode<'b, C> for Guard {
+    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        Self::from_body(d.bytes()?).ok_or_else(|| decode::Error::message("invalid guard"))
+    }
+}
+
+/// A reference-counted guard that caches its digest and which settings it sets. Guards are stored
+/// in this form.
 #[derive(Debug, Clone)]
-pub struct SharedGuard(Arc<(Guard, OnceLock<Digest>)>);
+pub struct SharedGuard(Arc<(Guard, OnceLock<Digest>, OnceLock<SettingSet>)>);
 
 impl SharedGuard {
     /// Returns the guard's digest, which is computed on first use.
     pub fn digest(&self) -> Digest {
         *self.0.1.get_or_init(|| self.0.0.digest())
     }
+
+    /// Returns the settings that the guard's author set, which are determined on first use.
+    pub fn explicit_settings(&self) -> SettingSet {
+        *self.0.2.get_or_init(|| self.0.0.explicit_settings())
+    }
 }
 
 impl From<Guard> for SharedGuard {
     fn from(guard: Guard) -> Self {
-        Self(Arc::new((guard, OnceLock::new())))
+        Self(Arc::new((guard, OnceLock::new(), OnceLock::new())))
     }
 }
 
@@ -353,6 +554,63 @@ impl Guard {
         self.canonical().into_bytes()
     }
 
+    fn canonical(&self) -> Canonical {
+        let empty = Canonical::new("haltgate guard v1");
+        let settings = self.explicit_settings().iter();
+        settings.fold(empty, |body, setting| (setting.encode)(self, body))
+    }
+
+    /// Decodes the result of [`body`](Self::body). Returns `None` if it is corrupt or has settings
+    /// that this binary does not know.
+    pub fn from_body(body: &[u8]) -> Option<Self> {
+        let mut guard = Self::default();
+        let decoded = Setting::ALL
+            .iter()
+            .filter(|setting| (setting.decode)(&mut guard, body).is_some());
+        let settings = decoded.collect();
+        let guard = guard.with_explicit(settings);
+        (guard.body() == body).then_some(guard)
+    }
+
+    /// Returns the settings that the guard's author set.
+    pub fn explicit_settings(&self) -> SettingSet {
+        let default = Self::default();
+        let is_set = |setting: &&Setting| {
+            self.explicit_defaults.contains(setting) || !setting.is_equal(self, &default)
+        };
+        Setting::ALL.iter().filter(is_set).collect()
+    }
+
+    /// Returns a guard that sets exactly `settings`, to the values that they have in this guard.
+    #[must_use]
+    pub fn only(&self, settings: SettingSet) -> Self {
+        let mut guard = Self::default();
+        settings.iter().for_each(|setting| setting.copy(&mut guard, self));
+        guard.with_explicit(settings)
+    }
+
+    /// Marks `settings` as set, including those that have their default values.
+    #[must_use]
+    pub fn with_explicit(self, settings: SettingSet) -> Self {
+        let explicit_defaults = self
+            .explicit_defaults
+            .union(settings.without(self.explicit_settings()));
+        Self {
+            explicit_defaults,
+            ..self
+        }
+    }
+
+    fn loops(&self) -> Loops {
+        self.breakers.loops.unwrap_or_default()
+    }
+
+    fn update_loops(&mut self, update: impl FnOnce(&mut Loops)) {
+        let mut loops = self.loops();
+        update(&mut loops);
+        self.breakers.loops = Some(loops).filter(|loops| *loops != Loops::default());
+    }
+
     /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
     /// and a pending call blocks only itself.
     pub(crate) fn for_shared_session(&self) -> Self {
@@ -371,6 +629,15 @@ impl Guard {
         }
     }
 
+    /// Returns the guard that is written in order to delete the given version of a guard.
+    pub fn deletion(version: u64) -> Self {
+        Self {
+            version,
+            deleted: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns a guard without limits.
     pub fn unlimited() -> Self {
         Self {
@@ -381,7 +648,7 @@ impl Guard {
             max_agent_sessions: Some(u32::MAX),
             max_organization_sessions: Some(u32::MAX),
             // Nine billion dollars, which the wire format can represent exactly.
-            max_overdraft: Some(NanoUsd::new(9_000_000_000_000_000_000)),
+            max_overdraft: NanoUsd::new(9_000_000_000_000_000_000),
             ..Self::default()
         }
     }
@@ -469,6 +736,9 @@ impl Guard {
 /// separately.
 fn not_merged<T>(_: &mut T, _: &T) {}
 
+/// Keeps the value of the higher guard, for settings that have no stricter direction.
+fn keep_first<T>(_: &mut T, _: &T) {}
+
 /// Takes the smaller limit, where `None` is unlimited.
 fn min_limit<T: Ord + Copy>(value: &mut Option<T>, other: &Option<T>) {
     merge_limits(value, other, T::min);
@@ -530,8 +800,62 @@ fn stricter_trip_policy(value: &mut TripPolicy, other: &TripPolicy) {
     };
 }
 
-fn stricter_breakers(value: &mut Breakers, other: &Breakers) {
-    *value = value.tightened(other);
+/// Forbidding is stricter than leaving the decision to others (`None`), which is stricter than
+/// permitting.
+fn stricter_permission(value: &mut Option<bool>, other: &Option<bool>) {
+    *value = match (*value, *other) {
+        (Some(false), _) | (_, Some(false)) => Some(false),
+        (Some(true), Some(true)) => Some(true),
+        (None, _) | (_, None) => None,
+    };
+}
+
+fn stricter_storm(value: &mut Option<Storm>, other: &Option<Storm>) {
+    merge_limits(value, other, Storm::tightened);
+}
+
+fn stricter_cycle(value: &mut Option<Cycle>, other: &Option<Cycle>) {
+    merge_limits(value, other, |value, other| Cycle {
+        longest: value.longest.max(other.longest),
+        rounds: value.rounds.min(other.rounds),
+    });
+}
+
+fn stricter_error_rate(value: &mut Option<ErrorRate>, other: &Option<ErrorRate>) {
+    merge_limits(value, other, |value, other| ErrorRate {
+        outcomes: value.outcomes.min(other.outcomes),
+        ratio: value.ratio.min(other.ratio),
+    });
+}
+
+/// Keeps only the patterns that both guards list.
+fn common_patterns(value: &mut Vec<ToolPattern>, other: &[ToolPattern]) {
+    value.retain(|pattern| other.contains(pattern));
+}
+
+fn higher_token_price(value: &mut TokenPrice, other: &TokenPrice) {
+    let cached = |price: &TokenPrice| price.cached_input.unwrap_or(price.input);
+    let highest_cached = cached(value).max(cached(other));
+    *value = TokenPrice {
+        input: value.input.max(other.input),
+        output: value.output.max(other.output),
+        cached_input: value.cached_input.or(other.cached_input).map(|_| highest_cached),
+    };
+}
+
+fn fewer_agent_sessions(value: &mut Option<u32>, other: &Option<u32>) {
+    fewer_sessions(value, *other, DEFAULT_MAX_AGENT_SESSIONS);
+}
+
+fn fewer_organization_sessions(value: &mut Option<u32>, other: &Option<u32>) {
+    fewer_sessions(value, *other, DEFAULT_MAX_ORGANIZATION_SESSIONS);
+}
+
+/// Takes the smaller limit, where `None` means `default`.
+fn fewer_sessions(value: &mut Option<u32>, other: Option<u32>, default: u32) {
+    if other.unwrap_or(default) < value.unwrap_or(default) {
+        *value = other;
+    }
 }
 
 fn concat<T: Clone>(value: &mut Vec<T>, other: &[T]) {
@@ -596,7 +920,7 @@ fn positive_rate(setting: &str, rate: &Option<Rate>) -> Result<(), InvalidError>
     Ok(())
 }
 
-fn valid_breakers(_: &str, breakers: &Breakers) -> Result<(), InvalidError> {
+fn valid_breakers(breakers: &Breakers) -> Result<(), InvalidError> {
     breakers
         .check()
         .map_err(|error| InvalidError::Breakers(error.to_string()))
@@ -606,7 +930,7 @@ fn valid_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
     check_rules(rules).map_err(|error| InvalidError::PolicyRules(error.to_string()))
 }
 
-fn valid_prices(_: &str, prices: &Prices) -> Result<(), InvalidError> {
+fn valid_prices(prices: &Prices) -> Result<(), InvalidError> {
     bounded_list("tool_prices", &prices.tools)?;
     bounded_list("model_prices", &prices.models)?;
     for price in &prices.tools {

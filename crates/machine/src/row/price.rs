@@ -86,7 +86,7 @@ impl Prices {
     }
 
     /// Returns the cost of the tokens at the highest price that matches the model.
-    fn token_cost(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
+    pub(crate) fn token_cost(&self, model: &str, tokens: Tokens) -> Option<NanoUsd> {
         let matching = self
             .models
             .iter()
@@ -95,23 +95,9 @@ impl Prices {
     }
 }
 
-/// Returns the cost of tokens under several guards. The highest price that lists the model applies.
-/// If none does, the highest price for unlisted models applies.
-pub(crate) fn token_cost<'g>(
-    guards: impl Iterator<Item = &'g Prices> + Clone,
-    model: &str,
-    tokens: Tokens,
-) -> Option<NanoUsd> {
-    let listed = guards
-        .clone()
-        .filter_map(|prices| prices.token_cost(model, tokens));
-    let others = guards.map(|prices| prices.other_models.cost(tokens));
-    listed.max().or_else(|| others.max())
-}
-
 impl TokenPrice {
     /// Returns the cost of the tokens, rounded up so that tokens with a price are never free.
-    fn cost(self, tokens: Tokens) -> NanoUsd {
+    pub(crate) fn cost(self, tokens: Tokens) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
         let sum = cost(self.input, tokens.input.saturating_sub(tokens.cached))
             .saturating_add(cost(self.cached_input.unwrap_or(self.input), tokens.cached))

@@ -77,8 +77,10 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             .with("account", detail_word(4))
             .with("amount", detail_word(2))
             .with_each("guard", detail_word(0).rsplit('/').next()),
+        // The detail is "<account> <limit> spent <amount>".
+        Kind::BudgetDeleted => with_account(CommandKind::DeleteBudget),
         // The detail is "<scope> version <number>".
-        Kind::GuardPut => {
+        Kind::GuardPut | Kind::GuardDeleted => {
             let guard = entry.guard_body().and_then(Guard::from_body);
             with_request(CommandKind::PutGuards).with(
                 "guard",
@@ -129,9 +131,14 @@ pub(super) fn is_drill(name: &str, organization: &str) -> bool {
 }
 
 /// Identifies a guard by its scope and digest. The version is left out, because it differs between
-/// the command and the stored guard.
+/// the command and the stored guard. The same is true of the parent of a deleted guard.
 pub(super) fn guard_identifier(scope: impl std::fmt::Display, guard: Guard) -> String {
-    format!("{scope} {}", Guard { version: 0, ..guard }.digest())
+    let guard = if guard.deleted {
+        Guard::deletion(0)
+    } else {
+        Guard { version: 0, ..guard }
+    };
+    format!("{scope} {}", guard.digest())
 }
 
 /// The reason why an audit entry does not correspond to a valid signed command.

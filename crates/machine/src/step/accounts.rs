@@ -31,7 +31,9 @@ use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::Reply;
-use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled};
+use crate::row::{
+    Account, BudgetScope, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled,
+};
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
 
@@ -43,6 +45,8 @@ pub(crate) struct Accounts {
     /// The index in `accounts` of the session's own account (selected by the guard's budget scope),
     /// or of the allocation that pays for it.
     own_index: Option<usize>,
+    /// The accounts whose limits are only observed.
+    observed: Vec<AccountId>,
     /// The ID of the session's own account, which may not exist.
     own_id: AccountId,
     /// The first enforced guard or account below the organization that blocks the call.
@@ -75,6 +79,7 @@ impl Accounts {
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
             own_index: None,
+            observed: Vec::new(),
             own_id: own_id.clone(),
             denied_ancestor: None,
             observed_ancestor: None,
@@ -87,8 +92,8 @@ impl Accounts {
             shortfalls: Vec::new(),
             own_meter: None,
         };
-        for (id, mode) in charged_accounts(session, path, &own_id) {
-            accounts.add_account(ctx, call, id, mode)?;
+        for (id, mode) in charged_accounts(session, path) {
+            accounts.add_account(ctx, call, path, id, mode)?;
         }
         // A named guard is latched if a session directly under it has tripped its circuit breaker
         // and has not been reset. That blocks the sessions under the guard's descendants. It does
@@ -116,6 +121,7 @@ impl Accounts {
         &mut self,
         ctx: &ApplyContext<'_>,
         call: &PreExec,
+        path: &GuardPath,
         id: AccountId,
         mode: Mode,
     ) -> Result<(), Fault> {
@@ -124,6 +130,14 @@ impl Accounts {
             self.organization_exceeded |= is_organization && !ctx.cluster.allow_unbudgeted_organizations;
             return Ok(());
         };
+        let mode = if is_only_observed(&account, path) {
+            Mode::Observe
+        } else {
+            mode
+        };
+        if mode == Mode::Observe && account.limit != Limit::Suspended && account.allocation.is_none() {
+            self.observed.push(id.clone());
+        }
         let is_own = id == self.own_id;
         // If the session has a budget of its own, `decide` checks it, and an approver can override
         // the result. An account that is shared with other sessions is always checked here.
@@ -252,7 +266,8 @@ impl Accounts {
     /// case if at least one account is insufficient, and releasing the holds would fix every such
     /// account.
     pub fn is_blocked_only_by_holds(&self) -> bool {
-        let is_insufficient = |account: &&Record<Account>| !covers(account, self.hold);
+        let is_insufficient =
+            |account: &&Record<Account>| !covers(account, self.hold) && !self.observed.contains(&account.id);
         let mut insufficient = self.accounts.iter().filter(is_insufficient).peekable();
         insufficient.peek().is_some() && insufficient.all(|account| covers_without_holds(account, self.hold))
     }
@@ -260,6 +275,11 @@ impl Accounts {
     /// Returns the session's own account, which the guard's budget scope selects.
     pub fn own(&self) -> Option<&Account> {
         Some(&self.accounts.get(self.own_index?)?.row)
+    }
+
+    /// Returns whether the limit of the session's own account is only observed.
+    pub fn own_is_observed(&self) -> bool {
+        self.observed.contains(&self.own_id)
     }
 
     /// Returns the available amount of the session's own account, or `None` if there is no limit.
@@ -312,18 +332,11 @@ impl Accounts {
 fn charged_accounts<'p>(
     session: &'p Record<Session>,
     path: &'p GuardPath,
-    own: &'p AccountId,
 ) -> impl Iterator<Item = (AccountId, Mode)> + 'p {
     let organization = &session.organization;
     let guard_account =
         |(id, guard): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), id.clone()), guard.mode);
-    // Observe mode extends to the session's own account, but an organization's account is always
-    // enforced.
-    let with_mode = |id: AccountId| match &id {
-        AccountId::Organization(_) => (id, Mode::Enforce),
-        _ if id == *own && !path.enforces_own_account() => (id, Mode::Observe),
-        _ => (id, Mode::Enforce),
-    };
+    let with_mode = |id: AccountId| (id, Mode::Enforce);
     let outer = [
         session.agent_scope(),
         AccountId::Organization(organization.clone()),
@@ -346,13 +359,14 @@ pub(crate) struct BlockingAccounts {
 impl BlockingAccounts {
     pub fn find(ctx: &ApplyContext<'_>, session: &Record<Session>, path: &GuardPath) -> Result<Self, Fault> {
         let mut blocking = Self::default();
-        let own_id = own_account(path.effective(), session);
-        for (id, mode) in charged_accounts(session, path, &own_id) {
-            let Some(account) = ctx.rows.account(&id)? else {
+        for (id, mode) in charged_accounts(session, path) {
+            let Some(account) = ctx.find::<Account>(&id)? else {
                 continue;
             };
             // An approver can permit a call to overdraw the session's own account.
-            let may_be_overdrawn = mode == Mode::Observe || matches!(id, AccountId::Session(_));
+            let may_be_overdrawn = mode == Mode::Observe
+                || is_only_observed(&account, path)
+                || matches!(id, AccountId::Session(_));
             let is_overdrawn = !may_be_overdrawn && account.overdraft() > NanoUsd::ZERO;
             if account.limit != Limit::Suspended && !is_overdrawn {
                 continue;
@@ -365,6 +379,19 @@ impl BlockingAccounts {
         }
         Ok(blocking)
     }
+}
+
+/// Returns whether a guard in observe mode opened the account, and neither an operator nor an
+/// enforced guard has given it a limit since.
+fn is_only_observed(account: &Record<Account>, path: &GuardPath) -> bool {
+    let kind = match account.id {
+        AccountId::Session(_) => BudgetScope::Session,
+        AccountId::Agent(..) => BudgetScope::Agent,
+        AccountId::Organization(_) | AccountId::Guard(..) => return false,
+    };
+    account.observed.is_some()
+        && account.meters.is_none()
+        && !matches!(path.budget(kind), Some((_, Mode::Enforce)))
 }
 
 /// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
@@ -490,12 +517,14 @@ pub(crate) fn settle(
 fn settled_accounts(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<Record<Account>>, Fault> {
     let mut accounts = Vec::with_capacity(hold.accounts.len());
     for id in &hold.accounts {
-        let mut account = ctx.require::<Account>(id)?;
+        let mut account = ctx.find::<Account>(id)?;
         // If the account was an allocation that has since been returned, its source has taken over
         // the hold.
-        if let Some(source) = hold.returned_to(id, &account) {
-            account = ctx.require(source)?;
+        if let Some(source) = hold.returned_to(id, account.as_deref()) {
+            account = ctx.find(source)?;
         }
+        // The account has been deleted, which is possible only while nothing is held on it.
+        let Some(account) = account else { continue };
         // If the account became an allocation after this hold was taken, its source is charged
         // directly, and would be charged again when the allocation is returned.
         let allocation = account.allocation.as_ref();
@@ -506,13 +535,47 @@ fn settled_accounts(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<Record<Ac
     Ok(accounts)
 }
 
-/// Creates an account with a guard's budget, unless there is no budget or the account exists.
-pub(crate) fn open(ctx: &mut ApplyContext<'_>, id: AccountId, budget: Option<NanoUsd>) -> Result<(), Fault> {
-    if let Some(budget) = budget
-        && ctx.rows.account(&id)?.is_none()
-    {
-        ctx.save(Record::new(id, Account::new(Limit::Amount(budget))));
+/// Creates the accounts for which the guards of a new session set a budget.
+pub(crate) fn open_for_session(
+    ctx: &mut ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+) -> Result<(), Fault> {
+    for kind in [
+        BudgetScope::Session,
+        BudgetScope::Agent,
+        BudgetScope::Organization,
+    ] {
+        open(ctx, session.account(&session.id, kind), path.budget(kind))?;
     }
+    Ok(())
+}
+
+/// Creates an account with a guard's budget, unless there is no budget or the account exists. An
+/// enforced budget also replaces the limit of an account that a guard in observe mode opened.
+pub(crate) fn open(
+    ctx: &mut ApplyContext<'_>,
+    id: AccountId,
+    budget: Option<(NanoUsd, Mode)>,
+) -> Result<(), Fault> {
+    let Some((budget, mode)) = budget else {
+        return Ok(());
+    };
+    let limit = Limit::Amount(budget);
+    let account = match ctx.rows.account(&id)? {
+        None => Account::new(limit),
+        Some(account) if account.observed.is_some() && mode == Mode::Enforce => account,
+        Some(_) => return Ok(()),
+    };
+    let observed = (mode == Mode::Observe).then_some(true);
+    ctx.save(Record::new(
+        id,
+        Account {
+            limit,
+            observed,
+            ..account
+        },
+    ));
     Ok(())
 }
 
@@ -601,6 +664,9 @@ impl AccountCommand<'_> {
             let mut after = change(before.clone())?;
             // Cap the estimated spend, because the total spend may have been lowered.
             after.add_estimated(NanoUsd::ZERO);
+            if self.kind != Kind::Adjustment {
+                after.observed = None;
+            }
             let is_tenant = self.is_tenant_changing_own_organization();
             let was_unlimited = ctx.cluster.allow_unbudgeted_organizations;
             if is_tenant && is_raised(before.as_ref(), &after, was_unlimited) {

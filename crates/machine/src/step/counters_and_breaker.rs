@@ -15,7 +15,7 @@
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
 use decision::breaker::settings_and_detectors::{Candidate, Outcome};
-use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp};
+use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp, ToolName};
 
 use crate::apply_context::ApplyContext;
 use crate::command::{PostExec, PreExec};
@@ -25,7 +25,7 @@ use crate::row::reply::Warning;
 use crate::row::session::INCOMPLETE_CALLS_MAX;
 use crate::row::{
     Account, Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip,
-    WINDOW_TOOLS_MAX,
+    WINDOW_TOOLS_MAX, Window,
 };
 use crate::scope::AccountId;
 use crate::step::runs;
@@ -33,7 +33,7 @@ use crate::step::runs;
 /// Returns the subagent under which a call is counted, or `None` if it is counted with the session's
 /// main history. A guard in observe mode has no influence on this.
 pub(crate) fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
-    let is_ignored = path.guard_for_trips().breakers.ignore_subagents;
+    let is_ignored = path.effective().breakers.ignore_subagents;
     call.subagent.as_deref().filter(|_| !is_ignored)
 }
 
@@ -67,20 +67,38 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
 }
 
 /// Updates the counters that all subagents share for an allowed call.
-pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
+///
+/// `observed` has the limits of guards in observe mode. A session has one counter of each kind, so
+/// those limits select how calls are counted only where `guard` has no limit of its own.
+pub(crate) fn count_allowed_call(
+    session: &mut Session,
+    call: &PreExec,
+    guard: &Guard,
+    observed: Option<&Guard>,
+    now: Timestamp,
+) {
+    let observed = observed.unwrap_or(guard);
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
     session.denials = 0;
-    count_in_window(session, call, guard, now);
-    if let Some(rate) = guard.rate {
+    let window_for = |tool: &ToolName| guard.window_for(tool).or_else(|| observed.window_for(tool));
+    count_in_window(session, call, window_for, now);
+    if let Some(rate) = guard.rate.or(observed.rate) {
         session.rate.record_call(now, rate);
     }
 }
 
-/// Adds an allowed call to the history of the agent or subagent that made it.
-pub(crate) fn remember_call(history: &mut CallHistory, call: &PreExec, breakers: &Breakers) {
+/// Adds an allowed call to the history of the agent or subagent that made it. The history also
+/// keeps what the detectors of guards in observe mode (`observed`) need.
+pub(crate) fn remember_call(
+    history: &mut CallHistory,
+    call: &PreExec,
+    breakers: &Breakers,
+    observed: Option<&Breakers>,
+) {
+    let observed = observed.unwrap_or(breakers);
     let repeats = identical_last_call(history, call).map_or(0, |last| last.repeats);
-    if breakers.loops.is_some() {
+    if breakers.loops.or(observed.loops).is_some() {
         let current_call = current_call(history, call, breakers);
         history
             .loop_state
@@ -95,20 +113,27 @@ pub(crate) fn remember_call(history: &mut CallHistory, call: &PreExec, breakers:
         repeats: repeats.saturating_add(1),
         failed: false,
     });
-    remember_recent(history, call, breakers.recent_needed());
+    remember_recent(
+        history,
+        call,
+        breakers.recent_needed().max(observed.recent_needed()),
+    );
 }
 
 /// Counts the call in its tool's time window. If too many tools have windows, the windows that have
 /// ended are dropped first.
-fn count_in_window(session: &mut Session, call: &PreExec, guard: &Guard, now: Timestamp) {
-    let Some(window) = guard.window_for(&call.tool) else {
+fn count_in_window(
+    session: &mut Session,
+    call: &PreExec,
+    window_for: impl Fn(&ToolName) -> Option<Window>,
+    now: Timestamp,
+) {
+    let Some(window) = window_for(&call.tool) else {
         return;
     };
     if session.windows.len() >= WINDOW_TOOLS_MAX {
         session.windows.retain(|tool, tool_window| {
-            guard
-                .window_for(tool)
-                .is_some_and(|window| now.since(tool_window.start) < window.duration)
+            window_for(tool).is_some_and(|window| now.since(tool_window.start) < window.duration)
         });
     }
     let tool_window = session.windows.entry(call.lowercase_tool()).or_default();

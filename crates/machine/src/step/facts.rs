@@ -9,7 +9,7 @@
 //!
 //! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
 //! guard is a set of limits and policy rules. A session's guard path is the list of all guards that
-//! apply to it. The effective guard combines them by taking the strictest value of each limit. A
+//! apply to it. The effective guard combines the settings of those that are enforced. A
 //! guard in observe mode only records what it would deny. A hold is the budget that is reserved for
 //! an allowed call until its actual cost is reported.
 
@@ -48,9 +48,11 @@ pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
 };
 
 /// Returns the amount to hold for a call: its expected cost, but at least the cost that any
-/// matching rule sets.
+/// matching rule of an enforced guard sets.
 pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
-    let min_cost = matched.iter().filter_map(|found| found.cost).max();
+    let min_cost = rule_results(path, matched, true)
+        .filter_map(|found| found.cost)
+        .max();
     path.price(&call.tool, call.estimate)
         .max(min_cost.unwrap_or(NanoUsd::ZERO))
 }
@@ -292,12 +294,10 @@ impl CallFacts<'_> {
     /// other guards and determines the verdict. `observed` comes from all guards, and shows what
     /// would happen if they were all enforced.
     pub fn decide(&self) -> (Decision, Bytes) {
-        let (effective, enforced) = (self.path.effective(), self.path.enforced());
-        let budget_off = enforced.is_some() && !self.path.enforces_own_account();
         let inputs = DecisionInputs {
             metadata: self.call_metadata(),
-            enforced: self.facts(enforced.unwrap_or(effective), Mode::Enforce, budget_off),
-            observed: enforced.map(|_| self.facts(effective, Mode::Observe, false)),
+            enforced: self.facts(self.path.effective(), Mode::Enforce),
+            observed: self.path.observed().map(|guard| self.facts(guard, Mode::Observe)),
         };
         decide_on(&inputs, self.call)
     }
@@ -317,11 +317,10 @@ impl CallFacts<'_> {
     }
 
     /// Builds one set of facts from the limits in `guard`. With `Mode::Enforce`, the rules of
-    /// guards in observe mode are left out. If `budget_off` is set, the session's own budget is not
-    /// enforced.
-    fn facts(&self, guard: &Guard, mode: Mode, budget_off: bool) -> Facts<'_> {
+    /// guards in observe mode are left out, and so is a budget that only they set.
+    fn facts(&self, guard: &Guard, mode: Mode) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
-        let skip_observing_guards = mode == Mode::Enforce && self.path.enforced().is_some();
+        let skip_observing_guards = mode == Mode::Enforce;
         // `Mode::Enforce` sorts first, so the first element of a set of modes is the strictest.
         let applies = |strictest: &Mode| !skip_observing_guards || *strictest == Mode::Enforce;
         let matched = || rule_results(self.path, &self.evaluation.matched, skip_observing_guards);
@@ -358,8 +357,9 @@ impl CallFacts<'_> {
             // A rule that denies without looking at the parameters takes precedence.
             params_missing: call.params == Params::HashOnly && needs_params && denied.is_none(),
             call_limit_exceeded: guard.max_call.is_some_and(|max| accounts.hold > max),
-            budget: self.budget(),
-            budget_off,
+            budget: self
+                .budget()
+                .filter(|_| mode == Mode::Observe || !accounts.own_is_observed()),
             estimate: accounts.hold,
             meter: accounts.own_meter,
             ancestor_denied: accounts.denied_ancestor.as_deref(),

@@ -69,7 +69,7 @@ pub(crate) fn expire_hold(
     let charged = hold.charged.saturating_sub(partial_charges);
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
-    trip_if_over_limit(ctx, &mut session, path.guard_for_trips(), number)?;
+    trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
     call.phase = Phase::Expired(charged);
     call.allowed_under = None;
     // The hold stays for a late report, and is deleted with its call.

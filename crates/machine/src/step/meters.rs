@@ -104,7 +104,10 @@ impl Metered {
         mut change: impl FnMut(&AccountId, &mut MeterState, &mut MeterCharge),
     ) -> Result<(), Fault> {
         for (id, charges) in &mut self.charges {
-            let mut account = ctx.require::<Account>(id)?;
+            // The account may have been deleted after its meters were removed.
+            let Some(mut account) = ctx.find::<Account>(id)? else {
+                continue;
+            };
             close_ended_periods(ctx, &mut account)?;
             for state in account.meters.iter_mut().flatten() {
                 let Some(charge) = charges.iter_mut().find(|charge| charge.meter == state.id) else {

@@ -26,9 +26,9 @@ fn guard_digests_are_stable() {
     assert_eq!(
         digests,
         [
-            "ab25413b511fd09e23b08222dd46e2bc9560c94f2ea1ac4609b79f7794cf101c",
-            "48c80b0e6e0bbf0455e52ea77978347ef9e180bc2dbc5be675ae2f44e7954c16",
-            "6d40b107f436b1bb237c99ac8fbf9663bfabd0de449d45c043a6c60f13d56942"
+            "e7dd707d86eb21cb4c7b1b01a19b0d24c010c88dd9e7d9c09a93f1b794973a57",
+            "5ec45b04e915c29fd4e8af1a9f14c6e9751228c640befc3a712aa248fa029df3",
+            "142aff0b1102a566f6d63b76cd1e2012c72ba019428b89217a49ba683b5b8530"
         ]
     );
 }

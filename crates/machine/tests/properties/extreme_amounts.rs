@@ -65,7 +65,7 @@ pub fn replace_amounts(command: &mut Command, rows: &Rows, seed: u64) {
 fn replace_in_guard(guard: &mut Guard, source: &mut Source) {
     source.replace(&mut guard.default_cost);
     source.replace_optional(&mut guard.budget);
-    source.replace_optional(&mut guard.max_overdraft);
+    source.replace(&mut guard.max_overdraft);
     source.replace_optional(&mut guard.max_call);
     source.replace_optional(&mut guard.max_cost);
     guard.default_tokens = source.amount().map(|tokens| tokens.nanos().cast_unsigned());

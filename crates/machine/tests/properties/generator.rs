@@ -42,6 +42,9 @@ pub struct Generator {
     /// The sessions that steps can refer to, each with the index of its agent in `AGENTS`.
     sessions: Vec<(SessionId, usize)>,
     recent_commands: Vec<Command>,
+    /// Whether some steps delete a guard or an account instead of changing it. It is off by
+    /// default, because the oracle's accounting assumes that accounts are permanent.
+    pub deletes: bool,
 }
 
 /// The number of recent commands that are kept for resending.
@@ -238,7 +241,10 @@ impl Generator {
             } => {
                 let scope: GuardScope = GUARD_SCOPES[*scope].parse().unwrap();
                 let request = admin_request(*request, &format!("{scope} {guard}"));
-                let mut guard = guard_at(&scope, *guard);
+                let mut guard = match self.deletes && guard.is_multiple_of(3) {
+                    true => machine::Guard::deletion(0),
+                    false => guard_at(&scope, *guard),
+                };
                 guard.version = if *stale { 1 } else { 0 };
                 Command::PutGuard(PutGuard {
                     by: root(),
@@ -520,6 +526,14 @@ impl Generator {
             } => {
                 let account = self.account(*account)?;
                 let request = admin_request(*request, &format!("grant {account} {amount}"));
+                if self.deletes && *amount < 3 {
+                    return Some(Command::DeleteBudget(machine::command::DeleteBudget {
+                        by,
+                        account,
+                        request,
+                        justification,
+                    }));
+                }
                 Command::GrantBudget(GrantBudget {
                     by,
                     account,

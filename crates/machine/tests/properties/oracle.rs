@@ -417,10 +417,7 @@ impl Oracle {
                 // allocation, or if its source has been an allocation. The model does not track
                 // which of an account's charges belong to an allocation.
                 let as_allocation = hold.allocations.iter().flatten().any(|(id, _)| id == account);
-                let source = rows
-                    .account(account)
-                    .unwrap()
-                    .and_then(|row| hold.returned_to(account, &row));
+                let source = hold.returned_to(account, rows.account(account).unwrap().as_ref());
                 if self.allocated.contains(account) && !as_allocation
                     || source.is_some_and(|source| self.allocated.contains(source))
                 {
@@ -471,14 +468,15 @@ impl Oracle {
         .unwrap();
         let budget_account_id = budget_account(&guard_path, before, &call.session);
         let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
-        let observed = guard_path.enforced().is_some();
+        let observed = guard_path.observed().is_some();
         for id in &hold.accounts {
             let Some(Row::Account(account)) = before.get(&Key::Account(id.clone())) else {
                 return Err(format!("the hold refers to account {id}, which does not exist"));
             };
             let is_budget_account = Some(id) == budget_account_id.as_ref();
-            let is_exempt_account =
-                is_budget_account && (approved || observed) || observed && matches!(id, AccountId::Guard(..));
+            let is_exempt_account = is_budget_account && approved
+                || account.observed.is_some()
+                || observed && matches!(id, AccountId::Guard(..));
             let covered =
                 Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
             ensure(covered || is_exempt_account, || {
@@ -487,7 +485,7 @@ impl Oracle {
         }
         for (id, charges_to_meters) in hold.metered.iter().flat_map(|metered| &metered.charges) {
             let is_exempt = approved && matches!(id, AccountId::Session(_))
-                || observed && !matches!(id, AccountId::Organization(_));
+                || observed && matches!(id, AccountId::Guard(..));
             for state in rows.account(id).unwrap().unwrap().meters() {
                 let counts = charges_to_meters
                     .iter()

@@ -255,7 +255,7 @@ pub fn guards(index: usize) -> Guard {
             timeout: Some(DurationNs::from_secs(600)),
             max_cost: budget(20),
             max_tokens: Some(50),
-            max_overdraft: budget(3),
+            max_overdraft: budget(3).unwrap(),
             ..guard
         },
         17 => Guard {

@@ -6,7 +6,8 @@
 use decision::{GuardId, MeterName, NanoUsd, Pattern, Period};
 use goldenscript::ArgumentConsumer;
 use machine::command::{
-    AdjustSpend, AllocateBudget, GrantBudget, Limit, MeterChange, ReturnAllocation, SetBudget, SetMeter,
+    AdjustSpend, AllocateBudget, DeleteBudget, GrantBudget, Limit, MeterChange, ReturnAllocation, SetBudget,
+    SetMeter,
 };
 use machine::row::meter::{Meter, Unit};
 use machine::{AccountId, Command};
@@ -46,6 +47,7 @@ impl Script {
                 guard = GuardId::parse(argument()?)?,
                 amount = argument()?.parse()?
             ),
+            "delete-budget" => command!(DeleteBudget),
             "meter" => command!(SetMeter, change = meter(args)?),
             _ => command!(ReturnAllocation),
         })

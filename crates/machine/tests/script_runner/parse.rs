@@ -17,7 +17,9 @@ use decision::{
 use goldenscript::ArgumentConsumer;
 use machine::command::{AgentPattern, Principal, Request};
 use machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
-use machine::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
+use machine::{
+    BudgetScope, Guard, LatchScope, PauseScope, Setting, SettingSet, ToolLimit, TripPolicy, Unsettled, Window,
+};
 
 pub type ScriptError = Box<dyn Error>;
 
@@ -110,11 +112,26 @@ pub fn signer(seed: &str) -> Result<Signer, ScriptError> {
     Ok(Signer::from_seed(&[seed.parse()?; 32]))
 }
 
-/// Returns the default guard with the settings on the line applied. The value `off` disables a
+/// Returns a guard with the settings on the line. The value `off` disables a
 /// setting.
 pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
-    let mut guard = Guard::default();
+    let (mut guard, mut explicit) = (Guard::default(), SettingSet::EMPTY);
     while let Some((key, value)) = args.next_key() {
+        // These settings count as set even if the line gives them their default values.
+        let setting = match key {
+            "scope" => Some(Setting::budget_scope),
+            "repeats" => Some(Setting::max_repeat_calls),
+            "amplify" => Some(Setting::error_amplification),
+            "hitl" => Some(Setting::hitl),
+            "ttl" => Some(Setting::hold_ttl),
+            "unsettled" => Some(Setting::unsettled),
+            "trip" => Some(Setting::trip_policy),
+            "default_cost" => Some(Setting::default_cost),
+            "approval_ttl" => Some(Setting::approval_ttl),
+            "pause" => Some(Setting::pause_scope),
+            _ => None,
+        };
+        setting.iter().for_each(|setting| explicit.insert(setting));
         match key {
             "budget" => guard.budget = Some(value.parse()?),
             "scope" => {
@@ -291,7 +308,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             "org_sessions" => guard.max_organization_sessions = Some(value.parse()?),
             "ticket_ttl" => guard.ticket_ttl = Some(parse_duration(value)?),
             "warn" => guard.warn_at = PerBillion::from_percent(value.parse()?),
-            "max_overdraft" => guard.max_overdraft = Some(value.parse()?),
+            "max_overdraft" => guard.max_overdraft = value.parse()?,
+            "deleted" => guard.deleted = value.parse()?,
             "version" => guard.version = value.parse()?,
             // Adds a placeholder policy rule. The script supplies the rule results with each call,
             // so the content of the rule does not matter.
@@ -309,7 +327,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             other => super::labels_and_rules::setting(&mut guard, other, value)?,
         }
     }
-    Ok(guard)
+    Ok(guard.with_explicit(explicit))
 }
 
 fn patterns(list: &str) -> Result<Vec<ToolPattern>, ScriptError> {

@@ -9,7 +9,7 @@ use machine::reply::VerdictReply;
 use machine::{GuardPath, Scope};
 
 use crate::agent::verdict;
-use crate::guard_config::guard_config;
+use crate::guard_config::effective_config;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::shackle::v1 as shackle;
 use crate::validate::{ValidationError, id, optional, reject};
@@ -126,7 +126,7 @@ pub fn check_response(result: &CheckResult) -> proto::GuardsCheckResponse {
         points: evaluation.points,
         level: evaluation.level,
         guards: guards.map(|(scope, _)| scope.to_string()).collect(),
-        effective: Some(guard_config(guard_path.effective())),
+        effective: Some(effective_config(guard_path.effective())),
         log_index: *log_index,
     }
 }

@@ -6,7 +6,7 @@
 use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle};
 use machine::{Guard, GuardScope};
 
-use crate::admin::{REASON_BYTES_MAX, scoped_guard};
+use crate::admin::{REASON_BYTES_MAX, parse_scope, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
 use crate::validate::{ValidationError, bounded, reject};
@@ -17,22 +17,53 @@ pub fn put_bundle(
     caller: Principal,
 ) -> Result<PutBundle, ValidationError> {
     let guards = guards(&message.guards)?;
-    bounded("justification", &message.justification, 0, REASON_BYTES_MAX)?;
+    bundle(
+        guards,
+        caller,
+        &message.request_id,
+        &message.justification,
+        &message.signature,
+    )
+}
+
+/// Parses a `Guards.Delete` request into a bundle that contains only the deletion.
+pub fn delete_guard(
+    message: &proto::GuardsDeleteRequest,
+    caller: Principal,
+) -> Result<PutBundle, ValidationError> {
+    let guards = vec![(parse_scope(&message.scope)?, Guard::deletion(message.version))];
+    bundle(
+        guards,
+        caller,
+        &message.request_id,
+        &message.justification,
+        &message.signature,
+    )
+}
+
+fn bundle(
+    guards: Vec<(GuardScope, Guard)>,
+    caller: Principal,
+    request_id: &str,
+    justification: &str,
+    signature: &[u8],
+) -> Result<PutBundle, ValidationError> {
+    bounded("justification", justification, 0, REASON_BYTES_MAX)?;
     // An Ed25519 signature has 64 bytes.
-    if !matches!(message.signature.len(), 0 | 64) {
+    if !matches!(signature.len(), 0 | 64) {
         return reject("signature", "must be 64 bytes, or empty");
     }
     let request = Fingerprint::new("put_bundle")
         .text(PutBundle::signed_data(&guards).text())
-        .text(&message.justification)
-        .bytes(&message.signature)
-        .finish(&message.request_id)?;
+        .text(justification)
+        .bytes(signature)
+        .finish(request_id)?;
     Ok(PutBundle {
         by: caller,
         guards,
         request,
-        justification: message.justification.clone(),
-        signature: message.signature.clone(),
+        justification: justification.to_owned(),
+        signature: signature.to_vec(),
     })
 }
 
@@ -67,7 +98,6 @@ pub fn from_single_put(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRe
         guards: vec![proto::Guard {
             scope: put.scope,
             config: put.config,
-            ..proto::Guard::default()
         }],
         justification: put.justification,
         signature: put.signature,

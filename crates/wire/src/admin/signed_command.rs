@@ -62,6 +62,8 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         BudgetsAdjustRequest: |request| to_signable(admin::adjust_budget(request, caller()).map(Command::AdjustSpend));
         BudgetsAllocateRequest: |request| to_signable(admin::allocate(request, caller()).map(Command::AllocateBudget));
         BudgetsReturnRequest: |request| to_signable(admin::return_allocation(request, caller()).map(Command::ReturnAllocation));
+        BudgetsDeleteRequest: |request| to_signable(admin::delete_budget(request, caller()).map(Command::DeleteBudget));
+        GuardsDeleteRequest: |request| to_signable(guard_bundle::delete_guard(request, caller()).map(Command::PutBundle));
         GuardsPutRequest: |request| for_request(&guard_bundle::from_single_put(request.clone()));
         GuardsPutBundleRequest: |request| to_signable(guard_bundle::put_bundle(request, caller()).map(Command::PutBundle));
         ApprovalsDecideRequest: |request| to_signable(approval::decide(request, caller()).map(Command::Decide));

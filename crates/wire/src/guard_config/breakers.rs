@@ -6,43 +6,121 @@
 
 use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::{Breakers, Loops};
+use machine::{Setting, SettingSet};
 
+use super::presence::require;
 use super::{above_zero, texts, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::ValidationError;
 
-/// Parses and validates the breakers. Zero disables a detector, and selects the default for
-/// `storm_window` and `cycle_rounds`.
-pub(super) fn read(breakers: &proto::Breakers) -> Result<Breakers, ValidationError> {
-    let ratio = money::ratio("error_ratio", breakers.error_ratio)?;
+/// Parses and validates the breakers, and adds the settings that are present to `explicit`. Zero
+/// disables a detector, and selects the default for `storm_window` and `cycle_rounds`.
+pub(super) fn read(
+    breakers: &proto::Breakers,
+    explicit: &mut SettingSet,
+) -> Result<Breakers, ValidationError> {
+    let storm_calls = &breakers.storm_calls;
+    require("storm_window", &breakers.storm_window, "storm_calls", storm_calls)?;
+    require(
+        "storm_ignores_progress",
+        &breakers.storm_ignores_progress,
+        "storm_calls",
+        storm_calls,
+    )?;
+    require(
+        "storm_successes",
+        &breakers.storm_successes,
+        "storm_calls",
+        storm_calls,
+    )?;
+    require(
+        "cycle_rounds",
+        &breakers.cycle_rounds,
+        "cycle_longest",
+        &breakers.cycle_longest,
+    )?;
+    require(
+        "error_ratio",
+        &breakers.error_ratio,
+        "error_outcomes",
+        &breakers.error_outcomes,
+    )?;
+    let others = [
+        (
+            Setting::warnings_before_trip,
+            breakers.warnings_before_trip.is_some(),
+        ),
+        (Setting::result_aware, breakers.ignore_results.is_some()),
+        (Setting::ignore_subagents, breakers.ignore_subagents.is_some()),
+        (Setting::polling_tools, breakers.polling_tools.is_some()),
+    ];
+    for (setting, _) in others.iter().filter(|(_, is_present)| *is_present) {
+        explicit.insert(setting);
+    }
+    let mut threshold = |setting: Setting, field: Option<u32>, default: Option<u32>| {
+        field.map_or(default, |value| {
+            explicit.insert(&setting);
+            above_zero(value)
+        })
+    };
+    let (defaults, loops) = (Breakers::default(), Loops::STANDARD);
+    let ratio = money::ratio("error_ratio", breakers.error_ratio())?;
     let parsed = Breakers {
-        name_streak: above_zero(breakers.name_streak),
-        storm: above_zero(breakers.storm_calls).map(|calls| Storm {
+        name_streak: threshold(Setting::name_streak, breakers.name_streak, defaults.name_streak),
+        storm: threshold(Setting::storm, breakers.storm_calls, None).map(|calls| Storm {
             calls,
-            window: above_zero(breakers.storm_window).unwrap_or(Storm::default().window),
-            progress_aware: !breakers.storm_ignores_progress,
-            successes: breakers.storm_successes,
+            window: above_zero(breakers.storm_window()).unwrap_or(Storm::default().window),
+            progress_aware: !breakers.storm_ignores_progress(),
+            successes: breakers.storm_successes(),
             ..Storm::default()
         }),
-        cycle: above_zero(breakers.cycle_longest).map(|longest| Cycle {
+        cycle: threshold(Setting::cycle, breakers.cycle_longest, None).map(|longest| Cycle {
             longest,
-            rounds: above_zero(breakers.cycle_rounds).unwrap_or(Cycle::default().rounds),
+            rounds: above_zero(breakers.cycle_rounds()).unwrap_or(Cycle::default().rounds),
         }),
-        error_rate: above_zero(breakers.error_outcomes).map(|outcomes| ErrorRate { outcomes, ratio }),
-        denials: above_zero(breakers.denials),
-        result_aware: !breakers.ignore_results,
-        ignore_subagents: breakers.ignore_subagents,
-        polling_tools: tools("polling_tools", &breakers.polling_tools)?,
+        error_rate: threshold(Setting::error_rate, breakers.error_outcomes, None)
+            .map(|outcomes| ErrorRate { outcomes, ratio }),
+        denials: threshold(Setting::denials, breakers.denials, defaults.denials),
+        result_aware: breakers
+            .ignore_results
+            .map_or(defaults.result_aware, |ignore| !ignore),
+        ignore_subagents: breakers.ignore_subagents(),
+        polling_tools: tools(
+            "polling_tools",
+            &breakers.polling_tools.clone().unwrap_or_default().tools,
+        )?,
         // If every loop setting is zero, `loops` is `None`.
         loops: Some(Loops {
-            warnings_before_trip: breakers.warnings_before_trip,
-            repeats: above_zero(breakers.loop_repeats),
-            max_repeats_same_result: above_zero(breakers.max_repeats_same_result),
-            max_repeats_any_result: above_zero(breakers.max_repeats_any_result),
-            max_polling_repeats: above_zero(breakers.max_polling_repeats),
-            unreported_streak_threshold: above_zero(breakers.unreported_streak_threshold),
-            failure_excess_threshold: above_zero(breakers.failure_excess_threshold),
+            warnings_before_trip: breakers
+                .warnings_before_trip
+                .unwrap_or(loops.warnings_before_trip),
+            repeats: threshold(Setting::repeats, breakers.loop_repeats, loops.repeats),
+            max_repeats_same_result: threshold(
+                Setting::max_repeats_same_result,
+                breakers.max_repeats_same_result,
+                loops.max_repeats_same_result,
+            ),
+            max_repeats_any_result: threshold(
+                Setting::max_repeats_any_result,
+                breakers.max_repeats_any_result,
+                loops.max_repeats_any_result,
+            ),
+            max_polling_repeats: threshold(
+                Setting::max_polling_repeats,
+                breakers.max_polling_repeats,
+                loops.max_polling_repeats,
+            ),
+            unreported_streak_threshold: threshold(
+                Setting::unreported_streak_threshold,
+                breakers.unreported_streak_threshold,
+                loops.unreported_streak_threshold,
+            ),
+            failure_excess_threshold: threshold(
+                Setting::failure_excess_threshold,
+                breakers.failure_excess_threshold,
+                loops.failure_excess_threshold,
+            ),
         })
         .filter(|loops| *loops != Loops::default()),
     };
@@ -73,32 +151,52 @@ fn range_error(field: &str) -> ValidationError {
     ValidationError::new(field, requirement)
 }
 
-/// Converts the breakers to a message, in which the fields of a disabled detector are zero.
-pub(super) fn write(breakers: &Breakers) -> proto::Breakers {
-    let storm = breakers.storm;
-    let cycle = breakers.cycle;
-    let errors = breakers.error_rate;
+/// Converts the breakers to a message that has the settings in `explicit`, or to `None` if there
+/// are none. The parameters of a detector are left out if they have their default values.
+pub(super) fn write(breakers: &Breakers, explicit: SettingSet) -> Option<proto::Breakers> {
+    let (storm, cycle, errors) = (breakers.storm, breakers.cycle, breakers.error_rate);
     let loops = breakers.loops.unwrap_or_default();
-    proto::Breakers {
-        warnings_before_trip: loops.warnings_before_trip,
-        loop_repeats: loops.repeats.unwrap_or(0),
-        max_repeats_same_result: loops.max_repeats_same_result.unwrap_or(0),
-        max_repeats_any_result: loops.max_repeats_any_result.unwrap_or(0),
-        max_polling_repeats: loops.max_polling_repeats.unwrap_or(0),
-        unreported_streak_threshold: loops.unreported_streak_threshold.unwrap_or(0),
-        failure_excess_threshold: loops.failure_excess_threshold.unwrap_or(0),
-        name_streak: breakers.name_streak.unwrap_or(0),
-        storm_calls: storm.map_or(0, |storm| storm.calls),
-        storm_window: storm.map_or(0, |storm| storm.window),
-        storm_ignores_progress: storm.is_some_and(|storm| !storm.progress_aware),
-        storm_successes: storm.map_or(0, |storm| storm.successes),
-        cycle_longest: cycle.map_or(0, |cycle| cycle.longest),
-        cycle_rounds: cycle.map_or(0, |cycle| cycle.rounds),
-        error_outcomes: errors.map_or(0, |errors| errors.outcomes),
-        error_ratio: errors.map_or(0.0, |errors| money::to_ratio(errors.ratio)),
-        denials: breakers.denials.unwrap_or(0),
-        ignore_results: !breakers.result_aware,
-        ignore_subagents: breakers.ignore_subagents,
-        polling_tools: texts(&breakers.polling_tools),
-    }
+    let threshold =
+        |setting: Setting, value: Option<u32>| explicit.contains(&setting).then_some(value.unwrap_or(0));
+    let message = proto::Breakers {
+        warnings_before_trip: threshold(Setting::warnings_before_trip, Some(loops.warnings_before_trip)),
+        loop_repeats: threshold(Setting::repeats, loops.repeats),
+        max_repeats_same_result: threshold(Setting::max_repeats_same_result, loops.max_repeats_same_result),
+        max_repeats_any_result: threshold(Setting::max_repeats_any_result, loops.max_repeats_any_result),
+        max_polling_repeats: threshold(Setting::max_polling_repeats, loops.max_polling_repeats),
+        unreported_streak_threshold: threshold(
+            Setting::unreported_streak_threshold,
+            loops.unreported_streak_threshold,
+        ),
+        failure_excess_threshold: threshold(
+            Setting::failure_excess_threshold,
+            loops.failure_excess_threshold,
+        ),
+        name_streak: threshold(Setting::name_streak, breakers.name_streak),
+        storm_calls: threshold(Setting::storm, storm.map(|storm| storm.calls)),
+        storm_window: storm
+            .map(|storm| storm.window)
+            .filter(|window| *window != Storm::default().window),
+        storm_ignores_progress: storm.is_some_and(|storm| !storm.progress_aware).then_some(true),
+        storm_successes: storm.and_then(|storm| above_zero(storm.successes)),
+        cycle_longest: threshold(Setting::cycle, cycle.map(|cycle| cycle.longest)),
+        cycle_rounds: cycle
+            .map(|cycle| cycle.rounds)
+            .filter(|rounds| *rounds != Cycle::default().rounds),
+        error_outcomes: threshold(Setting::error_rate, errors.map(|errors| errors.outcomes)),
+        error_ratio: errors.map(|errors| money::to_ratio(errors.ratio)),
+        denials: threshold(Setting::denials, breakers.denials),
+        ignore_results: explicit
+            .contains(&Setting::result_aware)
+            .then_some(!breakers.result_aware),
+        ignore_subagents: explicit
+            .contains(&Setting::ignore_subagents)
+            .then_some(breakers.ignore_subagents),
+        polling_tools: explicit
+            .contains(&Setting::polling_tools)
+            .then(|| proto::ToolList {
+                tools: texts(&breakers.polling_tools),
+            }),
+    };
+    (message != proto::Breakers::default()).then_some(message)
 }

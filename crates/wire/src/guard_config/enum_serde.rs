@@ -9,11 +9,24 @@ use crate::proto::shackle::v1 as proto;
 const NUMBERS: std::ops::Range<i32> = 0..32;
 
 /// Defines a module for `#[serde(with = "...")]` for each enum. An entry consists of the module
-/// name, the enum and the prefix to remove.
+/// name, the enum, the prefix to remove, and `optional` if the enum is used in optional fields.
 macro_rules! string_enum {
-    ($($module:ident $enum:ident $prefix:literal)*) => {$(
+    ($($module:ident $enum:ident $prefix:literal $(, $optional:ident)?;)*) => {$(
         pub(crate) mod $module {
             use super::*;
+
+            $(/// The same functions for an optional field. An absent field is skipped.
+            pub(crate) mod $optional {
+                use serde::{Deserializer, Serializer};
+
+                pub(crate) fn serialize<S: Serializer>(number: &Option<i32>, serializer: S) -> Result<S::Ok, S::Error> {
+                    super::serialize(&number.unwrap_or_default(), serializer)
+                }
+
+                pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<i32>, D::Error> {
+                    super::deserialize(deserializer).map(Some)
+                }
+            })?
 
             fn values() -> impl Iterator<Item = (i32, String)> {
                 NUMBERS.filter_map(|number| {
@@ -34,15 +47,15 @@ macro_rules! string_enum {
 }
 
 string_enum! {
-    budget_scope BudgetScope ""
-    hitl_mode HitlMode "HITL_"
-    unsettled_policy UnsettledPolicy "UNSETTLED_POLICY_"
-    trip_policy TripPolicy "TRIP_POLICY_"
-    pause_scope PauseScope "PAUSE_SCOPE_"
-    guard_mode GuardMode "GUARD_MODE_"
-    latch_scope LatchScope "LATCH_SCOPE_"
-    rule_effect RuleEffect "RULE_EFFECT_"
-    predicate_op PredicateOp "PREDICATE_OP_"
+    budget_scope BudgetScope "", optional;
+    hitl_mode HitlMode "HITL_", optional;
+    unsettled_policy UnsettledPolicy "UNSETTLED_POLICY_", optional;
+    trip_policy TripPolicy "TRIP_POLICY_", optional;
+    pause_scope PauseScope "PAUSE_SCOPE_", optional;
+    guard_mode GuardMode "GUARD_MODE_", optional;
+    latch_scope LatchScope "LATCH_SCOPE_", optional;
+    rule_effect RuleEffect "RULE_EFFECT_";
+    predicate_op PredicateOp "PREDICATE_OP_";
 }
 
 /// Returns the name of a value in guard files, or `None` for the `UNSPECIFIED` value.

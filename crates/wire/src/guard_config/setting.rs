@@ -9,14 +9,12 @@
 
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
-use decision::{
-    AgentId, Breakers, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex,
-};
+use decision::{AgentId, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex};
 use machine::Window;
 use machine::command::AgentPattern;
 use machine::row::guard::POLICY_KEYS_MAX;
 
-use super::{above_zero, breakers, check_length, non_empty, tools};
+use super::{above_zero, check_length, non_empty, tools};
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, max_items, optional, parse_enum, reject};
@@ -103,25 +101,25 @@ impl Setting<f64> for Option<NanoUsd> {
     }
 }
 
-/// An optional amount in USD, for which zero is a valid value.
-impl Setting<Option<f64>> for Option<NanoUsd> {
-    fn read(field: &'static str, wire: Option<f64>, _: Self) -> Result<Self, ValidationError> {
-        wire.map(|usd| money::dollars(field, usd)).transpose()
+/// An amount in USD that cannot be disabled.
+impl Setting<f64> for NanoUsd {
+    fn read(field: &'static str, wire: f64, _: Self) -> Result<Self, ValidationError> {
+        money::dollars(field, wire)
     }
 
-    fn write(&self) -> Option<f64> {
-        self.map(money::to_dollars)
+    fn write(&self) -> f64 {
+        money::to_dollars(*self)
     }
 }
 
-/// An amount in USD that cannot be disabled. An absent value selects the default.
-impl Setting<Option<f64>> for NanoUsd {
-    fn read(field: &'static str, wire: Option<f64>, default: Self) -> Result<Self, ValidationError> {
-        wire.map_or(Ok(default), |usd| money::dollars(field, usd))
+/// A flag.
+impl Setting<Option<bool>> for bool {
+    fn read(_: &'static str, wire: Option<bool>, default: Self) -> Result<Self, ValidationError> {
+        Ok(wire.unwrap_or(default))
     }
 
-    fn write(&self) -> Option<f64> {
-        Some(money::to_dollars(*self))
+    fn write(&self) -> Option<bool> {
+        Some(*self)
     }
 }
 
@@ -137,14 +135,18 @@ impl Setting<f64> for Option<PerBillion> {
 }
 
 /// A ratio and a flag that enables it.
-impl Setting<(f64, bool)> for Option<PerBillion> {
-    fn read(field: &'static str, (ratio, enabled): (f64, bool), _: Self) -> Result<Self, ValidationError> {
+impl Setting<(f64, Option<bool>)> for Option<PerBillion> {
+    fn read(
+        field: &'static str,
+        (ratio, enabled): (f64, Option<bool>),
+        _: Self,
+    ) -> Result<Self, ValidationError> {
         let ratio = money::ratio(field, ratio)?;
-        Ok(enabled.then_some(ratio))
+        Ok((enabled == Some(true)).then_some(ratio))
     }
 
-    fn write(&self) -> (f64, bool) {
-        (self.map_or(0.0, money::to_ratio), self.is_some())
+    fn write(&self) -> (f64, Option<bool>) {
+        (self.map_or(0.0, money::to_ratio), Some(self.is_some()))
     }
 }
 
@@ -292,10 +294,10 @@ const ON_DENY: [(&str, Rule); 11] = [
     ("Q6", Rule::Q6),
 ];
 
-impl Setting<Vec<String>> for RuleSet {
-    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
+impl Setting<Option<proto::RuleList>> for RuleSet {
+    fn read(field: &'static str, wire: Option<proto::RuleList>, _: Self) -> Result<Self, ValidationError> {
         let mut set = Self::EMPTY;
-        for name in &wire {
+        for name in &wire.unwrap_or_default().rules {
             let Some((_, rule)) = ON_DENY.iter().find(|(known, _)| known == name) else {
                 let known = ON_DENY.map(|(known, _)| known).join(", ");
                 return reject(field, format!("must contain only these rules: {known}"));
@@ -305,26 +307,10 @@ impl Setting<Vec<String>> for RuleSet {
         Ok(set)
     }
 
-    fn write(&self) -> Vec<String> {
+    fn write(&self) -> Option<proto::RuleList> {
         let set = ON_DENY.iter().filter(|(_, rule)| self.contains(*rule));
-        set.map(|(name, _)| (*name).to_owned()).collect()
-    }
-}
-
-/// The breakers, which detect loops and repeated failures. An absent message selects the default.
-impl Setting<Option<proto::Breakers>> for Breakers {
-    fn read(
-        field: &'static str,
-        wire: Option<proto::Breakers>,
-        default: Self,
-    ) -> Result<Self, ValidationError> {
-        wire.map_or(Ok(default), |wire| {
-            breakers::read(&wire).map_err(|invalid| invalid.nested_in(field))
-        })
-    }
-
-    fn write(&self) -> Option<proto::Breakers> {
-        Some(breakers::write(self))
+        let rules = set.map(|(name, _)| (*name).to_owned()).collect();
+        Some(proto::RuleList { rules })
     }
 }
 

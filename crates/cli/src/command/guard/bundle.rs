@@ -44,10 +44,22 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
         Bundle::Sign {
             with: key_file,
             guards,
+            delete,
         } => {
             // Check that the file exists, because `signer` would otherwise generate a new key.
             std::fs::metadata(&key_file).map_err(file_error(&key_file))?;
-            let guards = wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?;
+            let guards = match delete {
+                Some((scope, version)) => {
+                    let version = version
+                        .parse()
+                        .map_err(|_| CliError::usage("invalid --delete: the version must be a number"))?;
+                    vec![(
+                        scope.parse().map_err(CliError::usage)?,
+                        machine::Guard::deletion(version),
+                    )]
+                }
+                None => wire::admin::guard_bundle::guards(&read(guards)?).map_err(CliError::usage)?,
+            };
             let bundle = PutBundle::signed_data(&guards);
             let signature = hex(&bundle.sign(&signer(&key_file)?));
             let value = json!({ "signature": signature, "signed_text": bundle.text() });
@@ -67,7 +79,6 @@ fn read(guards: Vec<(String, String)>) -> Result<Vec<admin::Guard>, CliError> {
         Ok(admin::Guard {
             scope,
             config: Some(files::read(Path::new(&path))?),
-            ..admin::Guard::default()
         })
     };
     guards.into_iter().map(read_one).collect()

@@ -15,9 +15,7 @@ use crate::input_file;
 /// The reason that the text of a guard file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardFileError {
-    #[error(
-        "the file is empty; add at least one setting, because an empty guard file would reset every setting to its default"
-    )]
+    #[error("the file is empty; add at least one setting, or remove the guard with `haltgate guard delete`")]
     Empty,
     #[error(transparent)]
     Syntax(#[from] toml::de::Error),

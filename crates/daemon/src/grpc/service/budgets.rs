@@ -94,6 +94,53 @@ pub async fn r#return(
     Ok(proto::BudgetsReturnResponse { account, log_index })
 }
 
+/// Deletes an account, and responds with the account as it was.
+pub async fn delete(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::BudgetsDeleteRequest,
+) -> Result<proto::BudgetsDeleteResponse, RpcError> {
+    let delete = admin::delete_budget(&message, ctx.principal())?;
+    let (account, log_index) = change(state, ctx, delete.account.clone(), delete).await?;
+    Ok(proto::BudgetsDeleteResponse { account, log_index })
+}
+
+/// Checks whether an account can be deleted, and describes the effect.
+pub async fn preview_delete(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::BudgetsPreviewDeleteRequest,
+) -> Result<proto::BudgetsPreviewDeleteResponse, RpcError> {
+    let id: AccountId = admin::parse_scope(&message.scope)?;
+    // `get` checks that the caller may access the account.
+    let account = get(state, ctx, proto::BudgetsGetRequest { scope: message.scope })
+        .await?
+        .account;
+    let read = |view: &StateView<'_>, _| {
+        let allows_unbudgeted = view.cluster()?.unwrap_or_default().allow_unbudgeted_organizations;
+        Ok((
+            query::preview_budget_deletion(view, &ctx.principal(), &id)?,
+            allows_unbudgeted,
+        ))
+    };
+    let ((deleted, allows_unbudgeted), log_index) = state.cluster.read_at(ctx, read).await?;
+    let has_limit = deleted?.granted().is_some();
+    let (less_strict, effect) = match id {
+        AccountId::Organization(_) if !allows_unbudgeted => {
+            (false, "every call of the organization is denied")
+        }
+        _ => (has_limit, "calls are limited only by their other accounts"),
+    };
+    Ok(proto::BudgetsPreviewDeleteResponse {
+        account,
+        less_strict,
+        effect: format!(
+            "without this account, {effect}; a guard that sets budget_usd for it opens it again with nothing spent"
+        ),
+        log_index,
+    })
+}
+
 /// Commits a change to an account and returns the updated account and the log index.
 async fn change(
     state: &ServerState,

@@ -10,10 +10,10 @@ use decision::{NanoUsd, SessionId};
 use machine::command::{PreExec, Principal, Register};
 use machine::guard::evaluate::RuleEvaluation;
 use machine::row::{Read as _, Rows};
-use machine::{Guard, GuardPath, Overlay, Refusal, lint_warnings, query};
+use machine::{Guard, GuardPath, GuardScope, Overlay, Refusal, lint_warnings, query};
 use store::StateView;
 use wire::admin::dry_run::{self, CheckResult, Subject};
-use wire::admin::{self, guard_bundle};
+use wire::admin::{self, effective_guard, guard_bundle};
 use wire::agent::ParsedPreExec;
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
@@ -76,13 +76,53 @@ pub async fn put_bundle(
     })
 }
 
+pub async fn delete(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::GuardsDeleteRequest,
+) -> Result<proto::GuardsDeleteResponse, RpcError> {
+    let bundle = guard_bundle::delete_guard(&message, ctx.principal())?;
+    for (scope, _) in &bundle.guards {
+        state.admission.check_role(ctx, rbac::guard_write_target(scope))?;
+    }
+    let (mut versions, position) = state.propose(ctx, bundle).await?;
+    state.cluster.wait_applied(ctx, position.log_index).await;
+    Ok(proto::GuardsDeleteResponse {
+        version: versions.pop().unwrap_or_default(),
+        log_index: position.log_index,
+    })
+}
+
+pub async fn preview(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::GuardsPreviewRequest,
+) -> Result<proto::GuardsPreviewResponse, RpcError> {
+    let put = admin::preview_guard(&message, ctx.principal())?;
+    // A preview of the default guard or the ceiling covers every organization, so it needs a
+    // cluster-wide role.
+    state
+        .admission
+        .check_role(ctx, rbac::guard_write_target(&put.scope))?;
+    let (preview, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| query::preview_guard(view, &put))
+        .await?;
+    let preview = preview?;
+    // Comparing hundreds of guard paths takes too long for a thread that serves other requests.
+    let response =
+        tokio::task::spawn_blocking(move || effective_guard::preview_response(&preview, log_index));
+    response.await.map_err(RpcError::internal)
+}
+
 /// Returns the lint warnings about a guard that has just been stored.
-fn warnings(
-    state: &ServerState,
-    scope: &machine::GuardScope,
-    guard: &Guard,
-) -> Result<Vec<String>, RpcError> {
-    state.cluster.read_local(|view| lint_warnings(view, scope, guard))
+fn warnings(state: &ServerState, scope: &GuardScope, guard: &Guard) -> Result<Vec<String>, RpcError> {
+    state.cluster.read_local(|view| {
+        let mut warnings =
+            effective_guard::ineffective_settings(scope, &GuardPath::for_scope(view, scope, None)?);
+        warnings.extend(lint_warnings(view, scope, guard)?);
+        Ok(warnings)
+    })
 }
 
 pub async fn get(
@@ -90,17 +130,41 @@ pub async fn get(
     ctx: &RequestContext,
     message: proto::GuardsGetRequest,
 ) -> Result<proto::GuardsGetResponse, RpcError> {
-    let scope: machine::GuardScope = admin::parse_scope(&message.scope)?;
+    let (scope, named) = admin::get_guard(&message)?;
     state.admission.check_role(ctx, rbac::guard_read_target(&scope))?;
-    let (found, log_index) = state
-        .cluster
-        .read_at(ctx, |view, _| query::guard(view, &scope, message.effective))
-        .await?;
-    let (owner, guard) =
-        found.ok_or_else(|| RpcError::new(Code::NotFound, format!("no guard is defined for {scope}")))?;
+    // A named guard must exist, because a session could not select it otherwise.
+    let required = match (scope.organization(), &named) {
+        (Some(organization), Some(named)) => Some(GuardScope::Named(organization.clone(), named.clone())),
+        _ => Some(scope.clone()).filter(|scope| !message.effective || scope.named().is_some()),
+    };
+    let read = |view: &StateView<'_>, _| {
+        if let Some(required) = &required
+            && view.guard(required)?.is_none()
+        {
+            return Ok(Err(RpcError::new(
+                Code::NotFound,
+                format!("no guard is defined for {required}"),
+            )));
+        }
+        if !message.effective {
+            let guard = view
+                .guard(&scope)?
+                .map(|guard| admin::stored_guard(&scope, &guard));
+            return Ok(Ok((guard, Vec::new())));
+        }
+        let path = GuardPath::for_scope(view, &scope, named.as_ref())?;
+        let guard = proto::Guard {
+            scope: scope.to_string(),
+            config: Some(wire::guard_config::effective_config(path.effective())),
+        };
+        Ok(Ok((Some(guard), effective_guard::settings(&path))))
+    };
+    let (found, log_index) = state.cluster.read_at(ctx, read).await?;
+    let (guard, settings) = found?;
     Ok(proto::GuardsGetResponse {
-        guard: Some(admin::stored_guard(&owner, &guard)),
+        guard,
         log_index,
+        settings,
     })
 }
 

@@ -127,9 +127,9 @@ async fn populate_globex(node: &TestNode) {
     let mut agent = ShackleDaemonClient::new(node.connect("org/globex/agent/bot-1").await.unwrap());
     // This guard (a set of limits and rules) makes every call create an approval request.
     let require_approval = shackle::GuardConfig {
-        hitl_mode: shackle::HitlMode::HitlAlways.into(),
-        budget_usd: 1.0,
-        pause_scope: shackle::PauseScope::Call.into(),
+        hitl_mode: Some(shackle::HitlMode::HitlAlways.into()),
+        budget_usd: Some(1.0),
+        pause_scope: Some(shackle::PauseScope::Call.into()),
         ..Default::default()
     };
     for scope in ["org/globex", "org/globex/guard/team"] {

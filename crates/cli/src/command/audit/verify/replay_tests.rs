@@ -46,6 +46,7 @@ fn chain(count: usize) -> Vec<Entry> {
     let (mut runner, steps) = (TestRunner::deterministic(), vec(step::step(), 1..9));
     let (mut rows, mut generator, mut now) = (generator::Rows::new(), generator::Generator::default(), 1);
     let (mut commands, mut chain, mut generated) = (generator::Generator::initial_commands(0), Vec::new(), 0);
+    generator.deletes = true;
     let (node, public) = ("exporter".to_owned(), signer().public());
     commands.push(Command::RegisterKey(RegisterKey { node, public }));
     // Each round applies a batch of commands, lets the generator observe the replies, and generates

@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use client::{Client, Registration, nonce, request_id};
 use tokio::task::JoinSet;
-use wire::guard_config::default_config;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as sp;
 use workload::Pool;
@@ -58,7 +57,7 @@ impl Sessions {
 pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions>, CliError> {
     // With `--presets`, this entry makes the guard inspect every call and label its session.
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
-    let mut guard = default_config();
+    let mut guard = sp::GuardConfig::default();
     if args.presets {
         let rules = files::presets(&[Preset::Content, Preset::Flow]);
         guard = files::parse(&format!("{TOOLS}\n{rules}")).map_err(CliError::usage)?;
@@ -69,8 +68,8 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
         request_id: request_id(),
         scope,
         config: Some(sp::GuardConfig {
-            budget_usd: SESSION_BUDGET_USD,
-            max_sessions_per_organization: u32::MAX,
+            budget_usd: Some(SESSION_BUDGET_USD),
+            max_sessions_per_organization: Some(u32::MAX),
             ..guard
         }),
         justification: String::new(),

@@ -1,0 +1,212 @@
+//! Combines the settings of the guards that apply to a session (section 9 of the specification).
+//!
+//! The guards are visited from the highest to the lowest. The first guard that sets a setting
+//! replaces its default, and later guards can only make it stricter. A guard that omits a setting
+//! has no influence on it.
+//!
+//! INVARIANT: a lower guard never loosens what a higher guard sets. Comparing values is not enough
+//! for that, because some settings weaken others. For example, `polling_tools` exempts tools from
+//! `max_repeat_calls`. A guard that sets a limit therefore also fixes the settings that could
+//! weaken it ([`protected_settings`]) and keeps its denials final ([`denying_rules`]). A new
+//! setting that can weaken another one must be added to these functions.
+//!
+//! A guard is a set of limits and policy rules. A named guard is one that sessions register under
+//! by name. The ceiling is the cluster operator's guard, which applies to every session.
+
+use decision::policy::Effect;
+use decision::{HitlRule, NanoUsd, Rule, RuleSet};
+
+use crate::row::guard::{BudgetScope, Guard, LatchScope, Setting, SettingSet, SharedGuard};
+use crate::scope::GuardScope;
+
+/// The settings that select and open the session's own account.
+const OWN_ACCOUNT: SettingSet = SettingSet::of(&[Setting::budget, Setting::budget_scope]);
+
+/// The detectors from which `polling_tools` exempts a tool.
+const LOOP_DETECTORS: SettingSet = SettingSet::of(&[
+    Setting::name_streak,
+    Setting::storm,
+    Setting::cycle,
+    Setting::repeats,
+    Setting::max_repeats_same_result,
+    Setting::max_repeats_any_result,
+    Setting::unreported_streak_threshold,
+    Setting::failure_excess_threshold,
+]);
+
+/// The settings that depend on calls being charged.
+const MONEY: SettingSet = SettingSet::of(&[
+    Setting::budget,
+    Setting::max_cost,
+    Setting::default_cost,
+    Setting::settle_at_least_hold,
+    Setting::tool_prices,
+    Setting::model_prices,
+    Setting::other_models,
+]);
+
+/// Combines the merged settings of `guards`, which must be ordered from the highest to the lowest.
+/// The other settings of the result have their default values.
+pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGuard)> + Clone) -> Guard {
+    let mut combined = Guard::default();
+    // Lower guards can only tighten the settings in `fixed`, and cannot turn the denials of the
+    // rules in `final_denials` into approval requests.
+    let (mut fixed, mut final_denials) = (SettingSet::EMPTY, RuleSet::EMPTY);
+    let mut set_only_by_ceiling = SettingSet::EMPTY;
+    for (scope, guard) in guards.clone() {
+        let settings = inherited_settings(scope, guard);
+        for setting in settings.iter().filter(|setting| setting.is_merged) {
+            if fixed.contains(setting) {
+                setting.tighten(&mut combined, guard);
+            } else {
+                setting.copy(&mut combined, guard);
+            }
+        }
+        fixed = fixed.union(settings).union(protected_settings(scope, guard));
+        final_denials = final_denials.union(denying_rules(scope, guard).without(approvable_rules(&combined)));
+        set_only_by_ceiling = match scope {
+            GuardScope::Ceiling => settings,
+            _ => set_only_by_ceiling.without(settings),
+        };
+    }
+    // The ceiling is an upper bound, so it does not loosen a default.
+    for setting in set_only_by_ceiling.iter() {
+        setting.tighten(&mut combined, &Guard::default());
+    }
+    if combined.hitl == HitlRule::OnDeny {
+        combined.on_deny_rules = combined.on_deny_rules.without(final_denials);
+        // `on_deny` always includes a budget overrun (R5b), so it cannot be narrowed to exclude it.
+        if final_denials.contains(Rule::R5b) {
+            combined.hitl = HitlRule::Never;
+        }
+    }
+    combined.budget = lowest_budget(guards, combined.budget_scope);
+    combined
+}
+
+/// Returns the lowest `budget` that `guards` set for one kind of account.
+///
+/// A guard's budget is for the account that its own `budget_scope` selects, or else the one that it
+/// inherits. The organization's account is never selected by inheritance, because a budget that was
+/// meant for one agent could otherwise fund the whole organization.
+pub(super) fn lowest_budget<'g>(
+    guards: impl Iterator<Item = &'g (GuardScope, SharedGuard)>,
+    account: BudgetScope,
+) -> Option<NanoUsd> {
+    let mut inherited = BudgetScope::Session;
+    let budgets = guards.filter_map(|(scope, guard)| {
+        let settings = inherited_settings(scope, guard);
+        let mut selected = inherited;
+        if settings.contains(&Setting::budget_scope) {
+            selected = guard.budget_scope;
+            if selected != BudgetScope::Organization {
+                inherited = selected;
+            }
+        }
+        let applies = selected == account && settings.contains(&Setting::budget);
+        guard.budget.filter(|_| applies)
+    });
+    budgets.min()
+}
+
+/// Returns the settings that a guard contributes to the combination. The budget of a named guard is
+/// for its shared account, and the ceiling has none, so neither affects the session's own account.
+pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
+    match scope {
+        GuardScope::Named(..) | GuardScope::Ceiling => guard.explicit_settings().without(OWN_ACCOUNT),
+        GuardScope::Default | GuardScope::Organization(_) | GuardScope::Agent(..) => {
+            guard.explicit_settings()
+        }
+    }
+}
+
+/// Returns the settings that lower guards must not loosen, even from their defaults, because that
+/// would weaken something that this guard sets.
+fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
+    let limits = enabled_settings(guard);
+    let mut protected = SettingSet::EMPTY;
+    if limits_repeats(guard) || limits.intersects(LOOP_DETECTORS) {
+        protected.insert(&Setting::polling_tools);
+        protected.insert(&Setting::shared_session);
+    }
+    // Releasing expired holds, or capping charges at the hold, lets calls run without being paid.
+    if limits.intersects(MONEY)
+        || guard
+            .rules
+            .iter()
+            .any(|rule| matches!(rule.effect, Effect::Cost { .. }))
+    {
+        protected.insert(&Setting::unsettled);
+        protected.insert(&Setting::max_overdraft);
+    }
+    if guard.budget.is_some() && scope.named().is_none() {
+        protected.insert(&Setting::budget_scope);
+    }
+    let has_tripping_rule = guard
+        .rules
+        .iter()
+        .any(|rule| rule.effect == Effect::Deny { trips: true });
+    if has_tripping_rule
+        || guard.latch_scope == LatchScope::Agent
+        || guard.explicit_settings().contains(&Setting::warnings_before_trip)
+    {
+        protected.insert(&Setting::trip_policy);
+    }
+    protected
+}
+
+/// Returns the built-in rules that deny calls because of something that this guard sets.
+fn denying_rules(scope: &GuardScope, guard: &SharedGuard) -> RuleSet {
+    let limits = enabled_settings(guard);
+    let is_named = scope.named().is_some();
+    let has_own_budget = guard.budget.is_some() && !is_named;
+    let restricts_tools =
+        guard.allowed_tools.is_some() || guard.types.is_some() || guard.allowed_types.is_some();
+    let has_window = guard.window.is_some() || guard.tool_limits.iter().any(|limit| limit.window.is_some());
+    let rules = [
+        (Rule::R5, has_own_budget),
+        (Rule::R5b, has_own_budget),
+        (Rule::R6, limits_repeats(guard)),
+        (Rule::P2, restricts_tools),
+        (Rule::P3, guard.require_params || !guard.rules.is_empty()),
+        (Rule::Q1, guard.budget.is_some()),
+        (Rule::Q3, guard.timeout.is_some()),
+        (Rule::Q4Rate, guard.rate.is_some()),
+        (Rule::Q4Window, has_window),
+        (Rule::Q5, guard.max_total_calls.is_some()),
+        (
+            Rule::Q6,
+            limits.intersects(LOOP_DETECTORS) || limits.contains(&Setting::max_polling_repeats),
+        ),
+    ];
+    let denying = rules.into_iter().filter(|(_, denies)| *denies);
+    denying.fold(RuleSet::EMPTY, |set, (rule, _)| set.with(rule))
+}
+
+/// Returns the built-in rules whose denials become approval requests under these settings.
+fn approvable_rules(guard: &Guard) -> RuleSet {
+    match guard.hitl {
+        HitlRule::OnDeny => guard.on_deny_rules.with(Rule::R5b),
+        HitlRule::Never | HitlRule::OnThreshold(_) | HitlRule::Always => RuleSet::EMPTY,
+    }
+}
+
+fn limits_repeats(guard: &SharedGuard) -> bool {
+    guard.explicit_settings().contains(&Setting::max_repeat_calls) && guard.max_repeat_calls.is_some()
+        || guard
+            .tool_limits
+            .iter()
+            .any(|limit| limit.max_repeat_calls.is_some())
+}
+
+/// Returns the settings that a guard sets, except those that it sets only to switch them off.
+fn enabled_settings(guard: &SharedGuard) -> SettingSet {
+    let off = Guard {
+        default_cost: NanoUsd::ZERO,
+        ..Guard::unlimited()
+    };
+    let settings = guard.explicit_settings().iter();
+    settings
+        .filter(|setting| !setting.is_equal(guard, &off))
+        .collect()
+}
