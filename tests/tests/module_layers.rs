@@ -28,6 +28,7 @@ const LAYERS: &[&str] = &[
     "row::guard",
     "row::halt",
     "row::budget_hold",
+    "row::call_history",
     "row::session",
     "row::scope_state",
     "row::run",

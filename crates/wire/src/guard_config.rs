@@ -153,6 +153,8 @@ settings! {
     label_hold = label_hold_seconds;
     policy_keys = policy_keys;
     default_tokens = default_tokens;
+    max_stopped_runs = max_stopped_runs;
+    max_labeled_runs = max_labeled_runs;
 }
 
 /// The keys that apply only to an organization's guards, and not to the default guard.

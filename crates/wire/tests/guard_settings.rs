@@ -54,6 +54,7 @@ fn values(key: &str) -> (Combination, Value) {
         "required_guard" => (Independent, json!(["", "root", "other"])),
         "agents" => (Independent, json!([[], ["bot-1"], ["bot-*"]])),
         "default_tokens" => (Tighter, json!([0, 10, 500])),
+        "max_stopped_runs" | "max_labeled_runs" => (Tighter, json!([900_000, 20, 10])),
         "follow_approvals" | "shared_session" => (Tighter, json!([true, false])),
         "budget_usd" => (Tighter, json!([0.0, 2.0, 1.0])),
         // Zero selects the default for these limits.

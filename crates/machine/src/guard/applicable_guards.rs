@@ -46,11 +46,26 @@ impl GuardPath {
         if !is_shared {
             return Ok(path);
         }
+        let retained = path.settings_above_shared_grant(session.shared_by == Some(SharedBy::ApiKey));
         Ok(Self {
-            effective: path.effective.for_shared_session().into(),
-            observed: path.observed.map(|guard| guard.for_shared_session().into()),
+            effective: path.effective.for_shared_session(retained).into(),
+            observed: path
+                .observed
+                .map(|guard| guard.for_shared_session(retained).into()),
             is_shared,
             ..path
+        })
+    }
+
+    /// Returns the settings that still apply to a shared session, because a guard sets them that is
+    /// higher than whatever permitted the session. An API key ranks below the cluster's guards and
+    /// above those of its organization.
+    fn settings_above_shared_grant(&self, is_granted_by_key: bool) -> SettingSet {
+        let higher = self.enforced().take_while(|(scope, guard)| {
+            guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
+        });
+        higher.fold(SettingSet::EMPTY, |settings, (_, guard)| {
+            settings.union(guard.explicit_settings())
         })
     }
 

@@ -20,7 +20,6 @@ use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
 use crate::row::reply::{Registered, Reply};
-use crate::row::run::{DEFAULT_MAX_LABELED_RUNS, DEFAULT_MAX_STOPPED_RUNS};
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
@@ -283,7 +282,7 @@ fn check_capacity(
 
 /// Refuses a new run if the agent has too many stopped or labeled runs. Their rows must not be
 /// dropped, so this is what bounds them. Runs that are already known can always continue.
-fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, _guard: &Guard) -> ApplyResult<()> {
+fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, guard: &Guard) -> ApplyResult<()> {
     if let Some(run) = session.run_id()
         && ctx.rows.get::<Run>(&run)?.is_some()
     {
@@ -291,10 +290,10 @@ fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, _guard: &Guard) -
     }
     let agent = session.agent_scope();
     let state = ctx.rows.scope_state(&agent)?.unwrap_or_default();
-    if state.stopped_runs >= DEFAULT_MAX_STOPPED_RUNS {
+    if state.stopped_runs >= guard.max_stopped_runs {
         return Err(PreconditionError::TooManyStoppedRuns(agent, state.stopped_runs).into());
     }
-    if state.labeled_runs >= DEFAULT_MAX_LABELED_RUNS {
+    if state.labeled_runs >= guard.max_labeled_runs {
         return Err(PreconditionError::TooManyLabeledRuns(agent, state.labeled_runs).into());
     }
     Ok(())

@@ -47,6 +47,10 @@ pub const GUARD_BYTES_MAX: usize = 16 << 10;
 pub const DEFAULT_MAX_AGENT_SESSIONS: u32 = 1_000;
 /// The limit on an organization's open sessions if the guard sets none.
 pub const DEFAULT_MAX_ORGANIZATION_SESSIONS: u32 = 100_000;
+/// The limit on an agent's stopped runs if its guard sets none. Such runs are never deleted.
+pub const DEFAULT_MAX_STOPPED_RUNS: u32 = 10_000;
+/// The limit on an agent's idle runs with labels if its guard sets none.
+pub const DEFAULT_MAX_LABELED_RUNS: u32 = 250_000;
 /// The most that a call is charged beyond its hold if the guard sets no limit (100 USD). It bounds
 /// the damage of one incorrect report.
 pub const DEFAULT_MAX_OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
@@ -263,6 +267,10 @@ guard! {
     44 policy_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
     /// The tokens that a call holds on token meters if it gives no estimate.
     45 default_tokens: Option<u64> = None, larger;
+    /// The number of stopped runs at which an agent cannot start new runs.
+    60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;
+    /// The number of idle runs with labels at which an agent cannot start new runs.
+    61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     71 deleted: bool = false, not_merged;
@@ -613,20 +621,26 @@ impl Guard {
 
     /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
     /// and a pending call blocks only itself.
-    pub(crate) fn for_shared_session(&self) -> Self {
+    ///
+    /// The settings in `retained` keep their values.
+    pub(crate) fn for_shared_session(&self, retained: SettingSet) -> Self {
         let unlimited = Self::unlimited();
         let without_repeat_limit = |limit: &ToolLimit| ToolLimit {
             max_repeat_calls: None,
             ..limit.clone()
         };
-        Self {
+        let mut shared = Self {
             max_repeat_calls: unlimited.max_repeat_calls,
             error_amplification: unlimited.error_amplification,
             breakers: unlimited.breakers,
             tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()
+        };
+        for setting in retained.iter() {
+            setting.copy(&mut shared, self);
         }
+        shared
     }
 
     /// Returns the guard that is written in order to delete the given version of a guard.
@@ -871,6 +885,13 @@ fn intersection(value: &mut RuleSet, other: &RuleSet) {
 fn positive(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError> {
     match amount {
         Some(amount) if *amount <= NanoUsd::ZERO => Err(InvalidError::NotPositive(setting.to_owned())),
+        _ => Ok(()),
+    }
+}
+
+fn not_zero(setting: &str, limit: &u32) -> Result<(), InvalidError> {
+    match limit {
+        0 => Err(InvalidError::NotPositive(setting.to_owned())),
         _ => Ok(()),
     }
 }

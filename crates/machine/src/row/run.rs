@@ -22,11 +22,6 @@ pub const RUN_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// How long the labels of a run are retained after its session has ended. The labels of a stopped
 /// run do not expire.
 pub const RUN_LABEL_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);
-/// The number of stopped runs at which an agent cannot start new runs, if its guard sets no limit.
-pub const DEFAULT_MAX_STOPPED_RUNS: u32 = 10_000;
-/// The number of idle runs with labels at which an agent cannot start new runs, if its guard sets
-/// no limit.
-pub const DEFAULT_MAX_LABELED_RUNS: u32 = 250_000;
 /// The number of earlier session IDs that a run remembers. Half of them are its first sessions, and
 /// half are its latest ones.
 const EARLIER_SESSIONS_MAX: usize = 8;

@@ -231,6 +231,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                     span: parse_duration(span_text)?,
                 });
             }
+            "stopped_runs" => guard.max_stopped_runs = value.parse()?,
+            "labeled_runs" => guard.max_labeled_runs = value.parse()?,
             "default_tokens" => guard.default_tokens = Some(value.parse()?),
             "max_tokens" => guard.max_tokens = Some(value.parse()?),
             "max_cost" => guard.max_cost = Some(value.parse()?),
