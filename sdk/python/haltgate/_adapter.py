@@ -327,11 +327,6 @@ class Execution:
         self.finish()
 
 
-def finish(execution: Execution, error: BaseException | None = None) -> None:
-    """Calls `Execution.finish`."""
-    execution.finish(error)
-
-
 def refusal(tool: str, cause: str) -> Denied:
     """Returns the denial of a call that the adapter itself refuses, for the given cause."""
     message = f"{tool} did not run, because {cause}."

@@ -165,7 +165,7 @@ def schema_validator(schema: Mapping[str, Any]) -> Callable[[dict[str, Any]], di
     """Returns the validator for a tool that has only a JSON Schema, such as an MCP tool.
 
     Such a tool validates its arguments out of the adapter's sight. The validator therefore adds the
-    schema's defaults and removes undeclared properties, so that the tool has no reason to do either.
+    schema's defaults and removes undeclared properties, so that the tool need not do either.
     """
     return lambda raw: dict(_apply_schema(raw, schema, schema))
 

@@ -112,8 +112,8 @@ class ToolStep:
         self._answer: list[Any] = []
         self._answers_by_id: dict[str, Any] = {}
         self._counters: dict[str, Callable[[], int]] = {}
-        # LangGraph stores a resume value for the task only if it is addressed to one of the IDs that
-        # it derives itself, so a value that is addressed to this ID answers no question.
+        # LangGraph stores a resume value for the task only if it is addressed to an ID that
+        # LangGraph derives itself, so a value that is addressed to this ID answers no question.
         self._interrupt_id = _uuid(self._task_id).replace("-", "")
 
     def run(self, handler: Callable[[], Any]) -> Any:
@@ -192,7 +192,7 @@ class ToolStep:
         return GraphInterrupt((Interrupt(value, self._interrupt_id),))
 
     def tool_config(self, config: Any) -> Any:
-        """Returns `config` with the numbers and answers that earlier attempts saved for the call."""
+        """Returns `config` with the numbers and answers that the call saved earlier."""
         settings = (config or {}).get("configurable", {})
         if not self._saver or settings.get(CONFIG_KEY_SCRATCHPAD) is not self._scratchpad:
             return config
@@ -258,7 +258,7 @@ class ToolStep:
         return self._writes({"answer": self._answer, "answers_by_id": self._answers_by_id})
 
     def _writes(self, outcome: dict[str, Any]) -> list[tuple[str, Any]]:
-        """Returns the write that saves this call. LangGraph ignores it, because no task has its ID."""
+        """Returns the write that saves this call, which LangGraph ignores as no task has its ID."""
         # A question keeps its number only once it has been answered.
         answers = len(self._scratchpad.resume)
         answered = [number for number in self._numbers["interrupt_counter"] if number < answers]

@@ -40,7 +40,8 @@ Result = ToolMessage | Command[Any]
 class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     """Middleware that authorizes each tool call of an agent.
 
-    Put it last in the middleware list. In a custom graph, pass its `wrap_tool_call` and `awrap_tool_call` methods to `ToolNode`.
+    Put it last in the middleware list. In a custom graph, pass its `wrap_tool_call` and
+    `awrap_tool_call` methods to `ToolNode`.
     """
 
     def __init__(

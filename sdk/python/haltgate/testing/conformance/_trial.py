@@ -80,7 +80,7 @@ class RecordingClient(Haltgate):
         if self.fault:
             return self.fault(attempt)
         if self.around_verdict:
-            # The request counts as sent. The copy is in flight, where a cancellation cannot stop it.
+            # The request counts as sent. Its copy is in flight, so cancellation cannot stop it.
             in_flight = copy.deepcopy(attempt)
             attempt.request.send_count += 1
             return self.around_verdict(lambda: self._request_verdict(in_flight, body))
