@@ -2,7 +2,7 @@
 
 Under `RULES`, the tool `denied` is denied, tools that start with `asked` need approval, and other
 tools are allowed. `dev_node.balance()` returns the spent and the reserved budget, and each allowed
-call costs `PRICE`.
+call costs `DEFAULT_HOLD`.
 """
 
 from __future__ import annotations
@@ -18,21 +18,18 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from decimal import Decimal
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import ZERO, DevNode, until
+from cluster import DEFAULT_HOLD, ZERO, DevNode, until
 
 LITELLM = Path(sys.executable).with_name("litellm")
 PAGE = Path(__file__).parents[4] / "docs/integrations/litellm.md"
 pytestmark = pytest.mark.skipif(not LITELLM.exists(), reason="needs LiteLLM's proxy")
 
-PRICE = Decimal("0.01")
 RULES = """
-default_cost_usd = 0.01
 shared_session = true
 rules = [
   { id = "denied", effect = "deny", tools = ["denied"] },
@@ -312,7 +309,7 @@ def test_response_is_returned_only_if_every_call_is_allowed(
         assert (MARK in body) == passes, body
         assert ("Haltgate" in body) != passes, body
         # Both calls are charged if the response passes, and neither is charged otherwise.
-        assert dev_node.balance() == (spent + 2 * PRICE * passes, ZERO)
+        assert dev_node.balance() == (spent + 2 * DEFAULT_HOLD * passes, ZERO)
 
 
 @with_and_without_streaming
@@ -350,7 +347,7 @@ def test_calls_in_the_history_are_not_charged_again(
     spent, _ = dev_node.balance()
     assert proxy.complete("read", f"turns {stream}", stream)[0] == 200
     assert proxy.complete("write", f"turns {stream}", stream, before=history)[0] == 200
-    assert dev_node.balance() == (spent + 2 * PRICE, ZERO)
+    assert dev_node.balance() == (spent + 2 * DEFAULT_HOLD, ZERO)
 
 
 # The route, response variant and streaming mode of calls that the guardrail alone does not see.
