@@ -28,8 +28,8 @@ use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::row::{
-    Approval, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, Phase, Record, Session,
-    SessionStatus,
+    Approval, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall, Phase, Record,
+    Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
@@ -81,7 +81,8 @@ impl CallApproval {
     /// 1. the approval that this call is already waiting for;
     /// 2. the approval whose ID the call presents;
     /// 3. an approval for the same tool and parameters, if the call sets `follow_approval`;
-    /// 4. the approval for which the session is paused;
+    /// 4. the approval whose successor has the call's nonce, or else the one for which the session
+    ///    is paused;
     /// 5. the approval of an earlier call with the same number.
     ///
     /// `pending` is the call's own row if it is waiting for approval. `earlier` is any other stored
@@ -95,7 +96,7 @@ impl CallApproval {
         guard: &Guard,
     ) -> Result<Self, Fault> {
         let paused = session.status == SessionStatus::Paused;
-        let awaited = session.waiting.first().filter(|_| paused);
+        let awaited = find_edited_call(ctx, session, call)?.or(session.waiting.first().filter(|_| paused));
         // This is candidate 3, which serves clients that repeat a call with a new number and nonce.
         if pending.is_none()
             && call.approval.is_none()
@@ -248,6 +249,22 @@ fn find_matching_approval(
         fallback = fallback.or(Some(approval));
     }
     Ok(fallback)
+}
+
+/// Returns the pending call that an approver replaced with `call` by editing its parameters.
+fn find_edited_call<'s>(
+    ctx: &ApplyContext<'_>,
+    session: &'s Session,
+    call: &PreExec,
+) -> Result<Option<&'s PendingCall>, Fault> {
+    for waiting in &session.waiting {
+        let approval = ctx.find::<Approval>(&waiting.approval_id)?;
+        let successor = approval.as_ref().and_then(|approval| approval.successor.as_ref());
+        if successor.is_some_and(|successor| successor.nonce == call.nonce) {
+            return Ok(Some(waiting));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns whether this is the call that the approval was requested for, or its successor.
