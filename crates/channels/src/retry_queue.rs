@@ -119,8 +119,8 @@ impl Queue {
     /// Lets one lane that has room again queue the notifications that it skipped. Returns whether
     /// it made progress.
     ///
-    /// `read_page` returns consecutive audit entries from a sequence number, and `delay` returns the
-    /// same as the argument of [`Self::read`].
+    /// `read_page` returns consecutive audit entries from a sequence number, and `delay` returns
+    /// the time until an entry's notification is due, or `None` if the entry needs none.
     pub fn refill(
         &mut self,
         read_page: impl FnOnce(u64) -> Vec<Entry>,

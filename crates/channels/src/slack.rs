@@ -116,8 +116,8 @@ impl Slack {
     }
 
     /// Builds the decision buttons. The approve button appears only if the message displays the
-    /// complete arguments with no masked values. Returns `None` if the message has no open approval request, or if the
-    /// channel is not configured to accept decisions.
+    /// complete arguments with no masked values. Returns `None` if the message has no open approval
+    /// request, or if the channel is not configured to accept decisions.
     fn buttons(&self, message: &Message) -> Option<Value> {
         let (approval, digest) = message.open_request.as_ref().filter(|_| self.decide.is_some())?;
         let params = display_params(message).unwrap_or_default();

@@ -91,7 +91,7 @@ impl Drop for OutcomeReport {
 async fn deliver(client: Arc<Client>, report: sp::PostExecNotification) {
     let started = Instant::now();
     while let Err(status) = client.post_exec(&report).await {
-        // NOT_FOUND means that the report has overtaken its call.
+        // NOT_FOUND means that the report arrived before the call's PreExec request.
         let code = RpcError::from_status(&status).code;
         let may_succeed = matches!(code, Code::NotFound | Code::DaemonUnavailable | Code::RateLimited);
         if !may_succeed || started.elapsed() >= RETRY_PERIOD {

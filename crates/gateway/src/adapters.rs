@@ -81,8 +81,9 @@ pub async fn fail_closed(request: Request, next: Next) -> Response {
 enum SessionChoice {
     /// The client identifies its run, and each run has its own session.
     PerRun(String),
-    /// The client does not identify runs. Calls with this prefix form one run with a fixed key, so
-    /// that a stop never lapses. The run asks for a shared session, which is renewed every UTC day.
+    /// The client does not identify runs. All calls with this prefix form one run with a fixed
+    /// session key, so a stop stays in effect. Its session is replaced every UTC day, and is a shared
+    /// session if a guard or the API key permits that.
     Shared(&'static str),
 }
 
@@ -208,7 +209,7 @@ fn error_message(code: &str, detail: &str) -> String {
 
 /// Returns the message for the model, or `None` if the call may run.
 ///
-/// These clients run the tool on every positive answer, so a replayed ALLOW must be a denial.
+/// Claude Code and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a denial.
 fn denial_message(response: &Decision) -> Option<String> {
     match (response.verdict, &response.model_message) {
         ("ALLOW", _) if response.replayed => Some(REPLAYED_MESSAGE.to_owned()),

@@ -350,14 +350,6 @@ pub fn find_by_session_key<R: Rows>(
     }))
 }
 
-/// Returns whether a registration only resumes a stale session by its key. An HTTP client does this
-/// in order to report the outcome of a call that ran for a long time.
-pub fn resumes_stale_session<R: Rows>(rows: &R, register: &Register) -> Result<bool, Fault> {
-    let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
-    let found = session_lookup::by_key(rows, register, now)?;
-    Ok(register.guard.is_none() && found.is_some_and(|(_, session)| session.status == SessionStatus::Stale))
-}
-
 /// Returns the available amount of the account that is the session's own budget, or `None` if there
 /// is no limit.
 pub fn budget_left<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Option<NanoUsd>, Fault> {

@@ -25,8 +25,8 @@ use crate::error::StoreError;
 pub const PENDING_PARAMS_BYTES_MAX: usize = 2 * PARAMS_BYTES_MAX;
 /// The limit for one organization on one node. One organization's parameters never evict another's.
 const ORGANIZATION_BYTES_MAX: usize = 64 << 20;
-/// The limit for the whole node. An organization may also use no more than remains free, so that
-/// space is left for an organization that has stored nothing yet.
+/// The limit for the whole node. In addition, an organization may not use more space than remains
+/// free, so there is always room for an organization that has stored nothing yet.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Identifies one set of parameters that belongs to an approval.

@@ -16,6 +16,7 @@ use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, version};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName};
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
@@ -30,6 +31,13 @@ const BLOCK_EXIT_STATUS: i32 = 2;
 const HOOK_PATH: &str = "/v1/hooks/claude-code";
 /// The maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// The only field of an event that this command reads. The other fields are not decoded, because a
+/// tool's result can contain an unpaired surrogate, and rejecting it would lose the outcome report.
+#[derive(Deserialize)]
+struct EventHeader {
+    hook_event_name: Option<String>,
+}
 
 /// A failure to obtain a decision.
 #[derive(Debug, thiserror::Error)]
@@ -85,8 +93,7 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
         std::io::stdin().lock().read_to_end(&mut event).map(|_| event)
     });
     let event = event.await??;
-    let parsed: Value = serde_json::from_slice(&event)?;
-    let name = parsed.get("hook_event_name").and_then(Value::as_str);
+    let name = serde_json::from_slice::<EventHeader>(&event)?.hook_event_name;
     let needs_decision = name.ok_or(HookError::MissingEventName)? == "PreToolUse";
     let event = Bytes::from(event);
     let mut last_error = HookError::MissingUrl.into();
@@ -94,8 +101,8 @@ async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
     // that a node that hangs leaves time to try the others.
     let nodes = u32::try_from(args.url.len()).unwrap_or(u32::MAX);
     let node_timeout = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
-    // Every node gets the same token, so that a node that allows the call and then hangs does not
-    // make the next one take this event for a repetition.
+    // Every node gets the same attempt token. If one node allows the call and then hangs, the next
+    // node therefore treats this event as a retry, and not as a second execution.
     let path = format!(
         "{HOOK_PATH}?wait={}s&attempt={}",
         args.wait.as_secs(),

@@ -84,7 +84,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         }),
     };
     if response.scope_not_found {
-        // A line that says "stopped" would hide the mistake, so only programs get the report.
+        // The text report says "stopped", which would hide the mistake, so only JSON is printed.
         if output == Output::Json {
             report(output, change, &response.nodes);
         }

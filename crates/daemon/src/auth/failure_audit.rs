@@ -4,10 +4,10 @@
 //! second are aggregated by RPC and reason, and recorded afterward. A flood of denied requests
 //! therefore cannot fill the log, and an attacker cannot hide one attempt behind a decoy.
 //!
-//! The aggregation becomes coarser in two ways. If an identity keeps failing, its window grows to a
-//! minute. If an organization has many failing identities, or has caused many entries today, its
-//! identities share one such window. No failure is dropped, so one tenant cannot hide the failures
-//! of another.
+//! If an identity keeps failing, its aggregation window grows from a second to a minute. If an
+//! organization has many failing identities, or has caused many entries today, all of its
+//! identities share a single one-minute window. No failure is dropped, so one tenant cannot hide
+//! the failures of another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

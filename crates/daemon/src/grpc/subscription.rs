@@ -1,8 +1,9 @@
 //! Delivers state machine events to streaming RPCs.
 //!
-//! Events are only wake-up signals, and a slow subscriber can miss some. A stream therefore also
-//! reads the state again periodically and after any gap, or else ends with an error. It also ends
-//! if the node has no leader, because it could then miss a halt without noticing.
+//! A slow subscriber can miss events. Most streams use events only as wake-up signals, and read the
+//! state again periodically and after any gap. A stream that forwards each event ends with an error
+//! after a gap. Every stream ends if the node has no leader, because it could then miss a halt
+//! without noticing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

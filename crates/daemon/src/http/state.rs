@@ -70,7 +70,8 @@ impl HttpState {
         self.reserve_body(request, caller).0
     }
 
-    /// Like [`Self::limit_body`], but the body stays charged until the second result is dropped.
+    /// Does the same as [`Self::limit_body`], and also returns a reservation. The body counts
+    /// against the caller's quota until the reservation is dropped.
     pub fn reserve_body(&self, request: Request, caller: Arc<Caller>) -> (Request, impl Send + use<>) {
         let (pool, key) = (Arc::clone(&self.body_quota), caller.quota_key.clone());
         let (mut parts, body) = request.into_parts();

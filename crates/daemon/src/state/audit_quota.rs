@@ -14,7 +14,6 @@ use std::sync::Arc;
 use cluster::{Clock as _, Node, SystemClock};
 use decision::{OrganizationId, Timestamp};
 use machine::Command;
-use machine::query::resumes_stale_session;
 use machine::row::{AuditUsage, Fault, Key, Read as _, Row, Rows};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -28,12 +27,14 @@ use crate::telemetry::metrics::Metrics;
 const DISK_DIVISOR: u64 = 10;
 /// The quota of halted agents is at most the organization's quota divided by this number.
 const HALTED_DIVISOR: u64 = 10;
-/// Requests that belong to calls in progress are accepted up to this multiple of the quota.
+/// Partial cost reports are accepted up to this multiple of the quota.
 const GRACE_FACTOR: u64 = 2;
 /// The retry delay for a halted agent. It is short, because the halt can be released at any time.
 const HALTED_RETRY_AFTER_MS: u64 = 10_000;
 /// The maximum number of organizations that the metrics examine.
 const SCANNED_ORGANIZATIONS_MAX: usize = 10_000;
+/// The name of the halted agents' quota in messages.
+const HALTED_AGENTS: &str = "halted agents";
 const MIB: u64 = 1 << 20;
 
 /// What a node may do with a command.
@@ -41,8 +42,8 @@ const MIB: u64 = 1 << 20;
 pub enum Allowance {
     /// Propose the command.
     Propose,
-    /// Propose the command only if it would be recorded. The quota is used up, so a command that
-    /// changes nothing, such as a repeated outcome report, must be answered without writing it.
+    /// Propose the command only if it would add an audit entry. The quota is used up, so a command
+    /// that changes nothing, such as a repeated outcome report, is answered without being written.
     ProposeIfRecorded,
 }
 
@@ -105,11 +106,6 @@ impl AuditQuota {
             // However, a call can have hundreds of partial reports.
             Command::EndSession(_) => Ok(Allowance::ProposeIfRecorded),
             Command::PostExec(report) if !report.partial || has_grace => Ok(Allowance::ProposeIfRecorded),
-            Command::Register(register)
-                if has_grace && resumes_stale_session(&rows, register).map_err(storage_error)? =>
-            {
-                Ok(Allowance::Propose)
-            }
             _ if usage.agents >= quota => Err(exhausted("agents", quota)),
             _ => Err(exhausted(HALTED_AGENTS, halted_quota).retry_after_ms(HALTED_RETRY_AFTER_MS)),
         }
@@ -159,8 +155,8 @@ impl AuditQuota {
         (quota, to_bytes(self.halted_mib).min(quota / HALTED_DIVISOR))
     }
 
-    /// Returns the current time. Log time alone would not do, because it stands still while every
-    /// request is rejected.
+    /// Returns the current time. Log time alone is not enough, because it does not advance while
+    /// every request is rejected.
     fn now(&self) -> Timestamp {
         SystemClock::default().now().max(self.node.progress().log_time)
     }
@@ -192,6 +188,3 @@ impl AuditQuota {
         RpcError::new(Code::RateLimited, reason)
     }
 }
-
-/// The name of the halted agents' quota in messages.
-const HALTED_AGENTS: &str = "halted agents";

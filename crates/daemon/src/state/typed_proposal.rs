@@ -13,10 +13,8 @@ use machine::command::{
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
 };
-use machine::row::{Account, SessionStatus};
-use machine::row::{Fault, Read as _, Rows};
-use machine::{AccountId, Command, Guard, Reply};
-use machine::{Applied, Batch, Overlay, Position};
+use machine::row::{Account, Fault, Read as _, Rows, SessionStatus};
+use machine::{AccountId, Applied, Batch, Command, Guard, Overlay, Position, Reply};
 use wire::RpcError;
 
 use crate::auth::rbac::{Target, account_target, guard_write_target, holder_target, scope_target};

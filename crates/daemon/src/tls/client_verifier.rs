@@ -21,7 +21,7 @@ tokio::task_local! {
 }
 
 /// Runs a handshake. Also returns the client's certificate if a trusted CA issued it and a CRL
-/// rejected it. The client has then not proved that it has the certificate's private key.
+/// rejected it. Such a handshake ends before the client proves that it has the private key.
 pub async fn with_revoked_leaf<F: Future>(handshake: F) -> (F::Output, Option<CertificateDer<'static>>) {
     let observed = async { (handshake.await, REVOKED_LEAF.with(Cell::take)) };
     REVOKED_LEAF.scope(Cell::new(None), observed).await

@@ -277,6 +277,7 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
         }
         Err(failure) => return Err(failure),
     };
+    // AuthZEN can mark a replayed ALLOW in its context, so it is not converted into a denial.
     let (response, allowed_session) = match denial_message(&response).filter(|_| response.verdict != "ALLOW")
     {
         None => (

@@ -58,7 +58,7 @@ pub struct Event {
     #[serde(default)]
     tool_use_id: String,
     tool_response: Option<Box<RawValue>>,
-    /// This field and the next accept any value, so that an unexpected one cannot lose the outcome.
+    /// `error` and `duration_ms` accept any JSON value, so that an odd one does not fail the report.
     error: Option<Box<RawValue>>,
     duration_ms: Option<Box<RawValue>>,
 }

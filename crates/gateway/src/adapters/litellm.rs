@@ -64,6 +64,7 @@ pub async fn guardrail(
     } else {
         proto::Execution::NotStarted
     };
+    let session = allowed.first().map(|call| call.session.clone());
     for call in allowed {
         let report = proto::PostExecNotification {
             session_id: call.session,
@@ -74,7 +75,12 @@ pub async fn guardrail(
         };
         client.call(report).await?;
     }
-    Ok(Json(match denial? {
+    // The kill switch may have been engaged while the reports were being committed.
+    let denial = match (denial?, session) {
+        (None, Some(session)) => halt_message(&client, &session).await?,
+        (denial, _) => denial,
+    };
+    Ok(Json(match denial {
         None => json!({ "action": "NONE" }),
         Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
     }))
@@ -104,7 +110,8 @@ async fn decide_all(
         wait = Duration::ZERO;
     }
     match (denial, allowed.first()) {
-        // The kill switch may have been engaged after the first call was allowed.
+        // The kill switch may have been engaged after the first call was allowed. Checking this
+        // before the calls are reported keeps them from being charged.
         (None, Some(call)) => halt_message(client, &call.session).await,
         (denial, _) => Ok(denial),
     }

@@ -25,8 +25,8 @@ use crate::rpc_client::CallerClient;
 
 /// The maximum number of unknown fields that a response names.
 const UNKNOWN_FIELDS_MAX: usize = 8;
-/// The length in bytes to which other text than the error is cut before it is forwarded. It exceeds
-/// the longest valid value of every such field.
+/// The length in bytes to which every text field except `error` is truncated. It exceeds the longest
+/// valid value of each of those fields.
 const TEXT_BYTES_MAX: usize = 512;
 /// The RPC's fields that have another name in the HTTP API.
 const RENAMED_FIELDS: [(&str, &str); 4] = [

@@ -17,7 +17,7 @@ use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::haltgate::admin::v1 as proto;
 
-/// The most differences that a preview reports for the guards below the changed one.
+/// The maximum number of differences that a preview reports for the guards below the changed one.
 const LOWER_CHANGES_MAX: usize = 500;
 
 /// The kinds of account for which a guard can set a budget, with their names in guard files.
@@ -30,7 +30,7 @@ const ACCOUNTS: [(BudgetScope, &str); 3] = [
 /// The settings that are reported for each guard, although they are merged.
 const PER_GUARD: SettingSet = SettingSet::of(&[Setting::tool_limits]);
 
-/// The settings that describe a guard itself.
+/// The settings that are not reported, because they describe a guard and are not inherited.
 const NOT_REPORTED: SettingSet = SettingSet::of(&[Setting::version, Setting::mode, Setting::deleted]);
 
 /// One key of a merged setting, or one item of a guard's list.

@@ -2,8 +2,8 @@
 //!
 //! Other requests are rejected if a field is invalid. A report is different, because the tool has
 //! already run: rejecting the report would only lose its cost. An invalid field is therefore
-//! corrected or ignored, and the caller receives a warning. The exceptions are the fields without
-//! which the report cannot be applied to the right call exactly once.
+//! corrected or ignored, and the caller receives a warning. The exceptions are the fields that
+//! identify the call, and those that keep a report from being applied twice or by another attempt.
 
 use std::collections::BTreeSet;
 
@@ -201,7 +201,7 @@ fn input_tokens(message: &proto::PostExecNotification, warnings: &mut Warnings) 
     if message.tokens_cached <= message.tokens_in {
         return message.tokens_in;
     }
-    let reason = "added to tokens_in, because it exceeds tokens_in, which should include it";
+    let reason = "added to tokens_in, because it is larger; tokens_in should include the cached tokens";
     warnings.add("tokens_cached", reason);
     message.tokens_in.saturating_add(message.tokens_cached)
 }
@@ -247,10 +247,13 @@ fn labels(message: &proto::PostExecNotification, warnings: &mut Warnings) -> BTr
         }
     }
     if let Some(rule) = malformed {
-        warnings.add("labels", format!("ignored those that are not {rule}"));
+        warnings.add(
+            "labels",
+            format!("some were ignored, because each label must be {rule}"),
+        );
     }
     if has_excess {
-        warnings.add("labels", format!("ignored all but the first {REPORT_LABELS_MAX}"));
+        warnings.add("labels", format!("only the first {REPORT_LABELS_MAX} were used"));
     }
     labels
 }

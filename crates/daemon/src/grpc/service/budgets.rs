@@ -135,7 +135,7 @@ pub async fn preview_delete(
         account,
         less_strict,
         effect: format!(
-            "without this account, {effect}; a guard that sets budget_usd for it opens it again with nothing spent"
+            "without this account, {effect}; if a guard sets budget_usd for this scope, the account is created again with nothing spent"
         ),
         log_index,
     })
