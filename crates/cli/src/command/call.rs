@@ -102,7 +102,7 @@ fn derive_nonce(request_id: &str) -> u64 {
 }
 
 /// Submits a call. If it needs approval and `wait` allows, waits for the decision and resubmits it.
-/// Returns the last request and its response.
+/// Returns the last request and its response. Fails if the approver edits the parameters.
 async fn submit(
     client: &Client,
     mut request: sp::PreExecRequest,
@@ -131,26 +131,24 @@ async fn submit(
         if decision.status() == sp::ApprovalStatus::Modified
             && let Some(successor) = decision.successor
         {
-            apply_successor(&mut request, successor);
+            return Err(edited_call_error(&request, &successor));
         }
         tokio::time::sleep(RESUBMIT_DELAY.min(remaining)).await;
     }
 }
 
-/// Turns the request into its successor, the replacement call that an approver creates by editing
-/// the parameters.
-fn apply_successor(request: &mut sp::PreExecRequest, successor: sp::Successor) {
-    // A call number of 0 means that the cluster did not suggest one.
-    request.call_number = match successor.call_number {
-        0 => request.call_number.saturating_add(1),
-        number => number,
-    };
-    request.params_json = successor.params_json;
-    request.nonce = successor.nonce;
-    request.request_id = successor.request_id;
-    if request.request_id.is_empty() {
-        request.request_id = request_id();
-    }
+/// Explains how to submit the successor, the replacement call that an approver creates by editing
+/// the parameters. The command does not submit it, because a script would take the exit status 0 as
+/// permission to run the original call.
+fn edited_call_error(request: &sp::PreExecRequest, successor: &sp::Successor) -> CliError {
+    let params = output::one_line(&String::from_utf8_lossy(&successor.params_json));
+    let message =
+        format!("the approver changed the parameters to {params}, so the original call must not run");
+    CliError::failure(message).with_hint(format!(
+        "to run the edited call, repeat this command with those parameters, a new request ID and \
+         --session {} --number {} --nonce {}",
+        request.session_id, successor.call_number, successor.nonce
+    ))
 }
 
 fn show(output: Output, request: &sp::PreExecRequest, response: &sp::PreExecResponse) {

@@ -302,6 +302,12 @@ async fn lower_guard_overrides_only_defaults() {
             r#""charge""#,
         ),
         (
+            "unsettled_policy = 'release'",
+            "hold_ttl_seconds = 1",
+            "hold_ttl_seconds",
+            "600",
+        ),
+        (
             "max_cost_usd = 5.0",
             "max_overdraft_usd = 0.0",
             "max_overdraft_usd",

@@ -16,7 +16,7 @@
 use decision::policy::Effect;
 use decision::{HitlRule, NanoUsd, Rule, RuleSet};
 
-use crate::row::guard::{BudgetScope, Guard, LatchScope, Setting, SettingSet, SharedGuard};
+use crate::row::guard::{BudgetScope, Guard, LatchScope, Setting, SettingSet, SharedGuard, Unsettled};
 use crate::scope::GuardScope;
 
 /// The settings that select and open the session's own account.
@@ -54,7 +54,13 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
     let (mut fixed, mut final_denials) = (SettingSet::EMPTY, RuleSet::EMPTY);
     let mut set_only_by_ceiling = SettingSet::EMPTY;
     for (scope, guard) in guards.clone() {
-        let settings = inherited_settings(scope, guard);
+        let mut settings = inherited_settings(scope, guard);
+        // If expired holds are released, a shorter `hold_ttl` is not stricter, because it lets more
+        // calls go unpaid.
+        let charges = settings.contains(&Setting::unsettled) && guard.unsettled == Unsettled::Charge;
+        if combined.unsettled == Unsettled::Release && !charges {
+            settings = settings.without(SettingSet::of(&[Setting::hold_ttl]));
+        }
         for setting in settings.iter().filter(|setting| setting.is_merged) {
             if fixed.contains(setting) {
                 setting.tighten(&mut combined, guard);
