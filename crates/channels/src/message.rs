@@ -128,6 +128,8 @@ impl Message {
                 ),
             ),
         };
+        // The digest of the parameters is left out, because a receiver could use it to guess a
+        // short secret.
         let mut data = json!({
             "approval_id": entry.approval_id,
             "organization_id": approval.organization.as_str(),
@@ -138,7 +140,6 @@ impl Message {
             "estimated_cost_usd": approval.estimate.to_string(),
             "reason": approval.reason.code(),
             "rule_message": approval.rule_message(),
-            "params_sha256": approval.digest.map(|digest| digest.to_string()),
             "requested_by": approval.requested_by,
             "expires_at": format_time(approval.expires_at),
             "status": approval.status.as_str(),
@@ -147,8 +148,6 @@ impl Message {
             data.insert("params_json".to_owned(), params.as_str().into());
             if !secrets.is_empty() {
                 data.insert("secret_params".to_owned(), secrets.clone().into());
-                // With the digest and the other arguments, a receiver could guess a short secret.
-                data.insert("params_sha256".to_owned(), Value::Null);
             }
         }
         if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {

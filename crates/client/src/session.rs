@@ -328,9 +328,12 @@ impl GuardedSession {
 }
 
 /// Returns a denial, and reports that the tool did not start if the call may nevertheless hold
-/// budget. That is the case if its ALLOW was lost, or was withheld because of a halt.
+/// budget. That is the case if its ALLOW was lost and the retry got no verdict, or if the ALLOW was
+/// withheld because of a halt.
 fn deny<E>(report: OutcomeReport, reason: String, message: &str) -> RunError<E> {
-    if reason != UNAVAILABLE && !reason.starts_with("run_halted") {
+    let may_hold_budget =
+        [UNAVAILABLE, "rate_limited"].contains(&&*reason) || reason.starts_with("run_halted");
+    if !may_hold_budget {
         report.discard();
     }
     let message = message.to_owned();

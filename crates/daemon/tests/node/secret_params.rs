@@ -163,7 +163,7 @@ async fn notifications_contain_masks() {
         let body = deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
         let text = body.to_string();
         assert!(text.contains("[masked: /to]") && !text.contains(SECRET), "{text}");
-        assert_eq!(body["data"]["params_sha256"], Value::Null);
+        assert!(!text.contains("sha256"), "{text}");
     }
     node.stop().await;
     std::fs::remove_file(secret).unwrap();

@@ -25,6 +25,8 @@ use crate::rpc_client::CallerClient;
 
 /// The maximum number of unknown fields that a response names.
 const UNKNOWN_FIELDS_MAX: usize = 8;
+/// The maximum number of labels that are read, so that a long list cannot make the report too large.
+const LABELS_MAX: usize = 1024;
 /// The length in bytes to which every text field except `error` is truncated. It exceeds the longest
 /// valid value of each of those fields.
 const TEXT_BYTES_MAX: usize = 512;
@@ -181,7 +183,8 @@ impl Outcome {
         let (string, count) = ("a string", "a number that is 0 or more");
         let outcome = Self {
             execution: reader.take("execution", string, read_text),
-            attempt: reader.take("attempt", string, read_text),
+            // A malformed token is kept, because without one the report would apply to any attempt.
+            attempt: reader.take("attempt", string, |raw| Some(scalar(raw, TEXT_BYTES_MAX))),
             ok: reader.take("ok", "true or false", read_flag),
             error: reader.take("error", string, |raw| Some(read_error(raw))),
             cost: reader.take("cost", "an amount in dollars, such as \"0.01\"", read_cost),
@@ -331,6 +334,7 @@ fn read_labels(raw: &RawValue) -> Vec<String> {
     let label = |item: &RawValue| lossy_string(item).filter(|text| text.len() <= TEXT_BYTES_MAX);
     items
         .into_iter()
+        .take(LABELS_MAX)
         .map(|item| label(item).unwrap_or_default())
         .collect()
 }
