@@ -162,7 +162,7 @@ impl Hits {
                 (false, _) => {}
             }
         }
-        // A rule that matched is a better reason for an approval than one that might match.
+        // A rule that matched takes precedence as the reason over one that only might match.
         if let Some(rule) = self.unresolved_rules(rules).next() {
             matched.approval_rule.get_or_insert_with(|| rule.id.clone());
         }

@@ -238,8 +238,8 @@ pub fn revoked<R: Rows>(
     Ok(list.listed())
 }
 
-/// Returns whether a scope has any session, run, account or guard. A command with a misspelled scope
-/// succeeds like any other, so the API uses this to warn the user.
+/// Returns whether a scope has any session, run, account or guard. A command with a misspelled
+/// scope succeeds like any other, so the API uses this to warn the user.
 pub fn exists<R: Rows>(rows: &R, scope: &Scope) -> Result<bool, Fault> {
     let (organization, agent) = match scope {
         Scope::Global => return Ok(true),

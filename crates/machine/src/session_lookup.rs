@@ -57,8 +57,9 @@ pub(crate) fn needs_renewal(
     Ok(!path.is_shared() && shared_by(rows, register, &path)?.is_some())
 }
 
-/// Returns what permits the shared session that a registration asks for. Returns `None` if it asks
-/// for none, if nothing permits it, or if a guard forbids it.
+/// Returns whether a guard or an API key permits a registration to open a shared session. Returns
+/// `None` if the registration does not ask for one, if neither permits it, or if a guard forbids
+/// it.
 pub(crate) fn shared_by(
     rows: &(impl Rows + ?Sized),
     register: &Register,

@@ -70,7 +70,8 @@ impl Loops {
         max_repeats_same_result: Some(8),
         max_repeats_any_result: Some(20),
         max_polling_repeats: Some(36),
-        // An agent with one tool that reports no outcomes looks the same whether or not it is stuck.
+        // This detector is off, because it also stops working agents that use a single tool and
+        // report no outcomes.
         unreported_streak_threshold: None,
         failure_excess_threshold: Some(12),
     };

@@ -1,9 +1,9 @@
 //! The two spellings of the name of an MCP (Model Context Protocol) tool.
 //!
-//! Claude Code calls the tool `read` of the server `files` `mcp__files__read`. Other clients, and
-//! many guards, write `mcp.files.read`. Haltgate never renames a tool: approvals, loop detection and
-//! the audit log use the name that the client sent, so two different names never become one
-//! identity. Only patterns also match the other spelling.
+//! For the tool `read` of the server `files`, Claude Code uses the name `mcp__files__read`. Other
+//! clients, and many guards, use `mcp.files.read`. Haltgate never renames a tool. Approvals, loop
+//! detection and the audit log use the name that the client sent, so two different names never
+//! become one identity. Only patterns and rule expressions also match the other spelling.
 //!
 //! A name is ambiguous if its server or tool contains a separator. For example, `mcp.a.b.c` can
 //! stand for `mcp__a__b.c` or for `mcp__a.b__c`. A restriction applies to every reading, but a

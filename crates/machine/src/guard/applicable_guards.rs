@@ -57,9 +57,9 @@ impl GuardPath {
         })
     }
 
-    /// Returns the settings that still apply to a shared session, because a guard sets them that is
-    /// higher than whatever permitted the session. An API key ranks below the cluster's guards and
-    /// above those of its organization.
+    /// Returns the settings that still apply to a shared session. These are the settings of the
+    /// guards that rank above the guard or API key that permitted the session. An API key ranks
+    /// below the ceiling and the default guard, and above the guards of its organization.
     fn settings_above_shared_grant(&self, is_granted_by_key: bool) -> SettingSet {
         let higher = self.enforced().take_while(|(scope, guard)| {
             guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
@@ -110,7 +110,7 @@ impl GuardPath {
             add(ancestry(rows, organization, named)?);
         }
         // A default guard that sets nothing is left out if the organization or the agent has a
-        // guard, which makes the common path one guard long.
+        // guard. Most paths then have a single guard, which needs no combining.
         let sets_nothing =
             default.deleted || default.explicit_settings() == SettingSet::of(&[Setting::version]);
         if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
@@ -233,9 +233,9 @@ impl GuardPath {
 
     /// Returns the highest price that an enforced guard lists for an item, if any does.
     ///
-    /// `setting` is the price for unlisted items, which `unlisted` reads. If a guard sets it, and
-    /// neither that guard nor a higher one lists the item, it is a minimum. A lower guard could
-    /// otherwise undercut it by listing the item.
+    /// `setting` is the price for unlisted items, and `unlisted` reads it from a guard. That price
+    /// is a minimum if a guard sets it and neither that guard nor a higher one lists the item. A
+    /// lower guard could otherwise reduce the price by listing the item.
     fn listed_price(
         &self,
         listed: impl Fn(&Guard) -> Option<NanoUsd>,
@@ -345,7 +345,7 @@ pub(crate) fn ancestry(
         if ancestry.len() >= GUARD_DEPTH_MAX {
             return Err(Fault::Missing(key));
         }
-        // An ended session can outlive its guard, which then remains as a deletion.
+        // An ended session can outlive its guard. The row that records the deletion has the parent.
         let guard = rows.guard_or_deletion(&scope)?.ok_or(Fault::Missing(key))?;
         next.clone_from(&guard.parent);
         ancestry.push((scope, guard));

@@ -339,12 +339,12 @@ impl RuleEvaluation {
     }
 
     /// Returns what the agent learns about the deciding policy rule: its message, and the signals
-    /// and labels that it tested. The result is `None` if there is nothing to say.
+    /// and labels that it tested. The result is `None` if there are no such findings.
     pub(crate) fn tested_findings(&self, path: &GuardPath, reason: &Reason) -> Option<Findings> {
         let Reason::Policy(id) = reason else { return None };
         let (index, guard, matched) = self.deciding_guard(path, id)?;
         let Some(rule) = guard.rules.iter().find(|rule| rule.id.as_str() == id) else {
-            // No rule can have the ID of `policy:error`.
+            // The reason is `policy:error`, whose ID is reserved and belongs to no rule.
             return Some(Findings {
                 inconclusive: Some(Inconclusive::Unevaluable(matched.unevaluable_rule.clone()?)),
                 ..Findings::default()
@@ -368,8 +368,8 @@ impl RuleEvaluation {
     }
 
     /// Returns the position, the guard and the rule results of the guard whose rule `id` decided
-    /// the verdict. Several guards can have a rule with that ID, so this follows the precedence of
-    /// the verdict: a denial that trips the circuit breaker, any other denial, and then an approval.
+    /// the verdict. Several guards can have a rule with that ID. A denial that trips the circuit
+    /// breaker then takes precedence, followed by any other denial and by an approval request.
     fn deciding_guard<'e>(
         &'e self,
         path: &'e GuardPath,

@@ -6,9 +6,10 @@
 //!
 //! INVARIANT: a lower guard never loosens what a higher guard sets. Comparing values is not enough
 //! for that, because some settings weaken others. For example, `polling_tools` exempts tools from
-//! `max_repeat_calls`. A guard that sets a limit therefore also fixes the settings that could
-//! weaken it ([`protected_settings`]) and keeps its denials final ([`denying_rules`]). A new
-//! setting that can weaken another one must be added to these functions.
+//! `max_repeat_calls`. If a guard sets a limit, lower guards therefore cannot loosen the settings
+//! that could weaken it ([`protected_settings`]), and cannot turn its denials into approval
+//! requests ([`denying_rules`]). A new setting that can weaken another one must be added to these
+//! functions.
 //!
 //! A guard is a set of limits and policy rules. A named guard is one that sessions register under
 //! by name. The ceiling is the cluster operator's guard, which applies to every session.
@@ -34,7 +35,7 @@ const LOOP_DETECTORS: SettingSet = SettingSet::of(&[
     Setting::failure_excess_threshold,
 ]);
 
-/// The settings that depend on calls being charged.
+/// The settings that have an effect only if the cost of calls is charged.
 const MONEY: SettingSet = SettingSet::of(&[
     Setting::budget,
     Setting::max_cost,
@@ -135,7 +136,7 @@ fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
         protected.insert(&Setting::polling_tools);
         protected.insert(&Setting::shared_session);
     }
-    // Releasing expired holds, or capping charges at the hold, lets calls run without being paid.
+    // If expired holds are released, or charges are capped at the hold, costs can go uncharged.
     if limits.intersects(MONEY)
         || guard
             .rules

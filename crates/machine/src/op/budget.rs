@@ -78,8 +78,9 @@ pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> Apply
 
 /// Checks that an account can be deleted.
 ///
-/// Deleting an account forgets its spend, so it is refused wherever the caller could not raise the
-/// limit directly. That covers a tenant's own organization, allocations and meters.
+/// Deleting an account discards its spend, which is equivalent to raising its limit. A tenant
+/// therefore cannot delete its organization's account. Nobody can delete an allocation, or an
+/// account that has meters or reserved funds.
 pub(crate) fn check_deletion(by: &Principal, id: &AccountId, account: &Account) -> Result<(), Refusal> {
     if matches!(id, AccountId::Organization(_)) && by.organization.is_some() {
         return Err(Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone())));

@@ -9,8 +9,9 @@
 //! charges the other $7. If a late final report says $2, the $7 is replaced by $2, so that report
 //! charges -$5 and the call has cost $5 in total.
 //!
-//! A report states what has already happened, so it is refused only if it cannot be matched to an
-//! unsettled call. Any other problem results in a warning, and the cost is still recorded.
+//! A report states what has already happened, so a problem with one of its optional fields only
+//! results in a warning, and the cost is still recorded. A report is refused if it matches no
+//! unsettled call, and is ignored if another attempt received the call's ALLOW.
 //!
 //! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
 //! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
@@ -112,15 +113,15 @@ fn find_call(ctx: &ApplyContext<'_>, report: &PostExec) -> ApplyResult<Record<Ca
         None => ctx.find::<Call>(&(report.session.clone(), report.call_number))?,
     };
     call.ok_or_else(|| match &report.call {
-        // A client that is canceled while it waits for a verdict can overtake its own call.
+        // If a client is canceled while it waits for a verdict, its report can arrive first.
         _ if report.execution == Execution::NotStarted => NotFoundError::Call.into(),
         Some(request_id) => PreconditionError::UnknownCallRequest(request_id.clone()).into(),
         None => PreconditionError::CallNotAllowed(report.call_number).into(),
     })
 }
 
-/// Checks that the call can take the report. Returns the reply if the report changes nothing, and
-/// `None` if it must be applied. The caller fills in the reply's balance and position.
+/// Checks that the report is valid in the call's phase. Returns the reply if the report changes
+/// nothing, and `None` if it must be applied. The caller fills in the reply's balance and position.
 fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     let number = report.call_number;
     let unchanged = Settled::default();
@@ -154,8 +155,8 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     }
 }
 
-/// Returns whether the report comes from another attempt than the one that received the ALLOW. Such
-/// an attempt must not release the hold of a tool that is running elsewhere.
+/// Returns whether the report comes from an attempt other than the one that received the ALLOW.
+/// Such an attempt must not release the hold of a tool that is running elsewhere.
 fn is_from_other_attempt(report: &PostExec, call: &Call) -> bool {
     match (&report.attempt, &call.attempt) {
         (None, _) => false,

@@ -520,10 +520,9 @@ impl UnappliedDecision<'_> {
         };
         match self.path.effective().trip_policy {
             // In a shared session, a trip stops many runs for the mistake of one, so only a rule
-            // that explicitly asks for a trip causes one.
-            TripPolicy::Behavior | TripPolicy::EveryDenial if self.path.is_shared() => {
-                decision.rule == Rule::P3 && rule_trips()
-            }
+            // that explicitly asks for a trip causes one. A shared session has the policy
+            // `EveryDenial` only if a guard above the one that permits sharing sets `trip_policy`.
+            TripPolicy::Behavior if self.path.is_shared() => decision.rule == Rule::P3 && rule_trips(),
             TripPolicy::Behavior if decision.rule == Rule::P3 => rule_trips(),
             // The first few denials by loop detection (Q6) are only warnings, which give the model
             // a chance to change its behavior.

@@ -28,8 +28,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult 
     }
 }
 
-/// Rejects the retry of a successful redemption if the ticket has become invalid for any other
-/// reason than that redemption, for example because the session has been paused.
+/// Rejects the retry of a successful redemption if the ticket has become invalid for a reason
+/// other than that redemption, for example because the session has been paused.
 fn reject_outdated_retry(
     ctx: &mut ApplyContext<'_>,
     redeem: &Redeem,
@@ -48,7 +48,7 @@ fn reject_outdated_retry(
         call_row,
         &redeem.ticket,
     )? {
-        // This records the rejection. It does not save the changed call.
+        // This only records the rejection, so the stored ticket remains redeemed.
         Some(_) => redeem_ticket(ctx, redeem, session, call).map(Some),
         None => Ok(None),
     }

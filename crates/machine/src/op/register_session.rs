@@ -3,8 +3,8 @@
 //!
 //! A guard is a set of limits and policy rules. A named guard is one that sessions register under
 //! by name, and it can have a parent. A session's guard path is the list of all guards that apply
-//! to it. The effective guard combines them by taking the strictest value of each limit. A halt is
-//! an engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
+//! to it. The effective guard combines the settings of those that are enforced. A halt is an
+//! engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
 //! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
 
 use audit::facts::{Bytes, Map as _};
@@ -280,8 +280,8 @@ fn check_capacity(
     Ok(to_evict)
 }
 
-/// Refuses a new run if the agent has too many stopped or labeled runs. Their rows must not be
-/// dropped, so this is what bounds them. Runs that are already known can always continue.
+/// Refuses a new run if the agent has too many stopped or labeled runs. The rows of such runs
+/// cannot be deleted early, so this check limits their number. Existing runs can always continue.
 fn check_run_counts(ctx: &ApplyContext<'_>, session: &Session, guard: &Guard) -> ApplyResult<()> {
     if let Some(run) = session.run_id()
         && ctx.rows.get::<Run>(&run)?.is_some()

@@ -176,7 +176,8 @@ fn reset_run(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()>
     for session in &mut sessions {
         reset_circuit(ctx, session)?;
     }
-    // The session in which the breaker tripped can be a third one, which may latch its agent.
+    // The breaker may have tripped in a session that is neither the named nor the open one. That
+    // session must be reset too, because its trip can block the agent's new sessions.
     if let Some(origin) = trip.and_then(|trip| trip.origin)
         && sessions.iter().all(|session| session.id != origin)
         && let Some(mut session) = ctx.find::<Session>(&origin)?

@@ -16,7 +16,7 @@ decision::stored! {
     pub struct AuditUsage {
         /// The number of days from the Unix epoch to the day that the counts are for.
         0 day: u64,
-        /// The bytes from agents that were not halted, and from timers such as the expiry of a hold.
+        /// The bytes from agents that were not halted, and from timers such as hold expiry.
         1 agents: u64,
         /// The bytes from agents that were halted.
         2 halted_agents: u64,

@@ -69,8 +69,8 @@ impl CallHistories {
             .subagents
             .first()
             .filter(|_| self.subagents.len() >= SUBAGENTS_MAX);
-        // The longer history of loop detection is not taken over, because subagents often start by
-        // reading the same files.
+        // The new subagent does not inherit the state of loop detection, which covers many more
+        // calls, because subagents often start by reading the same files.
         Cow::Owned(
             replaced.map_or_else(CallHistory::default, |(_, history)| CallHistory {
                 last_call: history.last_call.clone(),

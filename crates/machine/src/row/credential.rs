@@ -66,8 +66,8 @@ decision::stored! {
 }
 
 decision::stored! {
-    /// An API key that was revoked. It is kept until the key would have expired, so that attempts to
-    /// use it can be attributed to its holder in the audit log. It never authenticates anyone.
+    /// An API key that was revoked. It is kept until the key would have expired, so that attempts
+    /// to use it can be attributed to its holder in the audit log. It never authenticates anyone.
     pub struct RevokedApiKey {
         /// The identity to which the key was issued.
         0 holder: Principal,

@@ -620,7 +620,7 @@ impl Guard {
     }
 
     /// Adapts the guard to a session that many runs share. Identical calls are then not a loop,
-    /// and a pending call blocks only itself.
+    /// ordinary denials do not trip the circuit breaker, and a pending call blocks only itself.
     ///
     /// The settings in `retained` keep their values.
     pub(crate) fn for_shared_session(&self, retained: SettingSet) -> Self {
@@ -633,6 +633,10 @@ impl Guard {
             max_repeat_calls: unlimited.max_repeat_calls,
             error_amplification: unlimited.error_amplification,
             breakers: unlimited.breakers,
+            trip_policy: match self.trip_policy {
+                TripPolicy::Never => TripPolicy::Never,
+                TripPolicy::Behavior | TripPolicy::EveryDenial => TripPolicy::Behavior,
+            },
             tool_limits: self.tool_limits.iter().map(without_repeat_limit).collect(),
             pause_scope: PauseScope::Call,
             ..self.clone()

@@ -42,8 +42,8 @@ decision::stored! {
         3 expires_at: Option<Timestamp>,
         /// The IDs of some earlier sessions, by which an operator can still address the run.
         4 earlier_sessions: Vec<SessionId>,
-        /// The scope with which the run's halt was first engaged, if the halt is in effect. The
-        /// halt itself is stored under [`Scope::Run`](crate::Scope::Run).
+        /// Set while the kill switch is engaged for the run. The halt itself is stored under
+        /// [`Scope::Run`](crate::Scope::Run).
         5 halt: Option<RunHalt>,
         /// The operator's pause, if there is one.
         6 pause: Option<RunPause>,

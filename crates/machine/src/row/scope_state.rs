@@ -111,9 +111,9 @@ impl ScopeState {
     /// Records that one tripped session was reset. Resetting the last one also clears the latch.
     pub fn reset_one(&mut self) {
         self.decrement_tripped();
-        // It is unknown whether this session is counted in `unlatched`. Assume that it is, because the
-        // opposite mistake would unblock the scope while another session's trip should still block
-        // it.
+        // It is unknown whether this session is counted in `unlatched`. Assume that it is, because
+        // the opposite mistake would unblock the scope while another session's trip should still
+        // block it.
         self.unlatched = self
             .unlatched
             .map(|unlatched| unlatched.saturating_sub(1))

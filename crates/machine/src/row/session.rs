@@ -113,7 +113,7 @@ decision::stored! {
         28 key: Option<SessionKey>,
         /// The latest rejected approvals, newest first, up to [`REJECTED_MAX`].
         29 rejected: Option<Vec<ApprovalId>>,
-        /// What made this a shared session, or `None` if it represents a single run.
+        /// The source of the permission to share this session, or `None` if it is not shared.
         30 shared_by: Option<SharedBy>,
         /// The session's labels, or `None` if it has none.
         31 labels: Option<Labels>,
@@ -125,7 +125,8 @@ decision::stored! {
         33 predecessors: Option<Vec<SessionId>>,
     }
 
-    /// What permitted a session to represent many runs, which disables loop detection for it.
+    /// The source of the permission for a shared session. Such a session represents many runs, so
+    /// loop detection does not apply to it.
     #[derive(Copy)]
     #[cbor(index_only)]
     pub enum SharedBy {

@@ -444,7 +444,7 @@ fn without_holds(account: &Account) -> Account {
     }
 }
 
-/// Returns whether the account's sums can take the hold without overflowing. If not, the call is
+/// Returns whether the hold can be added to the account without an overflow. If not, the call is
 /// denied regardless of the limit.
 pub(crate) fn fits(account: &Account, hold: NanoUsd) -> bool {
     hold <= room(account)
@@ -473,8 +473,8 @@ pub(crate) enum Settle {
 /// `estimated` is added to the part of their spend that is only an estimate.
 ///
 /// A settlement never fails, because the report would be lost. Instead, a charge is limited to what
-/// every account can store, and a refund to what every account has spent. A late report can refund
-/// the charge made at expiry, which an adjustment may already have done.
+/// every account can store, and a refund to what every account has spent. The second limit matters
+/// if a late report refunds the charge made at expiry after an adjustment has already removed it.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,

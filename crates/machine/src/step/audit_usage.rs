@@ -1,7 +1,8 @@
 //! Counts the bytes that each command adds to the logs, for the daily quota of its organization.
 //!
-//! A command counts with its own size and with the size of its audit entries. The command counts
-//! even if it is refused or only repeats a stored reply, because it still occupies the Raft log.
+//! The count includes the size of the command and the size of its audit entries. A command is
+//! counted even if it is refused or only repeats a stored reply, because it is still in the Raft
+//! log.
 
 use std::collections::BTreeMap;
 
@@ -75,8 +76,8 @@ impl UsageCounter {
     }
 }
 
-/// Returns whether a command came from a halted agent. The most frequent replies answer this without
-/// reading any rows.
+/// Returns whether a command came from a halted agent. For the most frequent replies, this reads no
+/// rows.
 fn was_halted(ctx: &ApplyContext<'_>, command: &Command, reply: &Reply) -> Result<bool, Fault> {
     match reply {
         Reply::Verdict(reply) if !reply.replayed => {

@@ -31,7 +31,8 @@ pub(crate) fn is_valid(
     }))
 }
 
-/// Deletes an expired credential, or the record of its revocation. The end of a console session is audited.
+/// Deletes an expired credential, or the record of its revocation. The end of a console session is
+/// audited.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let Some(credential) = ctx.find::<Credential>(id)? else {
         ctx.remove::<RevokedApiKey>(id);

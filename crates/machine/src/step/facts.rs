@@ -9,9 +9,9 @@
 //!
 //! A nonce is a number that only one allowed call of a session can use, which prevents replays. A
 //! guard is a set of limits and policy rules. A session's guard path is the list of all guards that
-//! apply to it. The effective guard combines the settings of those that are enforced. A
-//! guard in observe mode only records what it would deny. A hold is the budget that is reserved for
-//! an allowed call until its actual cost is reported.
+//! apply to it. The effective guard combines the settings of those that are enforced. A guard in
+//! observe mode only records what it would deny. A hold is the budget that is reserved for an
+//! allowed call until its actual cost is reported.
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::session_limits::{timed_out, total_calls_reached};

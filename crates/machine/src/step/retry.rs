@@ -190,8 +190,9 @@ fn facts(
     })
 }
 
-/// Adds what the current guards say about a call that earlier guards allowed. A call cannot return
-/// to waiting, so a rule that requires approval denies it, unless it was approved.
+/// Adds the results of the current guards for a call that was allowed before they changed. An
+/// allowed call cannot become pending again, so a rule that requires approval denies it, unless the
+/// call was approved.
 fn with_policy<'f>(
     facts: Facts<'f>,
     path: &GuardPath,

@@ -16,8 +16,8 @@ use crate::row::session::PREDECESSORS_MAX;
 use crate::row::{Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, Timer};
 use crate::scope::{RunId, Scope};
 
-/// What an operator's command acts on. The command names a session, which may have ended or been
-/// deleted, and applies to that session's run as it is now.
+/// The rows that an operator's command changes. The command names a session, which may have ended
+/// or been deleted, and applies to the current state of that session's run.
 pub(crate) struct Target {
     pub organization: OrganizationId,
     pub agent: AgentId,
