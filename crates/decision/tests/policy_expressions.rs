@@ -18,8 +18,12 @@ use proptest::prelude::*;
 /// Evaluates `expr` for a call to the tool `Pay` with the JSON arguments `args`, the tag `env=prod`
 /// and the inspector finding `sql.write`. Returns `None` if the evaluation fails.
 fn run(expr: &Expr, args: &str) -> Option<bool> {
+    run_for_tool(expr, "Pay", args)
+}
+
+fn run_for_tool(expr: &Expr, tool: &str, args: &str) -> Option<bool> {
     let call = CallInput {
-        tool: &ToolName::parse("Pay").unwrap(),
+        tool: &ToolName::parse(tool).unwrap(),
         tags: &BTreeMap::from([("env".to_owned(), "prod".to_owned())]),
         params: Some(&Value::parse(args.as_bytes(), 8).unwrap()),
     };
@@ -54,6 +58,29 @@ fn results_match_a_cel_implementation() {
         check_table(&std::io::read_to_string(flate2::read::GzDecoder::new(compressed)).unwrap()),
         2_000
     );
+}
+
+/// Each line has the expected result, the name of the tool and an expression.
+#[test]
+fn each_comparison_tries_the_spellings_of_an_mcp_tool() {
+    let table = "true mcp__gh__get_secret tool.startsWith('mcp__gh__') && tool != 'mcp.gh.get_issue'
+        true mcp.gh.get_secret tool.startsWith('mcp__gh__') && tool != 'mcp.gh.get_issue'
+        false mcp__gh__get_issue tool.startsWith('mcp__gh__') && tool != 'mcp.gh.get_issue'
+        false mcp.gh.get_issue tool.startsWith('mcp__gh__') && tool != 'mcp.gh.get_issue'
+        true mcp__db__Drop tool.lower() in ['mcp.db.drop', 'mcp__db__wipe']
+        true mcp.db.wipe ['mcp.db.drop', 'mcp__db__wipe'].exists(name, name == tool)
+        false mcp__a__b.c tool != 'mcp.a.b.c'
+        true mcp__a.b__c tool != 'mcp.a.b.c'
+        true mcp__a.b__c tool == 'mcp.a.b.c'
+        true mcp__a.b__c !(tool != 'mcp.a.b.c')
+        true mcp__a.b__c glob(tool, 'mcp.a.*') && !(tool in ['mcp.a.b.c'])
+        error mcp__a.b__c (tool == 'mcp.a.b.c') == false";
+    for line in table.lines() {
+        let (expected, rest) = line.trim().split_once(' ').unwrap();
+        let (tool, text) = rest.split_once(' ').unwrap();
+        let result = run_for_tool(&Expr::parse(text).unwrap(), tool, "{}");
+        assert_eq!(result, expected.parse().ok(), "{line}");
+    }
 }
 
 #[test]

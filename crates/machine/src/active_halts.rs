@@ -10,12 +10,14 @@
 //! Halting a named guard also halts the agents that run under it, including their sessions under
 //! unrelated guards. An agent therefore cannot escape the halt by opening a new session.
 
-use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId};
+use std::collections::BTreeMap;
 
-use crate::command::Command;
+use decision::{GuardId, HaltMode, HaltScope, OrganizationId, SessionId, Timestamp};
+
+use crate::command::{Command, Register};
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
-use crate::scope::{RunId, Scope};
+use crate::scope::{GuardScope, Scope};
 
 /// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -113,22 +115,8 @@ pub fn is_from_halted_agent(rows: &(impl Rows + ?Sized), command: &Command) -> R
         Command::EndSession(end) => &end.session,
         Command::Redeem(redeem) => &redeem.session,
         Command::Register(register) => {
-            let organization = Scope::Organization(register.organization.clone());
-            let agent = Scope::Agent(register.organization.clone(), register.agent.clone());
-            let run = register.session_key.clone().map(|key| {
-                Scope::Run(RunId {
-                    organization: register.organization.clone(),
-                    agent: register.agent.clone(),
-                    key,
-                })
-            });
-            for scope in [Scope::Global, organization, agent].into_iter().chain(run) {
-                if rows
-                    .halt(&scope)?
-                    .is_some_and(|halt| halt.engaged && halt.mode == HaltMode::Halt)
-                {
-                    return Ok(true);
-                }
+            if is_new_session_halted(rows, register)? {
+                return Ok(true);
             }
             match &register.resume {
                 Some(id) => id,
@@ -141,6 +129,24 @@ pub fn is_from_halted_agent(rows: &(impl Rows + ?Sized), command: &Command) -> R
         Some(session) => Ok(ActiveHalts::load(rows, &session, Some(id))?.halt.is_some()),
         None => Ok(false),
     }
+}
+
+/// Returns whether a halt would apply to the session that a registration opens.
+fn is_new_session_halted(rows: &(impl Rows + ?Sized), register: &Register) -> Result<bool, Fault> {
+    // A cluster that has not been initialized has no guards and no halts.
+    if rows.guard(&GuardScope::Default)?.is_none() {
+        return Ok(false);
+    }
+    let (organization, agent) = (register.organization.clone(), register.agent.clone());
+    let mut session = Session::new(organization, agent, BTreeMap::new(), Timestamp::ZERO);
+    session.key.clone_from(&register.session_key);
+    // The request has not been validated, so its guard may be missing or closed to the agent.
+    if let Some(named) = &register.guard {
+        let guard = rows.guard(&GuardScope::Named(register.organization.clone(), named.clone()))?;
+        let is_permitted = guard.is_some_and(|guard| guard.permits_agent(&register.agent));
+        session.guard = is_permitted.then(|| named.clone());
+    }
+    Ok(ActiveHalts::load(rows, &session, None)?.halt.is_some())
 }
 
 /// Returns the halt or pause of a named guard, if the agent has been under that guard since it was

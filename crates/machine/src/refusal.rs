@@ -399,6 +399,8 @@ decision::stored! {
         76 AccountHasHolds(AccountId, NanoUsd),
         #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter remove` first")]
         77 AccountHasMeters(AccountId),
+        #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
+        78 AccountHasGuard(AccountId, GuardScope),
     }
 }
 

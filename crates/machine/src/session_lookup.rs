@@ -40,6 +40,9 @@ pub(crate) fn by_key(
 
 /// Returns whether a registration with `renew_daily` replaces the open session of its run. It does
 /// so on a new UTC day, and also as soon as a shared session has been permitted.
+///
+/// Ending a session cancels its approvals, so the renewal waits while a call is pending. It waits
+/// for at most one more day, because a busy session might always have such a call.
 pub(crate) fn needs_renewal(
     rows: &(impl Rows + ?Sized),
     register: &Register,
@@ -50,6 +53,9 @@ pub(crate) fn needs_renewal(
         return Ok(false);
     }
     let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());
+    if !session.waiting.is_empty() {
+        return Ok(day(session.opened_at.plus(DAY)) < day(now));
+    }
     if day(session.opened_at) < day(now) {
         return Ok(true);
     }

@@ -30,8 +30,8 @@ pub enum Budget {
     },
     /// Delete an account, with its limit and the record of what it has spent.
     ///
-    /// The account must have no meters, allocations or running calls. Only a cluster-wide role can
-    /// delete the account of an organization.
+    /// The account must have no meters, allocations or running calls, and no guard may set its
+    /// budget. Only a cluster-wide role can delete the account of an organization.
     #[command(after_help = examples!["haltgate budget delete org/acme/agent/bot-1 --dry-run"])]
     Delete {
         #[command(flatten)]

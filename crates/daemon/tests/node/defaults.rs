@@ -127,13 +127,9 @@ async fn new_subagent_names_do_not_evade_limits() {
             3,
             "rate_exceeded",
         ),
+        ("max_repeat_calls = 2", 2, "max_repeat_exceeded"),
         (
-            "max_repeat_calls = 2\nbreakers.ignore_subagents = true",
-            2,
-            "max_repeat_exceeded",
-        ),
-        (
-            "max_repeat_calls = 2",
+            "max_repeat_calls = 2\nbreakers.ignore_subagents = false",
             2 * machine::row::SUBAGENTS_MAX,
             "max_repeat_exceeded",
         ),

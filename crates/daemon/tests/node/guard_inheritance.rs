@@ -454,7 +454,16 @@ async fn preview_marks_what_becomes_less_strict() {
             "org/acme max_total_calls!",
         ),
         ("max_total_calls = 9", None, "org/acme max_total_calls!"),
-        ("", Some("max_repeat_calls = 50"), "org/acme max_repeat_calls!"),
+        (
+            "",
+            Some("max_repeat_calls = 50"),
+            "org/acme max_repeat_calls!, org/acme breakers.ignore_subagents",
+        ),
+        (
+            "max_repeat_calls = 2",
+            Some("max_repeat_calls = 2\nbreakers.ignore_subagents = false"),
+            "org/acme breakers.ignore_subagents!",
+        ),
         ("", Some(ASK_ABOVE_100), "org/acme rules"),
         (ASK_ABOVE_100, Some(""), "org/acme rules!"),
         (

@@ -47,8 +47,8 @@ pub struct Outcome {
     /// unless the guard sets `settle_at_least_hold` or its ticket was redeemed. It is not a
     /// success, a failure or a repeat.
     execution: Option<String>,
-    /// The `attempt` of the call. If another attempt received the `ALLOW`, the report changes
-    /// nothing.
+    /// The `attempt` of the call. If another attempt received the `ALLOW`, a `not_started` or
+    /// `paused` report changes nothing.
     attempt: Option<String>,
     /// Whether the tool succeeded. It is needed only if the execution was completed.
     ok: Option<bool>,

@@ -11,7 +11,7 @@
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
-use crate::guard::inheritance::{combine, lowest_budget};
+use crate::guard::inheritance::{combine, guard_limiting_subagents, lowest_budget};
 use crate::row::guard::{Setting, SettingSet};
 use crate::row::price::Tokens;
 use crate::row::session::SharedBy;
@@ -166,6 +166,26 @@ impl GuardPath {
             None if account == BudgetScope::Organization => None,
             None => lowest_budget(highest_first(&self.guards), account).map(|budget| (budget, Mode::Observe)),
         }
+    }
+
+    /// Returns the highest enforced guard that sets a budget for one kind of account.
+    pub(crate) fn guard_with_budget(&self, account: BudgetScope) -> Option<&GuardScope> {
+        let sets_budget = |count| lowest_budget(self.enforced().take(count), account).is_some();
+        let (_, (scope, _)) = (1..)
+            .zip(self.enforced())
+            .find(|(count, _)| sets_budget(*count))?;
+        Some(scope)
+    }
+
+    /// Returns whether repeats and loops are counted for all subagents together.
+    pub fn ignores_subagents(&self) -> bool {
+        self.effective.breakers.ignore_subagents || self.guard_limiting_subagents().is_some()
+    }
+
+    /// Returns the highest guard whose repeat limit or loop detector implies `ignore_subagents`.
+    /// The effective guard does not include this, so that a single guard never needs to be copied.
+    pub fn guard_limiting_subagents(&self) -> Option<&GuardScope> {
+        guard_limiting_subagents(self.enforced())
     }
 
     /// Returns the individual guards, outermost first, followed by the ceiling.

@@ -116,6 +116,26 @@ pub(super) fn lowest_budget<'g>(
     budgets.min()
 }
 
+/// Returns the first guard that sets a repeat limit or a loop detector that must count all
+/// subagents together. An agent could otherwise loosen that limit by naming new subagents. A guard
+/// waives this, for itself and for lower guards, by setting `ignore_subagents` to false.
+pub(super) fn guard_limiting_subagents<'g>(
+    guards: impl Iterator<Item = &'g (GuardScope, SharedGuard)>,
+) -> Option<&'g GuardScope> {
+    let is_waiver = |guard: &SharedGuard| {
+        guard.explicit_settings().contains(&Setting::ignore_subagents) && !guard.breakers.ignore_subagents
+    };
+    let (scope, _) = guards
+        .take_while(|(_, guard)| !is_waiver(guard))
+        .find(|(_, guard)| {
+            let limits = enabled_settings(guard);
+            limits_repeats(guard)
+                || limits.intersects(LOOP_DETECTORS)
+                || limits.contains(&Setting::max_polling_repeats)
+        })?;
+    Some(scope)
+}
+
 /// Returns the settings that a guard contributes to the combination. The budget of a named guard is
 /// for its shared account, and the ceiling has none, so neither affects the session's own account.
 pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {

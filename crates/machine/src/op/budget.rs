@@ -1,14 +1,16 @@
 //! The admin commands that change an account's limit or spend, or delete the account.
 
 use audit::{Entry, Kind};
+use decision::facts::Mode;
 use decision::{Limit, NanoUsd};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
+use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
-use crate::row::Account;
 use crate::row::reply::Reply;
-use crate::scope::AccountId;
+use crate::row::{Account, BudgetScope, Fault, Read as _, Rows};
+use crate::scope::{AccountId, GuardScope};
 use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits};
 
 /// Sets an account's limit, and creates the account if necessary.
@@ -62,7 +64,7 @@ pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> Apply
     let command = account_command!(delete, Kind::BudgetDeleted);
     command.run_once(ctx, |ctx, entry| {
         let account = command.find(ctx)?;
-        match check_deletion(&delete.by, &account.id, &account) {
+        match check_deletion(&*ctx.rows, &delete.by, &account.id, &account)? {
             Err(Refusal::PermissionDenied(error)) => return Err(ctx.permission_denied(&delete.by, error)),
             result => result?,
         }
@@ -80,19 +82,54 @@ pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> Apply
 ///
 /// Deleting an account discards its spend, which is equivalent to raising its limit. A tenant
 /// therefore cannot delete its organization's account. Nobody can delete an allocation, or an
-/// account that has meters or reserved funds.
-pub(crate) fn check_deletion(by: &Principal, id: &AccountId, account: &Account) -> Result<(), Refusal> {
-    if matches!(id, AccountId::Organization(_)) && by.organization.is_some() {
-        return Err(Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone())));
-    }
-    if account.allocation.is_some() {
-        return Err(PreconditionError::IsAllocation(id.clone()).into());
-    }
-    if !account.meters().is_empty() {
-        return Err(PreconditionError::AccountHasMeters(id.clone()).into());
-    }
-    if account.held != NanoUsd::ZERO {
-        return Err(PreconditionError::AccountHasHolds(id.clone(), account.held).into());
-    }
-    Ok(())
+/// account that has meters or reserved funds. Nor can an account be deleted while a guard sets its
+/// budget, because that budget would no longer be enforced.
+pub(crate) fn check_deletion(
+    rows: &(impl Rows + ?Sized),
+    by: &Principal,
+    id: &AccountId,
+    account: &Account,
+) -> Result<Result<(), Refusal>, Fault> {
+    let refusal = if matches!(id, AccountId::Organization(_)) && by.organization.is_some() {
+        Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone()))
+    } else if account.allocation.is_some() {
+        PreconditionError::IsAllocation(id.clone()).into()
+    } else if !account.meters().is_empty() {
+        PreconditionError::AccountHasMeters(id.clone()).into()
+    } else if account.held != NanoUsd::ZERO {
+        PreconditionError::AccountHasHolds(id.clone(), account.held).into()
+    } else if let Some(guard) = guard_with_budget(rows, id)? {
+        PreconditionError::AccountHasGuard(id.clone(), guard).into()
+    } else {
+        return Ok(Ok(()));
+    };
+    Ok(Err(refusal))
+}
+
+/// Returns an enforced guard that sets the budget of an account, if there is one.
+fn guard_with_budget(rows: &(impl Rows + ?Sized), id: &AccountId) -> Result<Option<GuardScope>, Fault> {
+    let (path, kind) = match id {
+        AccountId::Guard(organization, guard) => {
+            let scope = GuardScope::Named(organization.clone(), guard.clone());
+            let guard = rows.guard(&scope)?;
+            let has_budget = guard.is_some_and(|guard| guard.budget.is_some() && guard.mode == Mode::Enforce);
+            return Ok(has_budget.then_some(scope));
+        }
+        AccountId::Organization(organization) => {
+            let scope = GuardScope::Organization(organization.clone());
+            (
+                GuardPath::for_scope(rows, &scope, None)?,
+                BudgetScope::Organization,
+            )
+        }
+        AccountId::Agent(organization, agent) => (
+            GuardPath::for_agent(rows, organization, agent, None)?,
+            BudgetScope::Agent,
+        ),
+        AccountId::Session(id) => match rows.session(id)?.filter(|session| session.ended_at.is_none()) {
+            Some(session) => (GuardPath::for_session(rows, &session)?, BudgetScope::Session),
+            None => return Ok(None),
+        },
+    };
+    Ok(path.guard_with_budget(kind).cloned())
 }

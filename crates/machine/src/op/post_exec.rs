@@ -11,7 +11,8 @@
 //!
 //! A report states what has already happened, so a problem with one of its optional fields only
 //! results in a warning, and the cost is still recorded. A report is refused if it matches no
-//! unsettled call, and is ignored if another attempt received the call's ALLOW.
+//! unsettled call. A report that the tool paused or never started is ignored if another attempt
+//! received the call's ALLOW.
 //!
 //! A guard is a set of limits and policy rules. A session's guard path is the list of all guards
 //! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
@@ -87,10 +88,14 @@ fn session_of_call(
     if find_call_by_request(ctx, &named.id, request)?.is_some_and(|call| call.phase.was_allowed()) {
         return Ok(named);
     }
-    match find_allowed_in_predecessors(ctx, &named, request)? {
-        Some(call) => ctx.session(&call.id.0),
-        None => Ok(named),
-    }
+    let Some(call) = find_allowed_in_predecessors(ctx, &named, request)? else {
+        return Ok(named);
+    };
+    // A session that is past its retention period is treated as if it had been deleted.
+    let earlier = ctx.find::<Session>(&call.id.0)?;
+    Ok(earlier
+        .filter(|earlier| !earlier.is_past_retention(ctx.now()))
+        .unwrap_or(named))
 }
 
 /// Returns whether the report's request ID belongs to a different request.
@@ -135,7 +140,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
                 }
             }
         }
-        _ if is_from_other_attempt(report, call) => Ok(Some(Settled {
+        _ if is_release_by_other_attempt(report, call) => Ok(Some(Settled {
             warnings: vec![ReportWarning::OtherAttempt],
             ..unchanged
         })),
@@ -155,15 +160,11 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
     }
 }
 
-/// Returns whether the report comes from an attempt other than the one that received the ALLOW.
-/// Such an attempt must not release the hold of a tool that is running elsewhere.
-fn is_from_other_attempt(report: &PostExec, call: &Call) -> bool {
-    match (&report.attempt, &call.attempt) {
-        (None, _) => false,
-        (Some(reported), Some(allowed)) => reported != allowed,
-        // The call had no token to compare with. A cost is still recorded, but nothing is released.
-        (Some(_), None) => report.execution != Execution::Completed,
-    }
+/// Returns whether the report would release the hold for an attempt other than the one that
+/// received the ALLOW. The tool may be running elsewhere. A completed report is always applied,
+/// because its cost and labels must not be lost.
+fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
+    report.execution != Execution::Completed && report.attempt.is_some() && report.attempt != call.attempt
 }
 
 /// Applies a report to its call. This charges the accounts and meters, updates the session, which

@@ -107,5 +107,5 @@ pub fn preview_budget_deletion<R: Rows>(
     let Some(account) = rows.account(id)? else {
         return Ok(Err(NotFoundError::Account(id.clone()).into()));
     };
-    Ok(budget::check_deletion(by, id, &account).map(|()| account))
+    Ok(budget::check_deletion(rows, by, id, &account)?.map(|()| account))
 }

@@ -8,6 +8,7 @@
 //! The agent chooses the names, so it could use a new one for every call. A session keeps a fixed
 //! number of histories. Once all are in use, a new name takes over the least recently used one,
 //! including its count of identical calls. An endlessly repeated call is therefore still stopped.
+//! A limit that a guard sets explicitly uses only the main history, unless the guard waives that.
 
 use std::borrow::Cow;
 

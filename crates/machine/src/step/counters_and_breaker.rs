@@ -33,8 +33,7 @@ use crate::step::runs;
 /// Returns the subagent under which a call is counted, or `None` if it is counted with the
 /// session's main history. A guard in observe mode has no influence on this.
 pub(crate) fn subagent<'c>(path: &GuardPath, call: &'c PreExec) -> Option<&'c str> {
-    let is_ignored = path.effective().breakers.ignore_subagents;
-    call.subagent.as_deref().filter(|_| !is_ignored)
+    call.subagent.as_deref().filter(|_| !path.ignores_subagents())
 }
 
 /// Returns the view of a call that the pattern detectors compare.

@@ -13,7 +13,7 @@
 use audit::Entry;
 use audit::facts::DecisionInputs;
 use decision::facts::Mode;
-use decision::{Facts, Rule, Status, Terminal, Transition, Verdict};
+use decision::{Facts, HitlRule, Rule, Status, Terminal, Transition, Verdict};
 
 use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -191,8 +191,8 @@ fn facts(
 }
 
 /// Adds the results of the current guards for a call that was allowed before they changed. An
-/// allowed call cannot become pending again, so a rule that requires approval denies it, unless the
-/// call was approved.
+/// allowed call cannot become pending again, so a rule or a setting that requires approval denies
+/// it, unless the call was approved.
 fn with_policy<'f>(
     facts: Facts<'f>,
     path: &GuardPath,
@@ -205,13 +205,20 @@ fn with_policy<'f>(
     let enforced = results.filter(|((_, guard), _)| guard.mode == Mode::Enforce);
     let matched = enforced.map(|(_, found)| found);
     let denying_rule = select_denial(matched.clone()).map(|denied| &denied.rule);
+    let guard = path.effective();
+    let needs_params = guard.require_params || matched.clone().any(|found| found.params_needed);
     let mut approval_rules = matched.filter_map(|found| found.approval_rule.as_ref());
-    let approval_rule = approval_rules.next().filter(|_| earlier.approval.is_none());
+    let approval_rule = approval_rules.next().map(|rule| rule.as_str());
+    let always_asks = (guard.hitl_for(&call.tool) == HitlRule::Always).then_some("hitl_all_calls");
+    let missing_approval = approval_rule
+        .or(always_asks)
+        .filter(|_| earlier.approval.is_none());
     Facts {
         tool_not_allowed: !path.allows(&call.tool, skip_observing_guards),
         type_not_allowed: evaluation.type_refused.contains(&Mode::Enforce),
         operation_not_allowed: evaluation.operation_refused.contains(&Mode::Enforce),
-        policy_denied: denying_rule.or(approval_rule).map(|rule| rule.as_str()),
+        policy_denied: denying_rule.map(|rule| rule.as_str()).or(missing_approval),
+        params_missing: call.params == Params::HashOnly && needs_params && denying_rule.is_none(),
         ..facts
     }
 }

@@ -53,15 +53,11 @@ impl Target {
             let error = AccessError::Scope(Scope::Session(id.clone()));
             return Err(ctx.deny_as_not_found(by, &organization, error, Refusal::SessionNotFound));
         }
-        let mut run = run_id.map(|run| ctx.find_or_default::<Run>(&run)).transpose()?;
-        let (open, ended) = match (named, &mut run) {
+        let run = run_id.map(|run| ctx.find_or_default::<Run>(&run)).transpose()?;
+        let (open, ended) = match (named, &run) {
             (Some(session), _) if session.ended_at.is_none() => (Some(session), None),
             (ended, None) => (None, ended),
-            (ended, Some(run)) => {
-                // An ended session can outlive its run's row while a guard's halt retains it.
-                run.session.get_or_insert_with(|| id.clone());
-                (open_session(ctx, run)?, ended)
-            }
+            (ended, Some(run)) => (open_session(ctx, run)?, ended),
         };
         Ok(Self {
             organization,

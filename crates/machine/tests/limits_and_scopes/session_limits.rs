@@ -5,7 +5,7 @@
 //! ordinary ALLOW.
 
 use decision::{Digest, DurationNs, NanoUsd, Reason, ToolName};
-use machine::command::{PreExec, PutGuard, SessionAction};
+use machine::command::{Engage, PreExec, PutGuard, Register, SessionAction};
 use machine::row::{Key, Row};
 use machine::{BudgetScope, Command, Guard, GuardScope, Refusal, Reply, Window};
 
@@ -165,4 +165,46 @@ fn audit_usage_starts_again_each_day() {
     assert_eq!(usage.on_day_of(at(86_399)), usage);
     assert_eq!(usage.resets_in(at(86_399)).secs(), 1);
     assert_eq!(usage.on_day_of(at(86_400)).agents, 0);
+}
+
+#[test]
+fn registrations_under_a_halted_guard_use_the_quota_of_halted_agents() {
+    let mut world = World::with_guard(Guard::default());
+    let acme = decision::OrganizationId::parse("acme").unwrap();
+    let guard_id = |name: &str| decision::GuardId::parse(name).unwrap();
+    let register_under = |name: Option<&str>| match register() {
+        Command::Register(register) => Command::Register(Register {
+            guard: name.map(guard_id),
+            ..register
+        }),
+        other => panic!("{other:?}"),
+    };
+    let is_halted =
+        |world: &World, name| machine::is_from_halted_agent(&world.rows, &register_under(name)).unwrap();
+    let bot = decision::AgentId::parse("bot-1").unwrap();
+    world.apply(Command::PutGuard(PutGuard {
+        by: root(),
+        scope: GuardScope::Named(acme.clone(), guard_id("team")),
+        guard: Guard {
+            agents: vec![machine::command::AgentPattern::Exact(bot)],
+            ..Guard::default()
+        },
+        request: request("put"),
+        justification: String::new(),
+    }));
+    world.apply(Command::Engage(Engage {
+        by: root(),
+        scope: machine::Scope::Guard(acme, guard_id("team")),
+        reason: "stop".into(),
+        incident_id: String::new(),
+        request: request("engage"),
+        mode: machine::row::HaltMode::Halt,
+        ttl: None,
+        two_person: false,
+    }));
+    assert!(is_halted(&world, Some("team")));
+    assert!(!is_halted(&world, None) && !is_halted(&world, Some("missing")));
+    // Once the agent has a session under the guard, the halt applies to all of its sessions.
+    world.apply(register_under(Some("team")));
+    assert!(is_halted(&world, None));
 }

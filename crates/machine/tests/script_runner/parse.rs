@@ -121,6 +121,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
         let setting = match key {
             "scope" => Some(Setting::budget_scope),
             "repeats" => Some(Setting::max_repeat_calls),
+            "ignore_subagents" => Some(Setting::ignore_subagents),
             "amplify" => Some(Setting::error_amplification),
             "hitl" => Some(Setting::hitl),
             "ttl" => Some(Setting::hold_ttl),
@@ -203,6 +204,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
             "tools" => guard.allowed_tools = Some(patterns(value)?),
             "polling" => guard.breakers.polling_tools = patterns(value)?,
             "result_aware" => guard.breakers.result_aware = value.parse()?,
+            "ignore_subagents" => guard.breakers.ignore_subagents = value.parse()?,
             "streak" => guard.breakers.name_streak = Some(value.parse()?),
             "loops" if value == "off" => guard.breakers.loops = None,
             // Replaces the default loop detector with the retry storm and cycle breakers.

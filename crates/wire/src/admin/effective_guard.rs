@@ -91,10 +91,8 @@ pub fn ineffective_settings(scope: &GuardScope, path: &GuardPath) -> Vec<String>
         return Vec::new();
     };
     let is_enforced = guard.mode == Mode::Enforce;
-    let combined = path
-        .observed()
-        .filter(|_| !is_enforced)
-        .unwrap_or(path.effective());
+    let effective = effective_guard(path);
+    let combined = path.observed().filter(|_| !is_enforced).unwrap_or(&effective);
     let mut warnings = Vec::new();
     for setting in guard
         .explicit_settings()
@@ -194,7 +192,7 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
                 is_observed,
             }));
         };
-    let effective = path.effective();
+    let effective = &effective_guard(path);
     for setting in Setting::ALL
         .iter()
         .filter(|setting| setting.is_merged && !PER_GUARD.contains(setting))
@@ -245,6 +243,13 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
     entries
 }
 
+/// Returns the effective guard of a path, with the value of `ignore_subagents` that its limits imply.
+fn effective_guard(path: &GuardPath) -> Guard {
+    let mut guard = path.effective().clone();
+    guard.breakers.ignore_subagents = path.ignores_subagents();
+    guard
+}
+
 /// Returns the guards that gave `combined` its value for a setting: the highest one that sets
 /// exactly that value, or else all that contributed to it. It is empty for a built-in default.
 fn sources(path: &GuardPath, setting: &Setting, combined: &Guard) -> Vec<GuardScope> {
@@ -258,6 +263,9 @@ fn sources(path: &GuardPath, setting: &Setting, combined: &Guard) -> Vec<GuardSc
     {
         Some((scope, _)) => vec![scope.clone()],
         None if setting.is_equal(combined, &Guard::default()) => Vec::new(),
+        None if *setting == Setting::ignore_subagents => {
+            Vec::from_iter(path.guard_limiting_subagents().cloned())
+        }
         None => setters.map(|(scope, _)| scope.clone()).collect(),
     }
 }
@@ -326,14 +334,14 @@ fn is_less_strict(
     };
     let setting = entry.setting;
     if entry.is_merged() && *setting != Setting::budget {
+        let (before, after) = (effective_guard(before), effective_guard(after));
         // The new value is stricter if merging the two values, in either order, produces it.
         let merges_to_new = |first: &Guard, second: &Guard| {
             let mut merged = first.only(SettingSet::of(&[*setting]));
             setting.tighten(&mut merged, second);
-            setting.is_equal(&merged, after.effective())
+            setting.is_equal(&merged, &after)
         };
-        return !merges_to_new(before.effective(), after.effective())
-            || !merges_to_new(after.effective(), before.effective());
+        return !merges_to_new(&before, &after) || !merges_to_new(&after, &before);
     }
     match (old.map(|old| &old.value), new.map(|new| &new.value)) {
         (Some(Value::Array(old)), Some(Value::Array(new))) => new.iter().any(|item| !old.contains(item)),

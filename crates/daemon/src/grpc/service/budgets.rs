@@ -134,9 +134,7 @@ pub async fn preview_delete(
     Ok(proto::BudgetsPreviewDeleteResponse {
         account,
         less_strict,
-        effect: format!(
-            "without this account, {effect}; if a guard sets budget_usd for this scope, the account is created again with nothing spent"
-        ),
+        effect: format!("without this account, {effect}"),
         log_index,
     })
 }

@@ -7,15 +7,13 @@
 //! Fuel is a step counter that limits the work spent on one call. The amounts passed to `fuel.take`
 //! are rough estimates of the cost.
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use super::syntax_tree::{Node, Op, Variable};
 use crate::params::json::is_key;
 use crate::policy::decimal::Exact;
 use crate::policy::input::{CallContext, CallInput};
-use crate::policy::value::{Operand, Scalar};
-use crate::value::id::ToolName;
+use crate::policy::value::Operand;
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
 
@@ -31,49 +29,37 @@ pub(super) fn evaluate(
 ) -> Option<bool> {
     let root = u8::try_from(nodes.len().checked_sub(1)?).ok()?;
     Evaluator {
-        all_nodes: nodes,
         call,
         fuel,
         item: None,
+        tool: ToolState {
+            ambiguous_result: Some(true),
+            ..ToolState::default()
+        },
     }
     .boolean(nodes, root)
 }
 
-/// Returns the name of the tool in the spelling that the expression uses for it.
-///
-/// The name of an MCP tool has several spellings. This selects the one that has the longest prefix
-/// in common with a string in the expression, and prefers the one that the client sent.
-fn tool_spelling<'a>(tool: &'a ToolName, nodes: &[Node]) -> Cow<'a, str> {
-    let common_prefix = |spelling: &str| {
-        let lengths = nodes.iter().map(|node| match node {
-            Node::Literal(Scalar::Text(text)) => {
-                let pairs = text.bytes().zip(spelling.bytes());
-                pairs
-                    .take_while(|(left, right)| left.eq_ignore_ascii_case(right))
-                    .count()
-            }
-            _ => 0,
-        });
-        lengths.max()
-    };
-    tool.other_spellings()
-        .fold(tool.as_str().into(), |best: Cow<'a, str>, (_, spelling)| {
-            if common_prefix(&spelling) > common_prefix(&best) {
-                spelling.into()
-            } else {
-                best
-            }
-        })
-}
-
 struct Evaluator<'a> {
-    /// The complete expression.
-    all_nodes: &'a [Node],
     /// The call, or `None` if the expression is evaluated without one.
     call: Option<(&'a CallInput<'a>, &'a CallContext<'a>)>,
     fuel: &'a mut Fuel,
     /// The current value of the loop variable of `all` or `exists`.
     item: Option<Operand<'a>>,
+    tool: ToolState,
+}
+
+/// The state for comparing the name of an MCP tool, which has several spellings.
+#[derive(Default)]
+struct ToolState {
+    /// The value of the variable `tool`, or `None` for the name that the client sent.
+    spelling: Option<String>,
+    /// Whether the current comparison has read the variable `tool`.
+    was_read: bool,
+    /// The result of a comparison that holds only for an ambiguous spelling. It is the result that
+    /// makes the rule match, because such a spelling must never exempt a call. It is `None`, which
+    /// is an error, inside another comparison, where either result could do so.
+    ambiguous_result: Option<bool>,
 }
 
 impl<'a> Evaluator<'a> {
@@ -102,7 +88,11 @@ impl<'a> Evaluator<'a> {
         let (call, context) = self.call?;
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
-            Variable::Tool => Operand::Text(tool_spelling(call.tool, self.all_nodes)),
+            Variable::Tool => {
+                self.tool.was_read = true;
+                let spelling = self.tool.spelling.clone();
+                spelling.map_or_else(|| text(call.tool.as_str()), |name| Operand::Text(name.into()))
+            }
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
             // The list of signals could be incomplete, so a test for an absent signal would be
@@ -152,6 +142,13 @@ impl<'a> Evaluator<'a> {
                 .map(|item| self.value(nodes, *item))
                 .collect::<Option<_>>()
                 .map(Operand::List),
+            (Op::Not, [only]) => self.negate(|evaluator| evaluator.boolean(nodes, *only)),
+            (Op::NotEqual, [left, right]) => {
+                self.negate(|evaluator| evaluator.compare(nodes, Op::Equal, *left, *right))
+            }
+            (Op::Equal | Op::In | Op::StartsWith | Op::EndsWith | Op::Contains | Op::Glob, [left, right]) => {
+                self.compare(nodes, op, *left, *right).map(Operand::Bool)
+            }
             (_, [only]) => unary(op, &self.value(nodes, *only)?),
             (_, [left, right]) => {
                 let (left, right) = (self.value(nodes, *left)?, self.value(nodes, *right)?);
@@ -159,6 +156,54 @@ impl<'a> Evaluator<'a> {
             }
             _ => None,
         }
+    }
+
+    /// Evaluates `operand` and returns its negation.
+    fn negate(&mut self, operand: impl FnOnce(&mut Self) -> Option<bool>) -> Option<Operand<'a>> {
+        let outer = self.tool.ambiguous_result;
+        self.tool.ambiguous_result = outer.map(|result| !result);
+        let result = operand(self);
+        self.tool.ambiguous_result = outer;
+        Some(Operand::Bool(!result?))
+    }
+
+    /// Evaluates a comparison. If it reads `tool`, it holds if it does so for any spelling of the
+    /// name. Each comparison is tried separately, so an expression can mix the spellings.
+    fn compare(&mut self, nodes: &'a [Node], op: Op, left: u8, right: u8) -> Option<bool> {
+        let outer = std::mem::take(&mut self.tool);
+        let result = self.try_spellings(outer.ambiguous_result, |evaluator| {
+            let (left, right) = (evaluator.value(nodes, left)?, evaluator.value(nodes, right)?);
+            Some(matches!(
+                evaluator.binary(op, &left, &right)?,
+                Operand::Bool(true)
+            ))
+        });
+        self.tool = outer;
+        result
+    }
+
+    fn try_spellings(
+        &mut self,
+        ambiguous_result: Option<bool>,
+        test: impl Fn(&mut Self) -> Option<bool>,
+    ) -> Option<bool> {
+        let holds = test(self)?;
+        if holds || !self.tool.was_read {
+            return Some(holds);
+        }
+        let tool = self.call?.0.tool;
+        for (_, spelling) in tool.other_spellings() {
+            self.tool.spelling = Some(spelling);
+            if test(self)? {
+                let is_unambiguous = self.tool.spelling == tool.unambiguous_spelling();
+                return if is_unambiguous {
+                    Some(true)
+                } else {
+                    ambiguous_result
+                };
+            }
+        }
+        Some(false)
     }
 
     /// Evaluates a logical AND or OR over `count` operands, with the semantics of the Common
@@ -233,7 +278,6 @@ impl<'a> Evaluator<'a> {
                 evaluator.equal(left, &item)
             })?,
             (Op::Equal, ..) => self.equal(left, right)?,
-            (Op::NotEqual, ..) => !self.equal(left, right)?,
             (Op::Less, ..) => left.order(right).map(Ordering::is_lt)?,
             (Op::AtMost, ..) => left.order(right).map(Ordering::is_le)?,
             (Op::Greater, ..) => left.order(right).map(Ordering::is_gt)?,
@@ -273,7 +317,6 @@ impl<'a> Evaluator<'a> {
 fn unary<'a>(op: Op, operand: &Operand<'a>) -> Option<Operand<'a>> {
     let count = |count: usize| Some(Operand::Number(count.to_string().into()));
     match (op, operand) {
-        (Op::Not, Operand::Bool(boolean)) => Some(Operand::Bool(!boolean)),
         (Op::Minus, _) => arithmetic(op, "0", &operand.number()?),
         (Op::Lower, Operand::Text(text)) => Some(Operand::Text(text.to_ascii_lowercase().into())),
         (Op::Size, Operand::Object(fields)) => count(fields.len()),
