@@ -12,6 +12,7 @@ it, and its running tools should then stop.
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import os
 import sys
@@ -26,7 +27,6 @@ from urllib.parse import quote
 
 from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
-from haltgate._params import encode_params
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
 from haltgate.verdict import ApprovalPending, Denied, Unavailable
@@ -89,10 +89,10 @@ class Authorizer:
     def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None) -> None:
         self._session, self._estimate, self._wait = session, estimate, wait
         # Applications often create a new adapter to resume a run, so this state is in the session.
-        memory = _Memory()
-        self._memory: _Memory = vars(session).setdefault("_adapter_memory", memory)
-        if self._memory is memory:
-            session._exit_listeners.append(memory.release_paused)
+        created = _ResumableCalls()
+        self._resumable: _ResumableCalls = vars(session).setdefault("_resumable_calls", created)
+        if self._resumable is created:
+            session._exit_listeners.append(created.release_paused)
 
     def begin(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
@@ -162,47 +162,51 @@ class Authorizer:
     ) -> Generator[_Request | Execution, None, None]:
         """Yields the requests to send and finally the execution, or raises `Denied`.
 
-        The caller throws the denial of a request into this generator.
+        The caller throws the denial of a request into this generator. It closes the generator once
+        it has the execution, or if it is canceled.
         """
         requested = arguments if isinstance(arguments, Arguments) else Arguments(arguments)
         key = _CallKey(tool, requested.input_key(), origin.owner)
-        if paused := self._memory.take_paused(key, origin.resume_key):
+        if paused := self._resumable.take_paused(key, origin.resume_key):
             try:
                 yield _Request(paused._call, is_reconfirmation=True)
-                if paused.matches(paused.values):
-                    yield Execution(paused._call, paused.arguments, requested, key, origin, self)
-            except Unavailable:
-                self._memory.keep_paused(paused)
+            except (Unavailable, GeneratorExit):
+                # The caller can resume the call again after an outage or a cancellation.
+                self._resumable.keep_paused(paused)
                 raise
             except Denied:
                 pass
+            else:
+                if paused.matches(paused.values):
+                    yield Execution(paused._call, paused.arguments, requested, key, origin, self)
             # The approved call can no longer run, so it is authorized again like any other call.
             paused.release()
 
         # A retry must send the values that the approver saw, including generated ones.
-        pending = self._memory.take_pending(key)
+        pending = self._resumable.take_pending(key)
         current = requested
         if pending and requested.can_be_replaced_by(pending.arguments):
             current = pending.arguments
         for _ in range(_MAX_EDITS):
             sent = canonical(current.values)
-            self._memory.refuse_if_pending_for_other_owner(key, sent)
+            self._resumable.refuse_if_pending_for_other_owner(key, sent)
             call = self._new_call(tool, current.values, origin)
             try:
                 yield _Request(call)
             except ApprovalPending as denied:
                 approval = None if denied.verdict is None else denied.verdict.approval
                 expires_at = approval.expires_at if approval else None
-                self._memory.keep_pending(_Pending(key, current, sent, expires_at))
+                self._resumable.keep_pending(_Pending(key, current, sent, expires_at))
                 raise
-            except Unavailable:
+            except (Unavailable, GeneratorExit):
                 if pending:
-                    self._memory.keep_pending(pending)
+                    self._resumable.keep_pending(pending)
                 raise
             try:
                 if call._is_edited:
                     current = _edit(tool, current, call._encoded.values)
-                    is_authorized = current.has_json_form(call._encoded.values)
+                    is_authorized = current.encodes_to(call._encoded.values)
+                    call._update_estimate(functools.partial(self._price, tool, current.values))
                 else:
                     # Other code could have modified the objects while the call was waiting.
                     is_authorized = canonical(current.values) == sent
@@ -217,11 +221,10 @@ class Authorizer:
         raise refusal(tool, "its arguments changed each time after they were authorized")
 
     def _new_call(self, tool: str, values: Mapping[str, Any], origin: Origin) -> AnyCall:
-        price = self._estimate(tool, values) if callable(self._estimate) else self._estimate
         call = self._session.call(
             tool,
             values,
-            estimate=price,
+            estimate=self._price(tool, values),
             wait=self._wait,
             follow_approval=True,
             subagent=self._subagent(origin),
@@ -229,6 +232,9 @@ class Authorizer:
         # The framework's own validation converts an approver's edit (see `_edit`).
         call._convert_edit = lambda params, edited: edited
         return call
+
+    def _price(self, tool: str, values: Mapping[str, Any]) -> Money | None:
+        return self._estimate(tool, values) if callable(self._estimate) else self._estimate
 
     def _subagent(self, origin: Origin) -> str | None:
         """Names the caller. An agent that a guarded tool starts is a new subagent each time."""
@@ -255,13 +261,16 @@ class Execution:
     ) -> None:
         self.arguments = arguments
         """The authorized arguments, including an approver's edits."""
-        self.params = encode_params(arguments.values).values
-        """The JSON form of `values`, which the cluster allowed."""
         self.is_replaced = arguments is not requested
         """Whether `arguments` is a different object from the one that the adapter supplied."""
         self.done = call.done
         """Sets the outcome. See `Call.done`."""
-        self._call, self._key, self._origin, self._memory = call, key, origin, authorizer._memory
+        self._call, self._key, self._origin, self._resumable = (
+            call,
+            key,
+            origin,
+            authorizer._resumable,
+        )
         self._allowed = canonical(arguments.values)
         self._is_paused = self._is_finished = False
         self._has_started = True
@@ -303,7 +312,7 @@ class Execution:
         elif not self._is_paused:
             self._call._exit(error)
         elif was_approved and self._origin.resume_key is not None:
-            self._memory.keep_paused(self)
+            self._resumable.keep_paused(self)
         else:
             self.release()
 
@@ -335,7 +344,7 @@ def refusal(tool: str, cause: str) -> Denied:
 
 def _edit(tool: str, arguments: Arguments, params: Mapping[str, Any]) -> Arguments:
     """Applies an approver's edit, or raises `Denied` if the tool would not accept it."""
-    if arguments.has_json_form(params):
+    if arguments.encodes_to(params):
         return arguments
     try:
         edited = arguments.with_edit(params)
@@ -374,8 +383,8 @@ class _Pending(NamedTuple):
         return self.expires_at is not None and self.expires_at < now
 
 
-class _Memory:
-    """The calls of one session that are expected to return. Each can be taken only once."""
+class _ResumableCalls:
+    """The pending and paused calls of one session. Each can be taken only once."""
 
     def __init__(self) -> None:
         self._pending: list[_Pending] = []
@@ -398,10 +407,8 @@ class _Memory:
     def refuse_if_pending_for_other_owner(self, key: _CallKey, params: str) -> None:
         """Keeps a tool from using the approval of another agent's tool with the same name."""
         for other in self._pending:
-            if (other.key.tool, other.params) == (
-                key.tool,
-                params,
-            ) and other.key.owner != key.owner:
+            is_same_call = other.key.tool == key.tool and other.params == params
+            if is_same_call and other.key.owner != key.owner:
                 raise refusal(
                     key.tool,
                     "another agent has asked for approval of a call with the same name and "

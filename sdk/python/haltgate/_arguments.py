@@ -13,14 +13,22 @@ call, and gives the resulting objects to the tool without validating them again.
 from __future__ import annotations
 
 import inspect
+import json
+import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
-from haltgate._edits import _is_equal
-from haltgate._params import TYPES_KEY, dump_json, encode_params, record_fields
-from haltgate.verdict import Denied
+from haltgate._edits import is_equal_json
+from haltgate._params import (
+    TYPES_KEY,
+    InvalidValue,
+    dump_json,
+    encode_params,
+    has_json_form,
+    record_fields,
+)
 
 Validator = Callable[[dict[str, Any]], Any]
 """Converts raw arguments to a mapping or a Pydantic model, and raises if they are invalid."""
@@ -28,6 +36,15 @@ Validator = Callable[[dict[str, Any]], Any]
 _MISSING: Any = object()
 # The JSON Schema keywords with which an object can accept more than its `properties`.
 _OPEN_KEYWORDS = ("patternProperties", "allOf", "anyOf", "oneOf", "then", "dependentSchemas")
+# The Python types of each JSON Schema type, except for null, which is never converted.
+_JSON_TYPES: dict[str, tuple[type, ...]] = {
+    "array": (list,),
+    "boolean": (bool,),
+    "integer": (int, float),
+    "number": (int, float),
+    "object": (dict,),
+    "string": (str,),
+}
 # A chain of schema references can be circular, so it is followed only this far.
 _MAX_REFERENCES = 8
 
@@ -74,7 +91,7 @@ class Arguments:
             model: The Pydantic model that `validate` uses, if `validate` returns a dump of it. An
                 edit needs it to find the aliases of nested fields.
         """
-        self._raw, self._validate = _copy(raw), validate
+        self._raw, self._validate = copy_containers(raw), validate
         self._aliases = {} if aliases is None else aliases
         self._model = model
         self._is_prevalidated = validated is not None
@@ -89,7 +106,7 @@ class Arguments:
     @property
     def raw(self) -> dict[str, Any]:
         """A copy of the arguments before validation."""
-        return dict(_copy(self._raw))
+        return dict(copy_containers(self._raw))
 
     def can_be_replaced_by(self, earlier: Arguments) -> bool:
         """Returns whether `earlier`, from the same input, may be used in place of these arguments.
@@ -114,9 +131,11 @@ class Arguments:
         """Returns a string that is equal for two calls if their raw arguments are equal."""
         return canonical(self._raw)
 
-    def has_json_form(self, params: Mapping[str, Any]) -> bool:
+    def encodes_to(self, params: Mapping[str, Any]) -> bool:
         """Returns whether `params` is the JSON form of `values`, apart from the type details."""
-        return _is_equal(_without_types(encode_params(self.values).values), _without_types(params))
+        return is_equal_json(
+            _without_types(encode_params(self.values).values), _without_types(params)
+        )
 
     def with_edit(self, edited: Mapping[str, Any]) -> Arguments:
         """Returns these arguments with an approver's edit applied and validated.
@@ -134,25 +153,54 @@ class Arguments:
 
     def _run(self, raw: Mapping[str, Any]) -> Any:
         # A validator may modify its input, and other code may hold references into `raw`.
-        return self._validate(_copy(raw)) if self._validate else _copy(raw)
+        return self._validate(copy_containers(raw)) if self._validate else copy_containers(raw)
 
 
-def function_defaults(
-    function: Callable[..., Any], skip: Collection[object] = ()
+def with_defaults(
+    function: Callable[..., Any], values: Mapping[str, Any], injected: Collection[object] = ()
 ) -> dict[str, Any]:
-    """Returns the default values of a function's parameters, except for those in `skip`.
+    """Returns `values` and the defaults of the other parameters of `function`, except `injected`.
 
-    A default that has no JSON form, such as a database client, is omitted. The model cannot change
-    it, and Python still supplies it.
+    A default that has no JSON form is omitted (see `opaque_defaults`).
     """
-    defaults = {}
-    for name, parameter in inspect.signature(function).parameters.items():
-        is_keyword = parameter.kind is not parameter.POSITIONAL_ONLY
-        if is_keyword and name not in skip and parameter.default is not parameter.empty:
-            with suppress(Denied):
-                encode_params({name: parameter.default})
-                defaults[name] = parameter.default
-    return defaults
+    parameters = function_parameters(function)
+    result = dict(values)
+    for name, default in _keyword_defaults(parameters).items():
+        if name not in injected:
+            result.setdefault(name, default)
+    omitted = opaque_defaults(parameters, result)
+    return {name: value for name, value in result.items() if name not in omitted}
+
+
+def opaque_defaults(
+    parameters: Mapping[str, inspect.Parameter], values: Mapping[str, Any]
+) -> set[str]:
+    """Returns the names of the values that are their parameter's default and have no JSON form.
+
+    Such a value is a sentinel or a resource, such as a database client. It is the same in every
+    call and the model did not choose it, so it need not be evaluated.
+    """
+    return {
+        name
+        for name, default in _keyword_defaults(parameters).items()
+        if values.get(name, _MISSING) is default and not has_json_form(default)
+    }
+
+
+def function_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    try:
+        return inspect.signature(function).parameters
+    except ValueError:
+        # Some built-in functions have no signature.
+        return {}
+
+
+def _keyword_defaults(parameters: Mapping[str, inspect.Parameter]) -> dict[str, Any]:
+    return {
+        name: parameter.default
+        for name, parameter in parameters.items()
+        if parameter.default is not parameter.empty and parameter.kind != parameter.POSITIONAL_ONLY
+    }
 
 
 def model_aliases(model: Any) -> dict[str, str]:
@@ -165,27 +213,73 @@ def schema_validator(schema: Mapping[str, Any]) -> Callable[[dict[str, Any]], di
     """Returns the validator for a tool that has only a JSON Schema, such as an MCP tool.
 
     Such a tool validates its arguments out of the adapter's sight. The validator therefore adds the
-    schema's defaults and removes undeclared properties, so that the tool need not do either.
+    schema's defaults, removes undeclared properties and converts values to their declared types, so
+    that nothing is left for the tool to change.
     """
-    return lambda raw: dict(_apply_schema(raw, schema, schema))
+
+    def validate(raw: dict[str, Any]) -> dict[str, Any]:
+        resolved = _resolve(schema, schema)
+        # At the top level, empty `properties` describe a tool without parameters. In a nested
+        # schema, they often describe an arbitrary object.
+        if resolved.get("properties") == {} and not _is_open(resolved):
+            return {}
+        return dict(_apply_schema(raw, schema, schema))
+
+    return validate
 
 
-def _apply_schema(value: Any, schema: Any, root: Mapping[str, Any]) -> Any:
+def _apply_schema(
+    value: Any, schema: Any, root: Mapping[str, Any], is_default: bool = False
+) -> Any:
     schema = _resolve(schema, root)
+    # A default is the tool's own value, even if it contradicts the declared type.
+    if not is_default:
+        value = _convert(value, schema.get("type"))
     if isinstance(value, list):
-        return [_apply_schema(item, schema.get("items"), root) for item in value]
-    properties = schema.get("properties")
-    if not isinstance(value, Mapping) or not properties:
+        return [_apply_schema(item, schema.get("items"), root, is_default) for item in value]
+    if not isinstance(value, Mapping):
         return value
-    is_open = any(schema.get(keyword) for keyword in _OPEN_KEYWORDS)
-    is_open = is_open or schema.get("additionalProperties", False) is not False
-    result = {name: value[name] for name in value if is_open or name in properties}
+    properties = schema.get("properties") or {}
+    result = {
+        name: _apply_schema(member, properties.get(name), root, is_default)
+        for name, member in value.items()
+        if name in properties or not properties or _is_open(schema)
+    }
     for name, member in properties.items():
         # Many servers publish a null default for a property that they do not accept null for.
         default = _resolve(member, root).get("default")
-        if name in result or default is not None:
-            result[name] = _apply_schema(result.get(name, _copy(default)), member, root)
+        if name not in result and default is not None:
+            result[name] = _apply_schema(default, member, root, is_default=True)
     return result
+
+
+def _is_open(schema: Mapping[str, Any]) -> bool:
+    """Returns whether an object can have members other than its `properties`."""
+    has_additional = schema.get("additionalProperties", False) is not False
+    return has_additional or any(schema.get(keyword) for keyword in _OPEN_KEYWORDS)
+
+
+def _convert(value: Any, declared: Any) -> Any:
+    """Returns a JSON value in one of the declared types, or else an `InvalidValue`.
+
+    Many tools accept `"yes"` for `true`, but a rule that compares it with `true` would not match.
+    """
+    if isinstance(value, float) and not math.isfinite(value):
+        return InvalidValue("is not a finite number")
+    # Google ADK spells the types in uppercase.
+    listed = declared if isinstance(declared, list) else [declared]
+    names = [name.lower() for name in listed if isinstance(name, str)]
+    kinds = [kind for name in names for kind in _JSON_TYPES.get(name, ())]
+    is_json = any(type(value) in each for each in _JSON_TYPES.values())
+    if not kinds or not is_json or type(value) in kinds:
+        return value
+    if type(value) in (int, float) and str in kinds:
+        return str(value)
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            if type(parsed := json.loads(value)) in kinds:
+                return _convert(parsed, declared)
+    return InvalidValue(f"must have the type {' or '.join(names)}")
 
 
 def _resolve(schema: Any, root: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -213,11 +307,11 @@ def canonical(params: Mapping[str, Any]) -> str:
     return dump_json(encode_params(params).values)
 
 
-def _copy(value: Any) -> Any:
+def copy_containers(value: Any) -> Any:
     """Copies nested dictionaries and lists, and shares all other objects."""
     if isinstance(value, Mapping):
-        return {key: _copy(member) for key, member in value.items()}
-    return [_copy(member) for member in value] if type(value) is list else value
+        return {key: copy_containers(member) for key, member in value.items()}
+    return [copy_containers(member) for member in value] if type(value) is list else value
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
@@ -228,7 +322,7 @@ def _fields(value: Any) -> dict[str, Any] | None:
 def _same(first: Any, second: Any) -> bool:
     if first is _MISSING or second is _MISSING:
         return first is second
-    return _is_equal(encode_params({"": first}).values, encode_params({"": second}).values)
+    return is_equal_json(encode_params({"": first}).values, encode_params({"": second}).values)
 
 
 def _without_types(params: Mapping[str, Any]) -> dict[str, Any]:

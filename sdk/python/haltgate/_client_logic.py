@@ -42,6 +42,9 @@ Amounts are rounded up to nine decimal places. In an estimate, `float` and `int`
 Wait = str | float
 """A duration: a number of seconds, or a string in seconds or minutes, such as `"30s"` or `"5m"`."""
 
+TEMPORARY_REASONS = ("daemon_unavailable", "RATE_LIMITED")
+"""The reasons of `Unavailable` after which the same request may succeed later."""
+
 # The length of one long poll for an approval, in seconds. If the node fails during a poll, the
 # client may not notice until the poll times out.
 _APPROVAL_POLL_SECONDS = 20
@@ -116,8 +119,9 @@ class Cluster:
         # that was decided just before a halt can still start a tool for this long afterward.
         response_timeout = self.timeout / 4 + long_poll
         backoff = 0.005
-        # The hint is kept across attempts, because the last attempt may simply time out.
+        # A hint or a rate limit is kept across attempts, because the last one may simply time out.
         hint = ""
+        rate_limit: RetryableError | None = None
         is_extended = False
         while True:
             index = self._current
@@ -142,6 +146,9 @@ class Cluster:
                 raise
             except RetryableError as error:
                 failure = error
+                if error.code == "RATE_LIMITED":
+                    request.answer_count += 1
+                    rate_limit = error
             except OSError as error:
                 failure = RetryableError(str(error) or "the request timed out")
                 if isinstance(error, SSLCertVerificationError):
@@ -153,6 +160,8 @@ class Cluster:
                 self._current = (index + 1) % len(self.endpoints)
             backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
             if monotonic() + backoff >= deadline:
+                if rate_limit:
+                    raise unavailable("RATE_LIMITED", str(rate_limit)) from failure
                 if (route := self.routes[endpoint]) and route.proxy:
                     hint += f"; HTTPS_PROXY selected the proxy {route.proxy!r}, see also NO_PROXY"
                 detail = f"the request to {endpoint.url} failed: {failure}{hint}"
@@ -207,7 +216,7 @@ class Cluster:
                     return True
             except Unavailable as error:
                 # Approvals survive node restarts, so polling continues during an outage.
-                if error.reason != "daemon_unavailable":
+                if error.reason not in TEMPORARY_REASONS:
                     return True
                 yield 0.5
         return False
@@ -272,7 +281,7 @@ def parse_response(response: Response) -> Any:
     # Request Timeout (408) and Too Many Requests (429) are the only retryable client errors.
     if 400 <= response.status < 500 and response.status not in (408, 429):
         raise unavailable(code, detail)
-    raise RetryableError(detail, retry_after_ms / 1000)
+    raise RetryableError(detail, retry_after_ms / 1000, code)
 
 
 def parse_strict_json(data: bytes) -> Any:

@@ -73,7 +73,7 @@ def unusable_edit(problem: str) -> Denied:
 
 def _restore(old: Any, new: Any, hint: Any) -> Any:
     """Returns the Python value for the JSON value `new`, which replaces the Python value `old`."""
-    if _is_same(old, new):
+    if _encodes_to(old, new):
         return old
     if hint is Any:
         if type(old) in _JSON_TYPES and not (
@@ -83,7 +83,7 @@ def _restore(old: Any, new: Any, hint: Any) -> Any:
         return _restore_like(old, new, ())
     origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
     if origin is typing.Literal:
-        return next(choice for choice in arguments if _is_same(choice, new))
+        return next(choice for choice in arguments if _encodes_to(choice, new))
     if origin in (typing.Union, types.UnionType):
         # Prefer the member of the union to which the old value belongs.
         for member in sorted(arguments, key=lambda member: not _has_type(old, member)):
@@ -143,11 +143,11 @@ def _restore_items(old: list[Any], new: list[Any], hints: tuple[Any, ...]) -> li
         hint = hints[index if is_fixed_tuple else 0] if hints else Any
         # An item moves if the approver removes an earlier one. Such an item keeps its object.
         candidates = old[index : index + 1] + old
-        same = (candidate for candidate in candidates if _is_same(candidate, item))
+        same = (candidate for candidate in candidates if _encodes_to(candidate, item))
         template = next(same, candidates[0] if old else None)
         # Without a position to go by, the class of a changed item in a mixed list is unknown.
         is_mixed = len({type(other) for other in old if type(other) not in _JSON_TYPES}) > 1
-        if is_mixed and len(old) != len(new) and not _is_same(template, item):
+        if is_mixed and len(old) != len(new) and not _encodes_to(template, item):
             raise TypeError("the type of the item is ambiguous")
         items.append(_restore(template, item, hint))
     return items
@@ -186,7 +186,7 @@ def _construct(kind: Any, new: Any) -> Any:
     """Converts a JSON value to an instance of `kind`."""
     is_number = isinstance(new, (int, float)) and not isinstance(new, bool)
     if issubclass(kind, Enum):
-        return next(member for member in kind if _is_same(member, new))
+        return next(member for member in kind if _encodes_to(member, new))
     if kind is float and is_number:
         return _checked(float(new), new)
     if issubclass(kind, Decimal) and is_number:
@@ -207,21 +207,23 @@ def _construct(kind: Any, new: Any) -> Any:
 
 def _checked(value: Any, expected: Any) -> Any:
     """Returns `value` if its JSON form is `expected`, which is what the cluster evaluates."""
-    if not _is_same(value, expected):
+    if not _encodes_to(value, expected):
         raise ValueError("the conversion changed the value")
     return value
 
 
-def _is_same(value: Any, encoded: Any) -> bool:
-    return _is_equal(encode_value(value), encoded)
+def _encodes_to(value: Any, encoded: Any) -> bool:
+    return is_equal_json(encode_value(value), encoded)
 
 
-def _is_equal(left: Any, right: Any) -> bool:
-    """Compares JSON values. `1` equals `1.0`, as it does in a browser, but does not equal `true`."""
+def is_equal_json(left: Any, right: Any) -> bool:
+    """Compares JSON values. `1` equals `1.0`, as in a browser, but does not equal `true`."""
     if isinstance(left, dict) and isinstance(right, dict):
-        return left.keys() == right.keys() and all(_is_equal(left[key], right[key]) for key in left)
+        return left.keys() == right.keys() and all(
+            is_equal_json(left[key], right[key]) for key in left
+        )
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(_is_equal, left, right))
+        return len(left) == len(right) and all(map(is_equal_json, left, right))
     if all(isinstance(side, (int, float)) and not isinstance(side, bool) for side in (left, right)):
         return Decimal(dump_json(left)) == Decimal(dump_json(right))
     return dump_json(left) == dump_json(right)

@@ -18,9 +18,8 @@ from typing import Any, TypeVar
 
 from haltgate._client_logic import Money, Wait
 from haltgate._edits import apply_edit, unusable_edit
-from haltgate._params import encode_value, unrepresentable
+from haltgate._params import has_json_form, unrepresentable
 from haltgate._session import BaseSession, call_fields
-from haltgate.verdict import Denied
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -46,7 +45,7 @@ def guard_decorator(
         signature = _Signature(function, exclude)
 
         def prepare(args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Invocation:
-            invocation = _Invocation(signature, args, kwargs)
+            invocation = _Invocation(signature, args, kwargs, estimate)
             price = estimate(*args, **kwargs) if callable(estimate) else estimate
             fields = call_fields(name, None, False, None, None, None)
             invocation.call = session._call_type(
@@ -92,7 +91,7 @@ class _Signature:
             if kind.__qualname__ == owner:
                 return not isinstance(vars(kind).get(attribute), staticmethod)
         # A function can also be attached to a class after both were defined.
-        return name in ("self", "cls") and not _has_json_form(value)
+        return name in ("self", "cls") and not has_json_form(value)
 
     def convert_edit(self, params: dict[str, Any], edited: dict[str, Any]) -> dict[str, Any]:
         """Returns the parameters after an approver's edit, or raises `Denied`."""
@@ -128,8 +127,13 @@ class _Invocation:
     call: Any
 
     def __init__(
-        self, signature: _Signature, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        signature: _Signature,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        estimate: Money | Callable[..., Money] | None,
     ) -> None:
+        self._estimate = estimate
         self._signature, self._args, self._kwargs = signature, args, kwargs
         self._bound = signature.signature.bind(*args, **kwargs)
         given = set(self._bound.arguments)
@@ -145,7 +149,7 @@ class _Invocation:
                     raise unrepresentable(f"/{min(clashes)}", "is given by position and by keyword")
                 self.params |= {k: v for k, v in value.items() if k not in signature.excluded}
             # A default without a JSON form, such as a sentinel, is a constant of the function.
-            elif name in given or _has_json_form(value):
+            elif name in given or has_json_form(value):
                 self.params[name] = value
 
     def run(self) -> Any:
@@ -159,7 +163,22 @@ class _Invocation:
                 arguments[name] = {**kept, **edited}
             elif name in edited:
                 arguments[name] = edited.pop(name)
+        if callable(self._estimate):
+            self.call._update_estimate(functools.partial(self._estimate_edit, self._estimate))
         return self._signature.function(*self._bound.args, **self._bound.kwargs)
+
+    def _estimate_edit(self, estimate: Callable[..., Money]) -> Money:
+        """Calls `estimate` with the edited arguments, each passed as the caller passed it."""
+        positional = list(self._signature.parameters.values())[: len(self._args)]
+        has_varargs = any(each.kind is Parameter.VAR_POSITIONAL for each in positional)
+        args = self._bound.args if has_varargs else self._bound.args[: len(self._args)]
+        kwargs = {name: value for name, value in self._kwargs.items() if name not in self.params}
+        for name, value in self.call.params.items():
+            is_changed = value is not self.params.get(name)
+            is_positional = any(each.name == name for each in positional)
+            if name in self._kwargs or (is_changed and not is_positional):
+                kwargs[name] = value
+        return estimate(*args, **kwargs)
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
@@ -235,11 +254,3 @@ def _wrap_async_generator(prepare: _Prepare) -> Callable[..., Any]:
 def _is(test: Callable[[Any], bool], function: Any) -> bool:
     """Applies a test from `inspect` to a function, or to the `__call__` method of an object."""
     return test(function) or test(type(function).__call__)
-
-
-def _has_json_form(value: object) -> bool:
-    try:
-        encode_value(value)
-    except Denied:
-        return False
-    return True

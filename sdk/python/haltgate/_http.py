@@ -34,8 +34,10 @@ _MAX_BODY_BYTES = 2 << 20
 class RetryableError(Exception):
     """An attempt produced no valid response, but sending the same request again may succeed."""
 
-    def __init__(self, message: str, retry_after: float = 0.0) -> None:
+    def __init__(self, message: str, retry_after: float = 0.0, code: str = "") -> None:
         super().__init__(message)
+        self.code = code
+        """The API error code, if a node sent one."""
         self.retry_after = retry_after
         """The minimum delay before the next attempt, in seconds."""
 
@@ -55,6 +57,8 @@ class Request:
     """The number of valid responses. If it is below `send_count`, a response was lost."""
     is_abandoned: bool = False
     """Whether the caller has given up, so that a thread that is still connecting must not send."""
+    is_accepted: bool = False
+    """For a report, whether the cluster has accepted it."""
 
 
 class Response(NamedTuple):

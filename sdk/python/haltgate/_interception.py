@@ -10,26 +10,29 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from haltgate._arguments import Arguments, _copy
-from haltgate._params import encode_value
-from haltgate.verdict import Denied
+from haltgate._arguments import Arguments, copy_containers
 
 _ORIGINAL = "_haltgate_original"
 
 
 def intercept(cls: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Makes the method `name` of `cls` call `wrapper(original, self, ...)`, even if called twice.
+    """Makes the method `name` of `cls` call `wrapper(original, self, ...)`.
 
-    The method is replaced in the class that defines it. This function raises an exception if no
-    class does, so an incompatible version of a framework fails closed.
+    The method is replaced in the class that defines it, and an earlier wrapper is removed. This
+    function raises an exception if no class does, so an incompatible framework fails closed.
     """
-    getattr(cls, name)
-    owner = next(base for base in cls.__mro__ if name in vars(base))
+    owner = next((base for base in cls.__mro__ if name in vars(base)), None)
+    if owner is None:
+        raise AttributeError(
+            f"{cls.__name__} has no method {name}; "
+            "use a version of the framework that Haltgate has been tested with"
+        )
     current = vars(owner)[name]
     original = vars(current).get(_ORIGINAL, current)
 
@@ -54,29 +57,6 @@ def assigned(variable: ContextVar[Any], value: Any) -> Iterator[None]:
         variable.reset(token)
 
 
-def with_defaults(
-    function: Callable[..., Any], values: Mapping[str, Any], injected: Collection[object] = ()
-) -> dict[str, Any]:
-    """Returns `values` and the defaults of the other parameters of `function`, except `injected`."""
-    defaults = {}
-    for name, parameter in parameters(function).items():
-        if name not in values and name not in injected and parameter.default is not parameter.empty:
-            # A default without a JSON form is a sentinel or a resource, such as a connection. It is
-            # the same in every call, and the model cannot influence it.
-            with suppress(Denied):
-                encode_value(parameter.default)
-                defaults[name] = _copy(parameter.default)
-    return {**values, **defaults}
-
-
-def parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    try:
-        return inspect.signature(function).parameters
-    except ValueError:
-        # Some built-in functions have no signature.
-        return {}
-
-
 class _Validation(NamedTuple):
     raw: Mapping[str, Any]
     result: Mapping[str, Any]
@@ -89,7 +69,7 @@ _last_validation: ContextVar[_Validation | None] = ContextVar("haltgate_validati
 def record_validation(validate: Callable[..., Any], tool: Any, raw: Any) -> Any:
     """Wraps a framework's validation method, so that `validated_arguments` knows its input."""
     # A validator may modify its input.
-    snapshot = _copy(raw)
+    snapshot = copy_containers(raw)
     result = validate(tool, raw)
     if isinstance(snapshot, Mapping):
         _last_validation.set(_Validation(snapshot, dict(result), functools.partial(validate, tool)))
@@ -120,8 +100,13 @@ def _identities(values: Mapping[str, Any]) -> dict[str, int]:
     return {name: id(value) for name, value in values.items()}
 
 
-remaining_sends: ContextVar[list[None] | None] = ContextVar("haltgate_sends", default=None)
-"""While an MCP tool runs, a list with one item for each request that it may still send."""
+# While an MCP tool runs, this is a lock that its first request acquires and never releases.
+_send_permit: ContextVar[threading.Lock | None] = ContextVar("haltgate_send_permit", default=None)
+
+
+def limit_to_one_send(is_mcp_tool: bool) -> AbstractContextManager[None]:
+    """Returns a context in which an MCP tool can send only one request. See `send_once`."""
+    return assigned(_send_permit, threading.Lock() if is_mcp_tool else None)
 
 
 async def send_once(send: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -129,12 +114,10 @@ async def send_once(send: Callable[..., Any], /, *args: Any, **kwargs: Any) -> A
 
     Frameworks retry after a timeout or a lost connection, although the tool may have run.
     """
-    remaining = remaining_sends.get()
-    if remaining is not None:
-        if not remaining:
-            raise RuntimeError(
-                "The MCP server did not answer, so the tool may have run. Haltgate allowed only "
-                "one execution, so the call was not repeated."
-            )
-        remaining.pop()
+    permit = _send_permit.get()
+    if permit is not None and not permit.acquire(blocking=False):
+        raise RuntimeError(
+            "The MCP server did not answer, so the tool may have run. Haltgate allowed only one "
+            "execution, so the call was not repeated."
+        )
     return await send(*args, **kwargs)

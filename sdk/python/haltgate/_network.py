@@ -177,7 +177,7 @@ def _open_tunnel(tcp: socket.socket, proxy: Proxy, target: str, deadline: float)
         lines.append(f"Proxy-Authorization: Basic {encoded}")
     tcp.settimeout(time_until(deadline))
     tcp.sendall("\r\n".join([*lines, "", ""]).encode())
-    # A TLS server sends nothing until the client has, so these reads cannot consume any of its data.
+    # In TLS the client sends first, so these reads cannot consume any of the server's data.
     response = b""
     while b"\r\n\r\n" not in response:
         tcp.settimeout(time_until(deadline))

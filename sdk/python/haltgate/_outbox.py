@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
+from haltgate._client_logic import TEMPORARY_REASONS
 from haltgate._http import Request, StrPath, log
 from haltgate.verdict import Unavailable
 
@@ -53,6 +54,8 @@ class Report:
     queued_at: float
     retry_delay: float = _MIN_RETRY_DELAY
     is_withdrawn: bool = False
+    repeat_until: float = 0.0
+    """The time until which the report is sent again even if the cluster accepts it."""
 
     @property
     def session(self) -> str:
@@ -96,10 +99,15 @@ class Outbox:
         if self._journal:
             self._journal.record(_journal_key(request), request.body.decode())
 
-    def put(self, request: Request, delay: float = 0.0) -> Report:
-        """Queues a request for delivery after `delay` seconds, or when its session ends."""
+    def put(self, request: Request, delay: float = 0.0, repeat: bool = False) -> Report:
+        """Queues a request for delivery after `delay` seconds, or when its session ends.
+
+        With `repeat`, it is sent repeatedly until a call that is now in flight must have arrived.
+        """
         self.write_ahead(request)
         report = Report(request, time.monotonic())
+        if repeat:
+            report.repeat_until = report.queued_at + _IN_FLIGHT_TIMEOUT
         with self._condition:
             if len(self._queue) >= _MAX_REPORTS:
                 log.warning("dropping the report %s: too many reports are queued", request.path)
@@ -211,19 +219,20 @@ class Outbox:
 
     def _try_send(self, report: Report) -> bool:
         """Sends a report, and returns `False` if it must be sent again later."""
-        request, age = report.request, time.monotonic() - report.queued_at
+        request, now = report.request, time.monotonic()
+        age = now - report.queued_at
         if age > (_END_RETRY_TIMEOUT if report.is_end else _OUTCOME_RETRY_TIMEOUT):
             log.warning("dropping the report %s: the cluster was unreachable", request.path)
             return True
         try:
             self._send(request)
         except Unavailable as error:
-            if error.reason in ("daemon_unavailable", "client_failed"):
+            if error.reason in (*TEMPORARY_REASONS, "client_failed"):
                 return False
             self._answered_at = time.monotonic()
             return self._handle_rejection(report, error, age)
         self._answered_at = time.monotonic()
-        return True
+        return now >= report.repeat_until
 
     def _handle_rejection(self, report: Report, error: Unavailable, age: float) -> bool:
         """Returns `False` if a report that the cluster rejected is worth sending again."""
@@ -254,9 +263,9 @@ class Journal:
     """An append-only file of one process's unsent reports.
 
     Each line is a JSON array `[key, body]`, where `key` is the result of `_journal_key` and
-    identifies the report. The last line for a key wins, and a `null` body means that the report no longer
-    needs to be sent. The process locks its file for as long as it runs, so an unlocked file in the
-    directory belongs to a process that has exited.
+    identifies the report. The last line for a key wins, and a `null` body means that the report no
+    longer needs to be sent. The process locks its file for as long as it runs, so an unlocked file
+    in the directory belongs to a process that has exited.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -81,6 +81,14 @@ class ExactNumber(float):
         return parse_number, (self.digits,)
 
 
+@dataclasses.dataclass(frozen=True)
+class InvalidValue:
+    """A placeholder for an argument that cannot be evaluated. A call that has one is denied."""
+
+    problem: str
+    """What is wrong with the argument, such as `must have the type boolean`."""
+
+
 def encode_params(params: Mapping[str, Any]) -> EncodedParams:
     """Returns the JSON form of `params`, which shares no mutable object with them.
 
@@ -105,6 +113,15 @@ def encode_params(params: Mapping[str, Any]) -> EncodedParams:
 def encode_value(value: object) -> Any:
     """Returns the usual JSON form of one value, without the details that `__types__` would hold."""
     return encode_params({"value": value}).values["value"]
+
+
+def has_json_form(value: object) -> bool:
+    """Returns whether `value` can be encoded."""
+    try:
+        encode_value(value)
+    except Denied:
+        return False
+    return True
 
 
 def dump_json(value: Any, sort_keys: bool = True) -> str:
@@ -219,7 +236,7 @@ class _Encoder:
             return int.__int__(value)
         if isinstance(value, float):
             if not math.isfinite(value):
-                raise unrepresentable(path, "is not a finite number")
+                return self._encode_infinity(value, path)
             return value if isinstance(value, ExactNumber) else float.__float__(value)
         if isinstance(value, Mapping):
             return self.encode_mapping(value, path, depth)
@@ -245,6 +262,8 @@ class _Encoder:
         return members
 
     def _encode_object(self, value: Any, path: str, depth: int) -> Any:
+        if isinstance(value, InvalidValue):
+            raise unrepresentable(path, value.problem)
         if isinstance(value, Decimal):
             return self._encode_decimal(value, path)
         if isinstance(value, (bytes, bytearray, memoryview)):
@@ -274,7 +293,16 @@ class _Encoder:
             return self._encode_record(value, fields, path, depth)
         raise unrepresentable(path, f"has the type {type(value).__name__}, which has no JSON form")
 
+    def _encode_infinity(self, value: float, path: str) -> float:
+        if math.isnan(value):
+            raise unrepresentable(path, "is not a number")
+        # Infinity is a common default for a limit. A rule must see it as larger than any threshold.
+        self._add_detail(path, "infinity")
+        return math.copysign(sys.float_info.max, value)
+
     def _encode_decimal(self, value: Decimal, path: str) -> int | float:
+        if value.is_infinite():
+            return self._encode_infinity(float(value), path)
         if not value.is_finite() or not math.isfinite(float(value)):
             raise unrepresentable(path, "is not a finite number in the range of a float")
         if value == int(value):

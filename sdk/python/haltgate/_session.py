@@ -45,7 +45,7 @@ from haltgate._client_logic import (
     validate_id,
 )
 from haltgate._edits import apply_edit
-from haltgate._http import Request
+from haltgate._http import Request, log
 from haltgate._outbox import Report
 from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
@@ -84,6 +84,8 @@ class CallRequest:
     """Whether the application chose the ID, so that it can ask again with the same one."""
     may_be_allowed: bool = False
     """Whether the cluster may have allowed this attempt without the verdict arriving."""
+    is_resubmitting: bool = False
+    """Whether a request is unanswered that the cluster may treat as the retry of a waiting call."""
 
 
 class BaseSession(Generic[CallType]):
@@ -250,7 +252,7 @@ class BaseSession(Generic[CallType]):
         self._watcher.notify(listener)
 
     def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
-        """Queues an outcome report. One with labels is also kept for `_decide` to send."""
+        """Queues an outcome report. One with labels is also kept for `_deliver_labels`."""
         request = outcome_request(session_id, call_id, outcome)
         if outcome.get("labels"):
             self._label_reports[session_id, call_id] = request
@@ -344,15 +346,7 @@ class BaseSession(Generic[CallType]):
     def _request(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
-        # Deliver labels first, or this call could be evaluated without them. The outbox also sends
-        # these reports, but the cluster ignores duplicates.
-        for key, report in self._label_reports.copy().items():
-            try:
-                yield from self._transport._report_steps(report)
-            except Unavailable as error:
-                if error.reason != "SESSION_NOT_FOUND":
-                    raise
-            self._label_reports.pop(key, None)
+        yield from self._deliver_labels()
         # Remember the current watcher. If another thread reopens the session during the request,
         # the code below must stop this watcher and not the new one.
         watcher = self._watcher
@@ -365,6 +359,24 @@ class BaseSession(Generic[CallType]):
         yield from self._open()
         return (yield from self._decide(call, wait))
 
+    def _deliver_labels(self) -> Steps[None]:
+        """Sends the reports that have labels, so that no call is evaluated without them.
+
+        The outbox also sends these reports, but the cluster ignores duplicates.
+        """
+        for (session_id, call_id), report in self._label_reports.copy().items():
+            try:
+                if not report.is_accepted:
+                    yield from self._transport._report_steps(report)
+            except Unavailable as error:
+                if error.reason != "SESSION_NOT_FOUND":
+                    detail = (
+                        f"the session cannot continue without the labels of call {call_id}, "
+                        f"whose report failed: {str(error).removesuffix(f' ({error.reason})')}"
+                    )
+                    raise unavailable(error.reason, detail) from error
+            self._label_reports.pop((session_id, call_id), None)
+
     def _decide(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         call.session_id = self.id
         request = Request("POST", f"{session_path(self.id)}/calls", call.id, call.body)
@@ -376,7 +388,10 @@ class BaseSession(Generic[CallType]):
             raise
         finally:
             request.is_abandoned = True
-            call.may_be_allowed |= request.send_count > request.answer_count
+            is_unanswered = request.send_count > request.answer_count
+            call.may_be_allowed |= is_unanswered
+            is_known = request.answer_count > 0 or call.is_retryable or call.id in self._pending_ids
+            call.is_resubmitting = is_unanswered and is_known
         if verdict.verdict != "HITL":
             self._pending_ids.discard(call.id)
         elif len(self._pending_ids) < _MAX_REMEMBERED_IDS:
@@ -388,7 +403,9 @@ class BaseSession(Generic[CallType]):
         outcome = {"execution": "not_started", "attempt": call.attempt}
         request = outcome_request(call.session_id, call.id, outcome)
         if not (may_retry and call.is_retryable):
-            self._transport._outbox.put(request)
+            # For a call that is waiting, the cluster accepts this report and changes nothing. If it
+            # overtakes the request that resubmits the call, only a repeat can release the hold.
+            self._transport._outbox.put(request, repeat=call.is_resubmitting)
             return
         if len(self._lost_attempts) >= _MAX_REMEMBERED_IDS:
             # Forgetting is safe, because a retry with a new token never runs an allowed call.
@@ -419,7 +436,7 @@ class BaseCall:
         self._is_edited = False
         copied = _deep_copy(params) if copy_params else None
         # Whether other code can change the objects in `params` while this call waits.
-        self._is_shared = copied is None
+        self._has_shared_params = copied is None
         self.params = dict(params) if copied is None else copied
         """The authorized parameters, including an approver's edits. Run the tool with these."""
         self.verdict: Verdict | None = None
@@ -429,6 +446,8 @@ class BaseCall:
         self._estimate = None if estimate is None else format_dollars(estimate)
         self._wait = parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
+        # The cost to report if the tool reports none. See `_update_estimate`.
+        self._edited_estimate: str | None = None
         self._convert_edit: Callable[[dict[str, Any], dict[str, Any]], dict[str, Any]] = apply_edit
         # The JSON form that `params` must still have when the tool starts.
         self._expected = self._encoded.values
@@ -562,7 +581,7 @@ class BaseCall:
 
     def _check_unchanged(self) -> None:
         """Raises `Denied` if other code has changed an argument since it was evaluated."""
-        if not self._is_shared:
+        if not self._has_shared_params:
             return
         if dump_json(encode_params(self.params).values) != dump_json(self._expected):
             problem = "its arguments changed while it was being authorized"
@@ -572,6 +591,24 @@ class BaseCall:
                 model_message=f"This call did not run, because {problem}. You can retry it.",
             )
 
+    def _update_estimate(self, compute: Callable[[], Money | None]) -> None:
+        """Charges the estimate of the edited arguments in place of that of the original ones.
+
+        It is reported as the cost, because an approval does not cover a higher estimate.
+        """
+        try:
+            price = compute()
+            if price is not None and (amount := format_dollars(price)) != self._estimate:
+                self._edited_estimate = amount
+        except Exception:  # noqa: BLE001 (the application's function can raise anything)
+            log.exception("cannot estimate the edited call %s; using its first estimate", self.id)
+
+    def _report_fields(self, allowed: CallRequest) -> dict[str, Any]:
+        fields = {**self._outcome, "attempt": allowed.attempt}
+        if "execution" not in fields and fields.get("cost") is None:
+            fields["cost"] = self._edited_estimate
+        return fields
+
     def _write_ahead(self) -> None:
         """Stores a failure report in the journal, if there is one.
 
@@ -580,7 +617,7 @@ class BaseCall:
         """
         if (allowed := self._allowed) and self._session._transport._journal:
             crashed = {"ok": False, "error": "the process exited while the tool was running"}
-            outcome = {**self._outcome, **crashed, "attempt": allowed.attempt}
+            outcome = self._report_fields(allowed) | crashed
             self._session._transport._outbox.write_ahead(
                 outcome_request(allowed.session_id, self.id, outcome)
             )
@@ -608,8 +645,7 @@ class BaseCall:
             error = None
         if error is not None:
             self._outcome |= {"ok": False, "error": describe_error(error)}
-        outcome = {**self._outcome, "attempt": allowed.attempt}
-        self._session._report(allowed.session_id, self.id, outcome)
+        self._session._report(allowed.session_id, self.id, self._report_fields(allowed))
         self._span.end(error, self._outcome.get("ok", True))
 
 

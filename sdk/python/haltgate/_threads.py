@@ -1,8 +1,8 @@
 """Blocking work on threads of its own.
 
 The client never uses the default executor of an event loop. That executor has only a few threads,
-and frameworks run synchronous tools on it. A long wait of ours would stall those tools, and a slow
-tool would delay our requests.
+and frameworks run synchronous tools on it. A long wait for an approver would stall those tools, and
+a slow tool would delay the client's requests.
 """
 
 from __future__ import annotations

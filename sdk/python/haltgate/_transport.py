@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 # An exiting process sends its remaining reports for up to this many seconds in total.
 _EXIT_TIMEOUT = 30.0
-# It stops earlier if the cluster has not answered for this many seconds, which outlasts an election.
+# It stops earlier if the cluster is silent for this many seconds. A leader election takes less.
 _EXIT_IDLE_TIMEOUT = 4.0
 
 
@@ -88,6 +88,7 @@ class Transport:
     def _report_steps(self, request: Request) -> Steps[None]:
         """Sends a report, and logs the cluster's warnings about it."""
         warnings = yield from self._cluster.send(request, lambda body: body.get("warnings"))
+        request.is_accepted = True
         for warning in warnings or ():
             log.warning("the report %s was accepted with a warning: %s", request.path, warning)
 

@@ -16,7 +16,7 @@ from agent_framework.exceptions import ToolException, UserInputRequiredException
 
 from haltgate import _interception
 from haltgate._adapter import AnySession, Authorizer, Estimate, Origin, refusal
-from haltgate._arguments import Arguments, schema_validator, tool_name
+from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
 from haltgate._client_logic import Wait
 from haltgate._interception import assigned, intercept
 from haltgate.verdict import Denied
@@ -53,13 +53,10 @@ class HaltgateMiddleware(FunctionMiddleware):
             if _INVOCATION_KEY in context.metadata:
                 raise refusal(tool.name, "the agent has more than one HaltgateMiddleware")
             for method in "invoke", "_invoke_function":
-                if (
-                    getattr(getattr(tool, method), "__func__", None)
-                    is not vars(FunctionTool)[method]
-                ):
-                    raise refusal(
-                        tool.name, f"Haltgate cannot check a tool that overrides {method}"
-                    )
+                implementation = getattr(getattr(tool, method), "__func__", None)
+                if implementation is not vars(FunctionTool)[method]:
+                    cause = f"Haltgate cannot check a tool that overrides {method}"
+                    raise refusal(tool.name, cause)
             context.metadata[_INVOCATION_KEY] = invocation
             with assigned(_invocation, invocation):
                 await call_next()
@@ -118,7 +115,7 @@ async def _run_authorized(
 
     def complete(validated: Mapping[str, Any]) -> Any:
         if not server:
-            return _interception.with_defaults(function, validated)
+            return with_defaults(function, validated, injected)
         # The request contains the run's keyword arguments too, and only the declared parameters.
         schema = tool.parameters()
         (context,) = injected.values()
@@ -140,7 +137,7 @@ async def _run_authorized(
         try:
             with (
                 assigned(_invocation, invocation._replace(subagent=name)),
-                assigned(_interception.remaining_sends, [None] if server else None),
+                _interception.limit_to_one_send(server is not None),
             ):
                 result = await run(tool, {**execution.values, **injected})
         except UserInputRequiredException:
@@ -159,9 +156,7 @@ async def _run_authorized(
 
 def _mcp_target(function: Any) -> tuple[Any, str]:
     """Returns the MCP server and the tool on it that a generated function calls, if any."""
-    if getattr(function, "__module__", None) != MCPTool.__module__ or not inspect.isfunction(
-        function
-    ):
+    if not inspect.isfunction(function) or function.__module__ != MCPTool.__module__:
         return None, ""
     variables = inspect.getclosurevars(function).nonlocals
     name = variables.get("remote_tool_name")

@@ -156,12 +156,6 @@ class AsyncCall(BaseCall):
 
     _session: AsyncSession
 
-    async def _begin(self) -> Self:
-        return await self._begin_async()
-
-    async def _reconfirm(self) -> None:
-        await self._reconfirm_async()
-
     async def __aenter__(self) -> Self:
         await self._begin_async()
         self._enter_span()

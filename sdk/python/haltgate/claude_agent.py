@@ -239,6 +239,8 @@ class _Hooks:
             call = _calls.get().setdefault(key, _Call(Origin(context.agent_id)))
             result = await callback(tool, arguments, context)
             if not isinstance(result, PermissionResultAllow):
+                # A denial that interrupts the turn is not followed by a `PostToolBatch` event.
+                call.abandon()
                 return result
             # The callback can also have modified `arguments` in place.
             final = arguments if result.updated_input is None else result.updated_input

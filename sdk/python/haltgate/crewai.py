@@ -27,7 +27,7 @@ from crewai.utilities.string_utils import sanitize_tool_name
 
 from haltgate import _interception
 from haltgate._adapter import Authorizer, Estimate, Execution, Origin
-from haltgate._arguments import Arguments, schema_validator
+from haltgate._arguments import Arguments, function_parameters, schema_validator, with_defaults
 from haltgate._client_logic import Wait
 from haltgate._interception import assigned, intercept
 from haltgate.client import Session
@@ -171,7 +171,7 @@ def _implementation(entry_point: _EntryPoint) -> Callable[..., Any]:
     """Returns the function whose signature describes the arguments of an entry point."""
     function = entry_point.function
     if inspect.ismethod(function) and function.__name__ in ("run", "arun"):
-        kinds = {each.kind for each in _interception.parameters(function).values()}
+        kinds = {each.kind for each in function_parameters(function).values()}
         # An override that accepts any arguments passes them on to `_run`.
         if kinds <= {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}:
             function = object.__getattribute__(function.__self__, "_run")
@@ -224,7 +224,7 @@ class _ToolCall:
     def running(self, execution: Execution) -> Iterator[None]:
         with (
             assigned(_running, _Running(self._entry_point, execution)),
-            assigned(_interception.remaining_sends, [None] if self._is_mcp else None),
+            _interception.limit_to_one_send(self._is_mcp),
         ):
             yield
 
@@ -247,7 +247,7 @@ class _ToolCall:
         return {**positional, **self._kwargs}
 
     def _positional_names(self) -> list[str]:
-        parameters = _interception.parameters(self._implementation).values()
+        parameters = function_parameters(self._implementation).values()
         names = [each.name for each in parameters if each.kind < each.VAR_POSITIONAL]
         return [names[n] if n < len(names) else f"arg{n}" for n in range(len(self._args))]
 
@@ -258,7 +258,7 @@ class _ToolCall:
                 values = MCPClient._clean_tool_arguments(_MCP_CLIENT, dict(values))
             schema = self._entry_point.tool.args_schema.model_json_schema()
             values = schema_validator(schema)(dict(values))
-        return _interception.with_defaults(self._implementation, values)
+        return with_defaults(self._implementation, values)
 
 
 # `_clean_tool_arguments` uses its instance only to call itself.

@@ -20,9 +20,9 @@ from google.adk.tools.tool_context import ToolContext
 from google.adk.workflow._errors import NodeInterruptedError
 
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
-from haltgate._arguments import Arguments, schema_validator
+from haltgate._arguments import Arguments, schema_validator, with_defaults
 from haltgate._client_logic import Wait
-from haltgate._interception import assigned, intercept, with_defaults
+from haltgate._interception import assigned, intercept
 from haltgate.verdict import Denied
 
 _PLUGIN_NAME = "haltgate"

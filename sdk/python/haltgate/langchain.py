@@ -25,10 +25,10 @@ from pydantic import PrivateAttr
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
 from haltgate._arguments import (
     Arguments,
-    function_defaults,
     model_aliases,
     schema_validator,
     tool_name,
+    with_defaults,
 )
 from haltgate._client_logic import Wait
 from haltgate._langgraph import ToolStep
@@ -210,8 +210,7 @@ class _Invocation:
             self._aliases[name] = next(iter(raw), name)
             return {name: value, **values}
         supplied = {"callbacks", "run_manager", _get_runnable_config_param(self._function)}
-        defaults = function_defaults(self._function, self._injected_names | supplied)
-        return {**defaults, **values}
+        return with_defaults(self._function, values, self._injected_names | supplied)
 
     def bind(self, execution: Execution, settings: BaseTool) -> tuple[BaseTool, Any]:
         """Returns a copy of the tool that receives the authorized values, and the input for it.

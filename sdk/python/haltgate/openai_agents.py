@@ -33,7 +33,7 @@ from pydantic import ValidationError
 
 from haltgate import _adapter
 from haltgate._adapter import AnySession, Estimate, Origin
-from haltgate._arguments import Arguments, schema_validator, tool_name
+from haltgate._arguments import Arguments, opaque_defaults, schema_validator, tool_name
 from haltgate._client_logic import Wait
 from haltgate.verdict import Denied
 
@@ -218,7 +218,7 @@ class _GuardedInvoker:
                 return _error(context, execution.model_message)
             if self._schema:
                 # The SDK calls the function with prepared arguments without validating them again.
-                args, kwargs = self._schema.to_call_args(execution.arguments.validated)
+                args, kwargs = self._call_arguments(execution.arguments.validated)
                 prepared = PreparedFunctionArguments(self._prepare, input, args, kwargs)
                 context._function_tool_arguments = prepared
             else:
@@ -239,12 +239,25 @@ class _GuardedInvoker:
         if not self._schema:
             return Arguments(raw, schema_validator(self._tool.params_json_schema))
         try:
-            return Arguments(raw, lambda args: self._schema.params_pydantic_model(**args))
+            return Arguments(raw, self._to_model)
         except ValidationError:
             pass
         # Let the SDK raise its own error, which respects its settings for sensitive data.
         self._prepare(input, self._tool.name)
         raise ModelBehaviorError(f"Invalid JSON input for tool {self._tool.name}")
+
+    def _to_model(self, raw: dict[str, Any]) -> Any:
+        """Returns the validated arguments, without the defaults that cannot be evaluated."""
+        model = self._schema.params_pydantic_model(**raw)
+        for name in opaque_defaults(self._schema.signature.parameters, vars(model)):
+            del vars(model)[name]
+        return model
+
+    def _call_arguments(self, model: Any) -> Any:
+        """Returns the function's `args` and `kwargs`, with the defaults that `_to_model` omits."""
+        omitted = type(model).model_fields.keys() - vars(model).keys()
+        defaults = {name: self._schema.signature.parameters[name].default for name in omitted}
+        return self._schema.to_call_args(model.model_copy(update=defaults))
 
 
 def _error(context: ToolContext[Any], message: str) -> str:

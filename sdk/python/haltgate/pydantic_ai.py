@@ -18,7 +18,13 @@ from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 from pydantic_ai.toolsets.function import FunctionToolsetTool
 
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin
-from haltgate._arguments import Arguments, schema_validator, tool_name
+from haltgate._arguments import (
+    Arguments,
+    function_parameters,
+    opaque_defaults,
+    schema_validator,
+    tool_name,
+)
 from haltgate._client_logic import Wait
 from haltgate.verdict import ApprovalPending, Denied
 
@@ -74,7 +80,7 @@ class _GuardedToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        ctx = self.suspensions.without_our_approval(ctx)
+        ctx = self.suspensions.context_for_tool(ctx)
         agent = ctx.agent.name if ctx.agent else None
         function = getattr(_function_schema(tool), "function", None)
         owner = getattr(function, "__module__", ""), getattr(function, "__qualname__", "")
@@ -156,7 +162,7 @@ class _Suspensions:
         """Records that Haltgate suspends the call. The tool keeps an answer that it already has."""
         self._set(ctx, ctx.tool_call_approved)
 
-    def without_our_approval(self, ctx: RunContext[Any]) -> RunContext[Any]:
+    def context_for_tool(self, ctx: RunContext[Any]) -> RunContext[Any]:
         """Returns the context that the tool must see, and forgets the call's suspension."""
         response = _response(ctx)
         stored = ((response and response.metadata) or {}).get(_METADATA_KEY, {})
@@ -224,14 +230,19 @@ def _arguments(
     values: dict[str, Any], raw: dict[str, Any] | None, tool: ToolsetTool[Any], context: Any = None
 ) -> Arguments:
     """Describes arguments that Pydantic AI has validated, and that hooks may then have changed."""
-
-    def validate(args: dict[str, Any]) -> Any:
-        return tool.args_validator.validate_python(args, context=context)
-
     schema = _function_schema(tool)
     if not getattr(schema, "parameter_fields", None) and not getattr(schema, "single_arg_name", ""):
         # This is an MCP tool or a similar one, whose validator accepts any arguments.
         return Arguments(values, schema_validator(tool.tool_def.parameters_json_schema))
+
+    def without_opaque_defaults(args: dict[str, Any]) -> dict[str, Any]:
+        omitted = opaque_defaults(function_parameters(schema.function), args)
+        return {name: value for name, value in args.items() if name not in omitted}
+
+    def validate(args: dict[str, Any]) -> dict[str, Any]:
+        return without_opaque_defaults(tool.args_validator.validate_python(args, context=context))
+
+    values = without_opaque_defaults(values)
     raw = values if raw is None else raw
     if schema.single_arg_name and raw.keys() != {schema.single_arg_name}:
         # The model sends the fields of a function's only parameter without that parameter's name.

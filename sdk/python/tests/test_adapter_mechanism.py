@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from typing import Any
 
 import pytest
 
 from haltgate import Denied
-from haltgate._adapter import Authorizer
-from haltgate._arguments import Arguments, function_defaults, schema_validator, tool_name
-from haltgate.testing import Scripted
+from haltgate._adapter import Authorizer, Execution, Origin
+from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
+from haltgate.testing import Scripted, allow
 
 
 def test_different_tools_have_different_names() -> None:
@@ -49,6 +50,17 @@ ITEM = {"properties": {"count": {"default": 1}}}
             {"item": {"count": 1}},
         ),
         ({"$ref": "#"}, {"other": 2}, {"other": 2}),
+        ({"properties": {}}, {"dry_run": True}, {}),
+        ({"properties": {"any": {"properties": {}}}}, {"any": {"a": 1}}, {"any": {"a": 1}}),
+        ({"properties": {"force": {"type": "boolean"}}}, {"force": "true"}, {"force": True}),
+        ({"properties": {"id": {"type": "STRING"}}}, {"id": 5}, {"id": "5"}),
+        ({"properties": {"id": {"type": ["integer", "string"]}}}, {"id": "5"}, {"id": "5"}),
+        ({"properties": {"all": {"type": "array", "default": ""}}}, {}, {"all": ""}),
+        (
+            {"properties": {"all": {"type": "array", "items": ITEM}}},
+            {"all": "[{}]"},
+            {"all": [{"count": 1}]},
+        ),
     ],
 )
 def test_schema_validator_adds_defaults_and_removes_undeclared_properties(
@@ -57,10 +69,32 @@ def test_schema_validator_adds_defaults_and_removes_undeclared_properties(
     assert schema_validator(schema)(raw) == expected
 
 
-def test_function_defaults_omit_values_without_a_json_form() -> None:
+@pytest.mark.parametrize(
+    ("kind", "value"), [("boolean", "yes"), ("boolean", 1), ("integer", "5_0")]
+)
+def test_value_that_a_tool_might_convert_is_refused(kind: str, value: object) -> None:
+    validate = schema_validator({"properties": {"force": {"type": kind}}})
+    with Scripted() as haltgate:
+        authorizer = Authorizer(haltgate.session(), None, None)
+        denied = authorizer.begin("delete", Arguments({"force": value}, validate))
+    assert isinstance(denied, Denied) and not haltgate.asked
+    assert f"force must have the type {kind}" in denied.model_message
+
+
+def test_function_keeps_its_mutable_default() -> None:
+    seen: list[str] = []
+
+    def visit(url: str, seen: list[str] = seen) -> None: ...
+
+    assert Arguments({}, lambda raw: with_defaults(visit, raw)).values["seen"] is seen
+
+
+def test_defaults_without_a_json_form_are_omitted() -> None:
     def pay(account: str, amount: int = 5, connection: object = sys, config: int = 1) -> None: ...
 
-    assert function_defaults(pay, skip={"config"}) == {"amount": 5}
+    for values in {}, {"connection": sys}:
+        assert with_defaults(pay, values, injected={"config"}) == {"amount": 5}
+    assert with_defaults(pay, {"connection": pytest})["connection"] is pytest
 
 
 def test_edit_is_applied_to_the_raw_arguments_and_keeps_generated_values() -> None:
@@ -74,7 +108,7 @@ def test_edit_is_applied_to_the_raw_arguments_and_keeps_generated_values() -> No
     result = arguments.with_edit(edited)
     assert result.values == {"cents": 500, "account": "b", "id": 0}
     # Validation changed what the approver wrote, so the result needs its own verdict.
-    assert not result.has_json_form(edited)
+    assert not result.encodes_to(edited)
 
 
 def test_arguments_without_a_json_form_are_refused_without_a_request() -> None:
@@ -83,3 +117,23 @@ def test_arguments_without_a_json_form_are_refused_without_a_request() -> None:
         arguments = Arguments({"amount": "nan"}, lambda raw: {"amount": float(raw["amount"])})
         assert isinstance(authorizer.begin("pay", arguments), Denied)
         assert not haltgate.asked
+
+
+def test_canceled_resumption_keeps_the_approval_of_a_paused_call() -> None:
+    origin = Origin(resume_key="call_0")
+
+    async def main() -> None:
+        first = await authorizer.begin_async("pay", {}, origin)
+        assert isinstance(first, Execution)
+        first.paused()
+        first.finish()
+        task = asyncio.create_task(authorizer.begin_async("pay", {}, origin))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait({task})
+        resumed = await authorizer.begin_async("pay", {}, origin)
+        assert isinstance(resumed, Execution) and resumed._call is first._call
+
+    with Scripted({"pay": {**allow(), "reason": "hitl_transition:approve"}}) as haltgate:
+        authorizer = Authorizer(haltgate.session(), None, None)
+        asyncio.run(main())

@@ -24,7 +24,7 @@ from fake_node import (
     problem_response,
     verdict_response,
 )
-from test_session import SUCCESSOR, outcomes, until
+from test_session import PENDING, SUCCESSOR, outcomes, until
 
 from haltgate import AsyncHaltgate, Denied, Haltgate, Session, Unavailable
 from haltgate._client_logic import Attempt, Cluster
@@ -230,6 +230,55 @@ def test_not_started_report_is_repeated_until_its_call_arrives(
     )
     lose_verdict(node, session, None)
     until(lambda: len(reports(node)) == 2)
+
+
+def test_not_started_report_is_repeated_if_it_can_overtake_an_approved_call(node: FakeNode) -> None:
+    client = AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=60)
+
+    def approve_and_stall(request: ReceivedRequest) -> bytes | None:
+        if request.method == "GET":
+            return http_response(b'{"status": "approved"}')
+        return verdict_response(request, "HITL", **PENDING) if len(node.calls) == 1 else None
+
+    async def main() -> None:
+        task = asyncio.create_task(client.session().ask("pay", {}, wait=60))
+        await asyncio.to_thread(until, lambda: len(node.calls) == 3)
+        task.cancel()
+        await asyncio.wait({task})
+        await client.close(30)
+
+    node.handler = approve_and_stall
+    asyncio.run(main())
+    assert [report.body for report in reports(node)[:2]] == [NOT_STARTED] * 2
+
+
+def test_rate_limit_is_named_and_needs_no_report(
+    node: FakeNode, client: Haltgate, session: Session
+) -> None:
+    node.handler = lambda request: problem_response("RATE_LIMITED", 429, retry_after_ms=60_000)
+    with pytest.raises(Unavailable) as raised:
+        session.ask("pay", {})
+    client.close(30)
+    assert (raised.value.reason, reports(node)) == ("RATE_LIMITED", [])
+
+
+def test_rate_limited_report_is_sent_again(node: FakeNode, session: Session) -> None:
+    refusal = problem_response("RATE_LIMITED", 429, retry_after_ms=60_000)
+    node.other_handler = lambda request: refusal if len(reports(node)) == 1 else None
+    session.report("1", cost="5")
+    until(lambda: len(reports(node)) == 2)
+
+
+def test_accepted_labels_do_not_block_a_session_after_their_call_is_forgotten(
+    node: FakeNode, client: Haltgate, session: Session
+) -> None:
+    session.report("1", labels=["untrusted"])
+    client.close(30)
+    node.other_handler = lambda request: problem_response("FAILED_PRECONDITION")
+    assert session.ask("pay", {}).allowed
+    session.report("unknown", labels=["untrusted"])
+    with pytest.raises(Unavailable, match="without the labels of call unknown"):
+        session.ask("pay", {})
 
 
 def test_pause_keeps_the_cost_and_labels_and_is_not_a_failure(

@@ -245,3 +245,26 @@ def test_waiting_calls_leave_the_thread_pool_free(node: FakeNode, client: Haltga
 
     node.handler = handler
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("amount", [2, 20])
+@pytest.mark.parametrize("caller", ["position", "keyword", "default", "adapter"])
+def test_edited_call_is_charged_its_own_estimate(
+    node: FakeNode, session: Session, caller: str, amount: int
+) -> None:
+    @session.guard(estimate=lambda amount=9: str(amount))
+    def pay(amount: int = 9, note: str = "") -> None: ...
+
+    edit(node, {"amount": amount, "note": ""})
+    if caller == "adapter":
+        authorizer = Authorizer(session, lambda tool, values: str(values["amount"]), None)
+        with authorizer.call("pay", {"amount": 9, "note": ""}):
+            pass
+    elif caller == "position":
+        pay(9)
+    elif caller == "keyword":
+        pay(amount=9)
+    else:
+        pay()
+    until(lambda: outcomes(node))
+    assert [Decimal(outcome["cost"]) for outcome in outcomes(node).values()] == [amount]

@@ -36,7 +36,7 @@ def test_repeats_are_counted_for_each_subagent() -> None:
                 "tool_input": {"file_path": "/README.md"},
             }
             hook = subprocess.run(
-                [BINARY, "hook", "claude-code"],
+                [node.binary, "hook", "claude-code"],
                 input=json.dumps(event).encode(),
                 env=environment,
                 capture_output=True,

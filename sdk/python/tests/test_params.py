@@ -210,7 +210,7 @@ def circular() -> list[Any]:
     [
         object(),
         iter([1]),
-        float("inf"),
+        float("nan"),
         Decimal("NaN"),
         Decimal("1e999999"),
         numpy.float32("nan"),
@@ -302,3 +302,9 @@ def test_edit_that_does_not_fit_its_argument_is_refused(old: Any, hint: Any, new
     with pytest.raises(Denied) as denied:
         apply_edit({"x": old}, {"x": new}, {"x": hint})
     assert denied.value.reason == "invalid_edit"
+
+
+@pytest.mark.parametrize("value", [float("inf"), float("-inf"), Decimal("Infinity")])
+def test_infinity_is_beyond_every_threshold(value: float) -> None:
+    largest = sys.float_info.max if value > 0 else -sys.float_info.max
+    assert encode_params({"x": value}).values == {"x": largest, "__types__": {"/x": "infinity"}}

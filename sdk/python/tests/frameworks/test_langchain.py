@@ -1,6 +1,7 @@
 """Tests the ways in which LangChain and LangGraph can change, repeat or resume a call."""
 
 import asyncio
+import math
 import pickle
 from pathlib import Path
 from typing import Annotated, Any
@@ -443,3 +444,17 @@ def test_subagent_can_wait_for_approval(kind: str, session: Any, cluster: Any) -
     cluster.decide(pending.value["approval"], "approved")
     assert graph.invoke(Command(resume=True), THREAD)["messages"][2].text == "done"
     assert scenario.tools.runs == [("free", 1), ("gated", 5)]
+
+
+@pytest.mark.filterwarnings("ignore:Default value")
+def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) -> None:
+    connection, received = object(), []
+
+    def search(text: str, limit: float = math.inf, database: Any = connection) -> str:
+        """Searches."""
+        received.append((limit, database))
+        return "found"
+
+    run(session, [search], ("search", {"text": "a"}))
+    assert received == [(math.inf, connection)]
+    assert client.requests[0]["params"].keys() == {"text", "limit", "__types__"}

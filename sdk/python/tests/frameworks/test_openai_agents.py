@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 from typing import Any
 
 import pytest
@@ -130,3 +131,18 @@ def test_handoff_target_is_guarded_after_the_state_is_restored(session: Any) -> 
 def test_realtime_agent_is_refused(session: Any) -> None:
     with pytest.raises(TypeError, match="cannot guard a RealtimeAgent"):
         guard(RealtimeAgent("voice"), session)
+
+
+@pytest.mark.filterwarnings("ignore:Default value")
+def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) -> None:
+    connection, received = object(), []
+
+    def search(text: str, limit: float = math.inf, database: Any = connection) -> str:
+        """Searches."""
+        received.append((limit, database))
+        return "found"
+
+    tools = [function_tool(search, strict_mode=False)]
+    run(guard(agent("a", ("search", {"text": "a"}), tools=tools), session))
+    assert received == [(math.inf, connection)]
+    assert client.requests[0]["params"].keys() == {"text", "limit", "__types__"}

@@ -1,5 +1,6 @@
 """Tests the ways in which Pydantic AI can change, repeat or resume a call."""
 
+import math
 import threading
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -177,3 +178,17 @@ def test_tool_asks_even_if_the_history_loses_its_metadata(session: Any, cluster:
     cluster.decide(approval, "approved")
     paid, approval, _ = run_from_json(session, history.replace(b"haltgate_", b"lost_"), False)
     assert (paid, approval) == ([], None)
+
+
+@pytest.mark.filterwarnings("ignore:Default value")
+def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) -> None:
+    connection, received = object(), []
+
+    def search(text: str, limit: float = math.inf, database: Any = connection) -> str:
+        """Searches."""
+        received.append((limit, database))
+        return "found"
+
+    build(session, ("search", {"text": "a"}), tools=[search]).run_sync("go")
+    assert received == [(math.inf, connection)]
+    assert client.requests[0]["params"].keys() == {"text", "limit", "__types__"}

@@ -11,6 +11,8 @@ from claude_agent_sdk import (
     ClaudeAgentOptions,
     HookMatcher,
     PermissionResultAllow,
+    PermissionResultDeny,
+    ResultError,
     create_sdk_mcp_server,
     query,
     tool,
@@ -35,13 +37,21 @@ class Run(NamedTuple):
 
 
 def run(
-    denied: str = "", call: Any = TOUCH, files: dict[str, str] | None = None, **fields: Any
+    denied: str = "",
+    call: Any = TOUCH,
+    files: dict[str, str] | None = None,
+    is_interrupted: bool = False,
+    **fields: Any,
 ) -> Run:
     """Runs a guarded agent that makes `call`, in a configuration directory that has `files`."""
 
     async def main() -> None:
-        async for _ in query(prompt="go", options=guard(options, scenario.session)):
-            pass
+        try:
+            async for _ in query(prompt="go", options=guard(options, scenario.session)):
+                pass
+        except ResultError:
+            if not is_interrupted:
+                raise
 
     with tempfile.TemporaryDirectory() as home, Scripted({denied: deny()}) as haltgate:
         for name, text in (files or {}).items():
@@ -107,6 +117,14 @@ def check_call_that_claude_code_blocks_is_not_charged() -> None:
     for fields in {"hooks": hook("PreToolUse", permissionDecision="deny")}, {"allowed_tools": []}:
         expect(run(**fields), [], ["touch ran"], ["not_started"])
     expect(run(hooks=hook("PreToolUse", permissionDecision="defer")), [], ["touch ran"], ["paused"])
+
+
+def check_call_that_the_permission_callback_interrupts_is_not_charged() -> None:
+    async def interrupt(name: str, arguments: Any, context: Any) -> Any:
+        return PermissionResultDeny(message="Stop.", interrupt=True)
+
+    result = run(is_interrupted=True, allowed_tools=[], can_use_tool=interrupt)
+    expect(result, [], ["touch ran"], ["not_started"])
 
 
 def check_arguments_that_the_permission_callback_changes_are_authorized() -> None:
