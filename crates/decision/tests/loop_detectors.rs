@@ -627,7 +627,7 @@ fn cbor_encoding_is_stable() {
     assert_eq!(hex(bytes), "89f687050af503f41a2faf080000820402f6f6f580f6f4");
     let bytes = minicbor::to_vec(Breakers::default()).unwrap();
     assert_eq!(minicbor::decode::<Breakers>(&bytes).unwrap(), Breakers::default());
-    assert_eq!(hex(bytes), "88f6f6f6f6f6f5808702050814182418240c");
+    assert_eq!(hex(bytes), "89f6f6f6f6f6f58087020508141824f60cf4");
     assert_eq!(hex(minicbor::to_vec(parse_outcomes("~+~")).unwrap()), "820503");
 }
 

@@ -221,11 +221,12 @@ fn long_session_does_not_scan_for_old_calls() {
 
 /// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
 /// (those of the agent and the organization, the default and the cluster operator's), three
-/// accounts, four halts, the nonces, and the state that the agent's sessions share.
-const MAX_ROWS_READ: usize = 17;
+/// accounts, four halts, the nonces, the state that the agent's sessions share, and the
+/// organization's audit usage.
+const MAX_ROWS_READ: usize = 18;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
-/// accounts, and the nonces.
-const ROWS_WRITTEN: usize = 9;
+/// accounts, the nonces, and the organization's audit usage.
+const ROWS_WRITTEN: usize = 10;
 
 /// The number of sessions that send a call in each batch, and the number of measured batches.
 const SESSIONS: u64 = 16;

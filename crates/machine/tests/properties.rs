@@ -96,7 +96,9 @@ proptest! {
                     let Some(Row::Run(after)) = after else {
                         return Err(TestCaseError::fail(format!("{key:?} was deleted")));
                     };
-                    prop_assert_eq!((&after.halt, &after.pause, &after.trip), (&before.halt, &before.pause, &before.trip));
+                    prop_assert_eq!((&after.halt, &after.pause), (&before.halt, &before.pause));
+                    // Charging the open holds can trip a run that had not tripped.
+                    prop_assert!(before.trip.is_none() || after.trip == before.trip);
                     let open = before.session.as_ref().filter(|_| before.is_open);
                     let labels = open.and_then(|id| harness::session(&harness.rows, id)?.labels.as_ref());
                     prop_assert_eq!(after.labels.as_ref(), labels.or(before.labels.as_ref()));

@@ -5,6 +5,7 @@
 //! servers and clients use.
 
 use machine::Refusal;
+use machine::refusal::AccessError;
 use prost::Message as _;
 use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
@@ -241,6 +242,10 @@ impl From<Refusal> for RpcError {
             Refusal::NotInitialized => Code::DaemonUnavailable,
             Refusal::AlreadyInitialized | Refusal::Precondition(_) => Code::FailedPrecondition,
             Refusal::SessionNotFound => Code::SessionNotFound,
+            // The credential was revoked after the node had admitted the request.
+            Refusal::PermissionDenied(AccessError::CertificateRevoked | AccessError::CredentialInvalid) => {
+                Code::Unauthenticated
+            }
             Refusal::PermissionDenied(_) => Code::PermissionDenied,
             Refusal::Conflict(_) => Code::RequestConflict,
             Refusal::Invalid(_) => Code::InvalidRequest,
@@ -362,6 +367,11 @@ mod tests {
             (Refusal::NotInitialized, Code::DaemonUnavailable, ""),
             (Refusal::AlreadyInitialized, Code::FailedPrecondition, ""),
             (Refusal::SessionNotFound, Code::SessionNotFound, ""),
+            (
+                Refusal::PermissionDenied(AccessError::CertificateRevoked),
+                Code::Unauthenticated,
+                "",
+            ),
             (
                 Refusal::PermissionDenied(AccessError::Cluster),
                 Code::PermissionDenied,
