@@ -252,7 +252,17 @@ fn opens(entry: &Entry, approval: &Approval) -> bool {
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [
-        approval.findings.as_ref().map(ToString::to_string),
+        approval
+            .findings
+            .clone()
+            .map(|mut findings| {
+                let is_relevant = |signal: &decision::Signal| {
+                    wire::agent::labels::is_relevant(*signal, &approval.reason.code())
+                };
+                findings.signals = findings.signals.iter().filter(is_relevant).collect();
+                findings.to_string()
+            })
+            .filter(|text| !text.is_empty()),
         (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
         (!metering.exceeded_meter.is_empty())

@@ -106,7 +106,8 @@ impl From<Status> for CliError {
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
                 Self::unavailable(message).with_hint(match detail {
                     Some(_) => "try again, or run `haltgate status` to check the cluster",
-                    None => "check that the nodes are running, and that --endpoints and --ca are correct",
+                    None => "check that the nodes are running, that --endpoints and --ca are correct, and that your \
+                             certificate has not expired or been revoked",
                 })
             }
             Code::InvalidArgument => Self::usage(message),

@@ -90,11 +90,6 @@ impl ParamsReplicator {
         stored.is_ok()
     }
 
-    /// Returns whether this node has the original parameters of a pending call.
-    pub fn contains(&self, approval: &ApprovalId) -> bool {
-        self.store.get(approval, ParamsKind::Call).is_some()
-    }
-
     /// Returns the parameters, or `None` if no reachable node has them or they do not have the
     /// expected digest.
     pub async fn get(

@@ -121,6 +121,35 @@ async fn decide_and_count(
 /// These clients cannot retry a call with its original request ID. The request therefore sets
 /// `follow_approval`, which lets it use an approval for the same tool and arguments.
 async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> Result<Decision, RpcError> {
+    let (run, request) = prepare(client, tool_call).await?;
+    if !run.shared_session {
+        return calls::decide(client, wait, request).await;
+    }
+    let decision = calls::decide(client, wait, request.clone()).await?;
+    if decision.reason != Reason::SessionTerminated.code() {
+        return Ok(decision);
+    }
+    // Another request may have renewed the session since it was looked up.
+    let session_id = sessions::find_or_open(client, run).await?;
+    if session_id == request.session_id {
+        return Ok(decision);
+    }
+    calls::decide(
+        client,
+        wait,
+        proto::PreExecRequest {
+            session_id,
+            ..request
+        },
+    )
+    .await
+}
+
+/// Finds or opens the session of a call, and returns its run and the PreExec request.
+async fn prepare(
+    client: &CallerClient,
+    tool_call: ToolCall,
+) -> Result<(sessions::Run, proto::PreExecRequest), RpcError> {
     let shared_session = matches!(tool_call.session, SessionChoice::Shared(_));
     let session_key = match tool_call.session {
         SessionChoice::PerRun(name) => name,
@@ -144,27 +173,16 @@ async fn decide(client: &CallerClient, wait: Duration, tool_call: ToolCall) -> R
         subagent: tool_call.subagent,
         ..proto::PreExecRequest::default()
     };
-    if !shared_session {
-        return calls::decide(client, wait, request).await;
-    }
-    let decision = calls::decide(client, wait, request.clone()).await?;
-    if decision.reason != Reason::SessionTerminated.code() {
-        return Ok(decision);
-    }
-    // Another request may have renewed the session since it was looked up.
-    let session_id = sessions::find_or_open(client, run).await?;
-    if session_id == request.session_id {
-        return Ok(decision);
-    }
-    calls::decide(
-        client,
-        wait,
-        proto::PreExecRequest {
-            session_id,
-            ..request
-        },
-    )
-    .await
+    Ok((run, request))
+}
+
+/// Returns whether deciding a call now would use up an approval. It only makes a dry run.
+async fn would_use_approval(client: &CallerClient, tool_call: ToolCall) -> Result<bool, RpcError> {
+    let (_, mut request) = prepare(client, tool_call).await?;
+    request.dry_run = true;
+    let reason = client.call(request).await?.reason;
+    let matches = |approved: &Reason| reason.strip_prefix("dry_run:") == Some(&*approved.code());
+    Ok([Reason::Approved, Reason::ModifiedSuccessor].iter().any(matches))
 }
 
 /// Returns a message for the model if the session is halted or terminated.

@@ -44,10 +44,7 @@ impl ParamsKind {
     /// Returns the kind for a successor with these parameters, or `None` if they have no canonical
     /// digest.
     pub fn successor(params: &[u8]) -> Option<Self> {
-        let params = MarkedParams::from_bytes(params)?;
-        decision::params::inspect(&params.json)
-            .digest
-            .map(Self::Successor)
+        digest(params).map(Self::Successor)
     }
 
     fn suffix(self) -> String {
@@ -114,6 +111,9 @@ impl PendingParams {
     /// Stores parameters. They replace any earlier ones with the same approval and kind, unless
     /// they would exceed a size limit.
     ///
+    /// INVARIANT: an intact copy of a call's original parameters is never replaced. No digest covers
+    /// the list of secret values, so a repeated call could otherwise reveal or hide a value.
+    ///
     /// # Errors
     /// Fails if a size limit would be exceeded or if the file cannot be written.
     pub fn put(
@@ -133,6 +133,9 @@ impl PendingParams {
         if bytes.len() > PENDING_PARAMS_BYTES_MAX || (bytes.len() > replaced && exceeds_share) {
             return Err(StoreError::PendingParamsLimit(bytes.len()));
         }
+        if kind == ParamsKind::Call && inner.get(&key).as_deref().and_then(digest).is_some() {
+            return Ok(());
+        }
         inner.remove(&key);
         inner
             .write(&key, organization, bytes)
@@ -144,14 +147,7 @@ impl PendingParams {
     /// Returns the stored parameters, or `None` if this node does not have them. A crash may have
     /// truncated them, so the caller must verify their digest.
     pub fn get(&self, approval: &ApprovalId, kind: ParamsKind) -> Option<Vec<u8>> {
-        let inner = self.0.lock();
-        let key = (approval.clone(), kind);
-        inner.index.get(&key)?;
-        match &inner.backend {
-            #[cfg(feature = "testing")]
-            Backend::Memory(all) => all.get(&key).cloned(),
-            Backend::Directory(dir) => read(&file_path(dir, &key)).map(|(_, _, bytes)| bytes),
-        }
+        self.0.lock().get(&(approval.clone(), kind))
     }
 
     /// Returns the kinds of parameters that this node stores for an approval.
@@ -184,6 +180,15 @@ impl Inner {
             index: BTreeMap::new(),
             total: 0,
             by_organization: BTreeMap::new(),
+        }
+    }
+
+    fn get(&self, key: &(ApprovalId, ParamsKind)) -> Option<Vec<u8>> {
+        self.index.get(key)?;
+        match &self.backend {
+            #[cfg(feature = "testing")]
+            Backend::Memory(all) => all.get(key).cloned(),
+            Backend::Directory(dir) => read(&file_path(dir, key)).map(|(_, _, bytes)| bytes),
         }
     }
 
@@ -238,6 +243,12 @@ impl Inner {
             }
         }
     }
+}
+
+/// Returns the digest of stored parameters, or `None` if they have none, as after a truncation.
+fn digest(stored: &[u8]) -> Option<Digest> {
+    let params = MarkedParams::from_bytes(stored).filter(|params| !params.json.is_empty())?;
+    decision::params::inspect(&params.json).digest
 }
 
 /// Returns `<approval ID>.call` or `<approval ID>.<digest of the successor>` in `dir`.
@@ -330,6 +341,21 @@ mod tests {
         put(b"{}").unwrap();
         put(&vec![0; PENDING_PARAMS_BYTES_MAX + 1]).unwrap_err();
         assert_eq!(pending_params.get(&approval(1), ParamsKind::Call).unwrap(), b"{}");
+    }
+
+    #[test]
+    fn original_params_are_replaced_only_if_they_are_damaged() {
+        let (pending_params, acme) = (PendingParams::in_memory(), organization("acme"));
+        let put = |bytes: &[u8]| {
+            pending_params
+                .put(&acme, &approval(1), ParamsKind::Call, bytes)
+                .unwrap();
+            pending_params.get(&approval(1), ParamsKind::Call).unwrap()
+        };
+        let marked = b"[\"/a\"]\0{\"a\":1}";
+        put(b"[\"/a\"]\0{\"a");
+        assert_eq!(put(marked), marked);
+        assert_eq!(put(b"{\"a\":1}"), marked);
     }
 
     #[test]

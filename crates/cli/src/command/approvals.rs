@@ -6,7 +6,7 @@
 use client::request_id;
 use decision::{hex, unhex};
 use serde_json::{Value, json};
-use wire::admin::approval::{mask_secrets, restore_secrets};
+use wire::admin::approval::{marked_params, mask_secrets, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::{ApprovalStatus, Successor};
@@ -123,6 +123,15 @@ async fn submit_decision(
     if let Some(successor) = &mut successor {
         let original = fetch(&remote, args.approval.clone()).await?;
         let edited = restore_secrets(&original, &successor.params_json).map_err(CliError::failure)?;
+        // Compare the masked forms, because the keys inside a secret value are secret too.
+        let shown = marked_params(&original.params_json, &original.secret_params).masked();
+        let removed = removed_keys(&shown, &edited.json);
+        if !removed.is_empty() {
+            output::warning(&format!(
+                "this edit removes {} from the call, because --params replaces all parameters; the agent will refuse the edit if its tool requires them",
+                output::one_line(&removed.join(", "))
+            ));
+        }
         successor.params_json = edited.json;
     }
     let info_digest = match args.info_digest {
@@ -133,7 +142,7 @@ async fn submit_decision(
         // Without a digest, show the user which call the decision applies to.
         None => {
             let mut fetched = fetch(&remote, args.approval.clone()).await?;
-            hide_secrets(&mut fetched);
+            mask_secrets(&mut fetched);
             let params = String::from_utf8_lossy(&fetched.params_json);
             let call = format!("{} {params}", summary_line(&fetched));
             output::note(&format!("deciding on {}", output::one_line(&call)));
@@ -160,6 +169,26 @@ async fn submit_decision(
     let message = format!("approval request {id} is {status} (log index {log_index})");
     output.summary(value, message);
     Ok(())
+}
+
+/// Returns the keys of the JSON object `original` that `edited` lacks. A nested key has the form
+/// `outer.inner`.
+fn removed_keys(original: &[u8], edited: &[u8]) -> Vec<String> {
+    fn compare(original: &Value, edited: &Value) -> Vec<String> {
+        let (Value::Object(original), Value::Object(edited)) = (original, edited) else {
+            return Vec::new();
+        };
+        let mut removed = Vec::new();
+        for (key, old) in original {
+            match edited.get(key) {
+                Some(new) => removed.extend(compare(old, new).iter().map(|inner| format!("{key}.{inner}"))),
+                None => removed.push(key.clone()),
+            }
+        }
+        removed
+    }
+    let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
+    compare(&parse(original), &parse(edited))
 }
 
 /// Prints the open requests, and then each change. An event without a request marks the end of the
@@ -213,7 +242,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "estimated_tokens": (approval.estimated_tokens > 0).then_some(approval.estimated_tokens),
         "signals": approval.signals,
         "labels": approval.labels,
-        "findings": wire::agent::labels::describe_findings(&approval.signals, &approval.labels),
+        "findings": wire::admin::approval::describe_findings(approval),
         "opened_at_ns": approval.opened_at_ns,
         "expires_at_ns": approval.expires_at_ns,
         "info_digest": hex(&approval.info_digest),
@@ -249,8 +278,19 @@ fn status_name(status: ApprovalStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{admin, summary_line};
+    use super::{admin, removed_keys, summary_line};
     use crate::output::tests::{HOSTILE, assert_sanitized};
+
+    #[test]
+    fn edit_that_drops_keys_is_detected() {
+        let original = br#"{"amount":250,"order":"A-1","to":{"bank":"b","name":"n"}}"#;
+        assert_eq!(removed_keys(original, br#"{"amount":120}"#), ["order", "to"]);
+        assert_eq!(
+            removed_keys(original, br#"{"amount":1,"order":null,"to":{"name":"n"}}"#),
+            ["to.bank"]
+        );
+        assert!(removed_keys(original, original).is_empty());
+    }
 
     #[test]
     fn summary_line_escapes_hostile_names() {

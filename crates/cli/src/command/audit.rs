@@ -320,7 +320,20 @@ fn detail(entry: &Entry) -> String {
         number => format!("call {number}"),
     };
     let (tool, approval, session) = (&entry.tool_name, &entry.approval_id, &entry.session_id);
-    let mut parts = vec![call.as_str(), tool, approval, session, &entry.detail];
+    // The entry of a console sign-in records its expiry time in nanoseconds.
+    let sign_in = entry
+        .detail
+        .rsplit_once(" until ")
+        .filter(|_| entry.kind == audit::Kind::ConsoleSignedIn);
+    let readable = sign_in
+        .and_then(|(id, nanos)| Some(format!("{id} until {}", output::utc(nanos.parse::<i64>().ok()?))));
+    let mut parts = vec![
+        call.as_str(),
+        tool,
+        approval,
+        session,
+        readable.as_ref().unwrap_or(&entry.detail),
+    ];
     parts.retain(|part| !part.is_empty());
     parts.join(" ")
 }

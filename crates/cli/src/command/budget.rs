@@ -124,9 +124,14 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
 /// Deletes an account, or only prints the effect if `dry_run` is set.
 async fn delete(args: AccountArgs, dry_run: bool, output: Output) -> Result<(), CliError> {
     let (remote, scope) = (args.remote.connect()?, args.scope);
-    let preview = remote
-        .call(admin::BudgetsPreviewDeleteRequest { scope: scope.clone() })
-        .await;
+    let request = admin::BudgetsPreviewDeleteRequest { scope: scope.clone() };
+    let preview = match remote.pool.call(&request, remote.timeout).await {
+        Err(status) if status.code() == tonic::Code::NotFound => {
+            let message = format!("NOT_FOUND: {scope} has no budget account, so there is nothing to delete");
+            return Err(CliError::failure(message).with_hint("`haltgate budget show` lists the accounts"));
+        }
+        preview => preview,
+    };
     if dry_run {
         let preview = preview?;
         let mut value = preview.account.as_ref().map_or(Value::Null, account_json);

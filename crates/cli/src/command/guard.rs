@@ -41,13 +41,19 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                 effective: true,
                 guard_id: guard.unwrap_or_default(),
             };
-            let settings = remote.connect()?.call(request).await?.settings;
+            let mut settings = remote.connect()?.call(request).await?.settings;
+            // The settings that come from guards precede the built-in defaults.
+            settings.sort_by_key(|setting| setting.sources.is_empty());
             match output {
                 Output::Json => output::outln!("{}", Value::from_iter(settings.iter().map(setting_json))),
                 // The value is last, because a rule can be much wider than the other columns.
                 Output::Table => {
                     let row = |setting: &admin::EffectiveSetting| {
-                        let (key, value) = (&setting.key, &setting.value);
+                        let key = setting.key.as_str();
+                        let value = match (key, setting.value.as_str()) {
+                            ("budget_usd", "0.0") => "0.0 (sets no limit)",
+                            (_, value) => value,
+                        };
                         json!({ "key": key, "source": setting.source(), "value": value })
                     };
                     output::table(&Vec::from_iter(settings.iter().map(row)), "key source value");

@@ -28,7 +28,7 @@ const FIELDS: &str = "session status halted_by circuit labels open_approvals org
      repeat_counts window_counts";
 
 const COLUMNS: &str = "session organization agent status last_activity halted_by total_calls budget_spent_usd \
-     budget_remaining_usd open_approvals circuit guards";
+     budget_remaining_usd open_approvals circuit guards session_key";
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     /// Sends a pause, resume or terminate request. The three message types have the same fields.
@@ -89,14 +89,32 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             change_status!(SessionsPauseRequest, args, "has ended, and its run is paused");
             kill_switch::note_run_stop_limit();
         }
-        Session::Resume(args) => change_status!(
-            SessionsResumeRequest,
-            args,
-            "has ended, and its run is no longer paused"
-        ),
+        Session::Resume(args) => {
+            warn_if_halted(&args.remote.connect()?, &args.session).await;
+            change_status!(
+                SessionsResumeRequest,
+                args,
+                "has ended, and its run is no longer paused"
+            );
+        }
         Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, "is terminated"),
     }
     Ok(())
+}
+
+/// Warns that the kill switch applies to a session, because resuming it does not release a halt.
+async fn warn_if_halted(remote: &Remote, session: &str) {
+    if let Ok(Some(state)) = fetch(remote, session.to_owned()).await
+        && !state.halted_by.is_empty()
+    {
+        let scope = output::one_line(&state.halted_by);
+        output::warning(&format!(
+            "the kill switch is engaged for {scope}, and resuming does not release it"
+        ));
+        output::hint(&format!(
+            "release it with `haltgate kill release {scope} --justification TEXT`"
+        ));
+    }
 }
 
 /// Returns the session ID for a command's argument, which is either that ID or the scope of a run.

@@ -8,7 +8,6 @@ use axum::extract::Path;
 use axum::response::Response;
 use decision::{hex, unhex};
 use wire::admin::approval::{mask_secrets, restore_secrets};
-use wire::agent::labels::describe_findings;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::Successor;
@@ -139,7 +138,7 @@ async fn body(
     let tokens = (approval.estimated_tokens > 0).then_some(approval.estimated_tokens);
     // Signals are risks that were found in the call's arguments. Labels record what kind of data
     // the session has read, such as untrusted or private data.
-    let findings = describe_findings(&approval.signals, &approval.labels);
+    let findings = wire::admin::approval::describe_findings(approval);
     let properties = property_list()
         .row("Estimated cost", dollars(approval.estimate_nanos))
         .row("Model", &approval.model)

@@ -1,4 +1,5 @@
-//! Lists approval requests, oldest first.
+//! Lists approval requests. Those that wait for a decision come first, and older ones precede newer
+//! ones.
 
 use axum::response::Response;
 use decision::Reason;
@@ -40,7 +41,13 @@ async fn body(ctx: &PageContext, filter: &str, include_closed: bool) -> Result<H
     };
     let mut approvals = response.approvals;
     approvals.retain(matches_filter);
-    approvals.sort_by_key(|approval| (approval.opened_at_ns, approval.approval_id.clone()));
+    approvals.sort_by_key(|approval| {
+        (
+            !is_open(approval),
+            approval.opened_at_ns,
+            approval.approval_id.clone(),
+        )
+    });
     let waiting = approvals.iter().filter(|approval| is_open(approval)).count();
     let summary = match waiting {
         0 => "No calls are waiting for a decision.".to_owned(),

@@ -121,6 +121,7 @@ fn row(session: &SessionState) -> Html {
         styled_link("name", &target, &session.session_id),
         property_list()
             .row("Agent", agent)
+            .row("Session key", &session.session_key)
             .row("Status", status(session))
             .row("Calls", session.total_calls)
             .row("Last activity", time(session.last_activity_ns)),
@@ -218,14 +219,23 @@ async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>) -> Response {
 }
 
 fn body(ctx: &PageContext, session: &SessionState) -> Html {
-    // The run of an ended session can continue if the session had a key.
-    let is_over = session.status() == SessionStatus::Terminated && session.session_key.is_empty();
+    // The run of an ended session can continue if the session had a key, so an operator may still
+    // need to resume it, reset it or clear its labels.
+    let is_restricted = session.paused_by_operator || session.circuit_tripped || !session.labels.is_empty();
+    let is_over =
+        session.status() == SessionStatus::Terminated && (session.session_key.is_empty() || !is_restricted);
+    let halt = (!session.halted_by.is_empty()).then(|| {
+        let message = format!("The kill switch is engaged for {}. ", session.halted_by);
+        let release = link(&url("/console/stop"), "Release it on the kill switch page.");
+        paragraph("notice bad", html![message, release])
+    });
     let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
     let stop_url = url("/console/stop").query("scope", &scope);
     let audit_url = url("/console/audit").query("of", &session.session_id);
     html![
         paragraph("path", link(&url("/console/sessions"), "All sessions")),
         tag("h1").children(&session.session_id),
+        halt,
         property_list()
             .row("Agent", &scope)
             .row("Session key", &session.session_key)
@@ -247,8 +257,9 @@ fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
     let button = |action, class, label: &'static str| action_button(action).class(class).children(label);
     let buttons = tag("div").class("buttons").children(html![
         match session.status() == SessionStatus::Paused || session.paused_by_operator {
-            true => button("resume", "good", "Resume this session"),
-            false => button("pause", "", "Pause this session"),
+            true => Some(button("resume", "good", "Resume this session")),
+            false if session.status() == SessionStatus::Terminated => None,
+            false => Some(button("pause", "", "Pause this session")),
         },
         session
             .circuit_tripped

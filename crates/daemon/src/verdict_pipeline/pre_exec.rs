@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::{Node, Unavailable};
+use cluster::Unavailable;
 use decision::{SessionId, Verdict};
 use machine::command::PreExec;
 use machine::query;
@@ -62,7 +62,7 @@ pub async fn pre_exec(
         let reply = decide(state, ctx, &request).await?;
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;
-        store_pending_params(&state.node, ctx, &reply, &message).await;
+        store_pending_params(state, ctx, &request.call, &reply, &message).await?;
         reply
     };
     let response = proto::PreExecResponse {
@@ -227,28 +227,52 @@ pub fn halted_in_flight() -> RpcError {
 }
 
 /// Stores the parameters of a call that is waiting for approval outside the Raft log, so that
-/// approvers can see them. A retry of the call (`reply.replayed`) stores them again only if this
-/// node does not have them.
+/// approvers can see them.
+///
+/// The call that opened the approval request determines which values are secret. A call that repeats
+/// it stores its parameters only if no reachable node has them.
 async fn store_pending_params(
-    node: &Node,
+    state: &ServerState,
     ctx: &RequestContext,
+    call: &PreExec,
     reply: &VerdictReply,
     message: &proto::PreExecRequest,
-) {
-    if let (Verdict::Hitl, Some(approval)) = (reply.verdict, &reply.approval_id)
-        && let Some(organization) = ctx.identity.organization()
-        && !message.params_json.is_empty()
-        && !(reply.replayed && node.pending_params().contains(approval))
+) -> Result<(), RpcError> {
+    let (Verdict::Hitl, Some(id), Some(organization), Some(digest)) = (
+        reply.verdict,
+        &reply.approval_id,
+        ctx.identity.organization(),
+        call.digest,
+    ) else {
+        return Ok(());
+    };
+    if message.params_json.is_empty() {
+        return Ok(());
+    }
+    state.cluster.wait_applied(ctx, reply.position.log_index).await;
+    let approval = state.cluster.read_local(|view| view.approval(id))?;
+    // A call can also be told to wait for the approval request of a different call.
+    if approval
+        .as_ref()
+        .is_some_and(|approval| approval.digest != Some(digest))
     {
-        node.pending_params()
-            .put(
-                organization.clone(),
-                approval.clone(),
-                ParamsKind::Call,
-                &marked_params(&message.params_json, &message.secret_params),
-            )
+        return Ok(());
+    }
+    let is_first =
+        !reply.replayed && approval.is_some_and(|approval| approval.call_number == reply.call_number);
+    let stored = state.node.pending_params();
+    if is_first
+        || stored
+            .get(organization, id, ParamsKind::Call, digest)
+            .await
+            .is_none()
+    {
+        let params = marked_params(&message.params_json, &message.secret_params);
+        stored
+            .put(organization.clone(), id.clone(), ParamsKind::Call, &params)
             .await;
     }
+    Ok(())
 }
 
 /// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is

@@ -150,6 +150,32 @@ async fn litellm_forwards_one_of_many_concurrent_copies_of_an_approved_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn litellm_response_with_identical_calls_does_not_use_up_their_approval() {
+    let (node, root, key) = start_with_api_key().await;
+    put_guard(&root).await;
+    let send = async |tool: &str, arguments: &[&str]| {
+        let call = |text: &&str| json!({ "function": { "name": tool, "arguments": text } });
+        let body = json!({
+            "input_type": "response", "request_headers": { "x-litellm-trace-id": "t" },
+            "tool_calls": Vec::from_iter(arguments.iter().map(call)),
+        });
+        post(&node, &key.key, "", "/beta/litellm_basic_guardrail_api", &body)
+            .await
+            .1
+    };
+    let twice = [r#"{"to":1}"#, r#"{ "to": 1 }"#];
+    let pending = send("mail", &twice).await;
+    approve_the_open_request(&node).await;
+    for response in [pending, send("mail", &twice).await] {
+        let reason = response["blocked_reason"].as_str().unwrap();
+        assert!(reason.contains("only once in each response"), "{reason}");
+    }
+    assert_eq!(send("mail", &twice[..1]).await["action"], "NONE");
+    assert_eq!(send("read", &twice).await["action"], "NONE");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_is_not_allowed_again_after_its_session_has_ended() {
     let (node, _root, key) = start_with_api_key().await;
     let send = async |session_key: &str, amount: u32| {

@@ -76,6 +76,33 @@ async fn approval_is_bound_to_the_real_value_but_shows_a_mask() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_call_cannot_change_which_values_are_secret() {
+    let (node, key, approval) = start_with_pending_call("").await;
+    let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
+    for (id, secrets) in [("2", json!([])), ("3", json!(["/to", "/amount"]))] {
+        let body = json!({
+            "session_key": "run", "tool": "pay", "params": { "amount": 5, "to": SECRET },
+            "secret_params": secrets, "follow_approval": true,
+        });
+        let (_, response) = crate::at_most_once::post(&node, &key, id, CALLS, &body).await;
+        assert_eq!(response["approval"]["id"], approval.as_str(), "{response}");
+        let request = admin::ApprovalsGetRequest {
+            approval_id: approval.clone(),
+            show_secrets: false,
+        };
+        let shown = approver
+            .get(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .approval
+            .unwrap();
+        assert_eq!(String::from_utf8(shown.params_json).unwrap(), MASKED);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn edit_keeps_the_real_value_and_hides_it_from_the_model() {
     let (node, key, approval) = start_with_pending_call("").await;
     let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());

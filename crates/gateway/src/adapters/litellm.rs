@@ -4,7 +4,7 @@
 //! client. The proxy can only forward or block a complete response, so one call that is not allowed
 //! blocks all of them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use axum::Json;
@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
 
-use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message};
+use super::{
+    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message, would_use_approval,
+};
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
 use crate::problem_details::Problem;
@@ -24,6 +26,8 @@ const PREFIX: &str = "litellm";
 /// The headers that identify a run, in order of precedence. A fixed order keeps a run in one
 /// session when a client sends both.
 const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
+const REPEATED_MESSAGE: &str = "This response repeats a call that needs approval, and an approval covers only one call. \
+    Haltgate cannot deliver the response even after the approval. Make the call only once in each response.";
 
 /// A guardrail request from the proxy. Unknown fields are ignored.
 #[derive(Debug, Deserialize)]
@@ -94,14 +98,25 @@ async fn decide_all(
     calls: Vec<ToolCall>,
     allowed: &mut Vec<Decision>,
 ) -> Result<Option<String>, RpcError> {
+    // Identical calls share one approval request. The first would use up the approval and the second
+    // would block the response, on every retry. Such a response is therefore blocked beforehand.
+    let repeated = repeated_calls(&calls);
+    for (call, is_repeated) in calls.iter().zip(&repeated) {
+        if *is_repeated && would_use_approval(client, call.clone()).await? {
+            return Ok(Some(REPEATED_MESSAGE.to_owned()));
+        }
+    }
     let mut denial = None;
-    for call in calls {
+    for (call, is_repeated) in calls.into_iter().zip(repeated) {
         let response = decide_and_count(client, wait, call).await?;
         let Some(message) = denial_message(&response) else {
             allowed.push(response);
             continue;
         };
-        denial.get_or_insert(message);
+        denial.get_or_insert(match is_repeated && response.verdict == "HITL" {
+            true => format!("{message} {REPEATED_MESSAGE}"),
+            false => message,
+        });
         if response.verdict != "HITL" {
             break;
         }
@@ -115,6 +130,22 @@ async fn decide_all(
         (None, Some(call)) => halt_message(client, &call.session).await,
         (denial, _) => Ok(denial),
     }
+}
+
+/// Returns, for each call, whether it is the first of several with the same tool and arguments.
+fn repeated_calls(calls: &[ToolCall]) -> Vec<bool> {
+    let mut first_indexes = BTreeMap::new();
+    let mut repeated = BTreeSet::new();
+    for (index, call) in calls.iter().enumerate() {
+        // Arguments without a digest never match an approval.
+        if let Some(digest) = decision::params::inspect(&call.params).digest {
+            let first = *first_indexes.entry((&call.tool, digest)).or_insert(index);
+            if first != index {
+                repeated.insert(first);
+            }
+        }
+    }
+    (0..calls.len()).map(|index| repeated.contains(&index)).collect()
 }
 
 /// Extracts the tool calls from a model response. Model requests are skipped, because their tool

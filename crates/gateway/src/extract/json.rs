@@ -41,7 +41,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 }
 
 /// Extracts the members of a JSON object without interpreting their values, so that one invalid
-/// value does not fail the request. Invalid UTF-8 is replaced.
+/// value does not fail the request. Invalid UTF-8 is replaced, and a bare `NaN` or `Infinity` is
+/// read as a string.
 #[derive(Debug)]
 pub struct LenientBody(pub BTreeMap<String, Box<RawValue>>);
 
@@ -50,8 +51,30 @@ impl<S: Send + Sync> FromRequest<S> for LenientBody {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
         let bytes = read_body(request, state).await?;
-        let parsed = serde_json::from_str(&String::from_utf8_lossy(&bytes)).map(Self);
+        let text = quote_non_finite_numbers(&String::from_utf8_lossy(&bytes));
+        let parsed = serde_json::from_str(&text).map(Self);
         parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
+    }
+}
+
+/// Encloses each bare `NaN`, `Infinity` and `-Infinity` in quotation marks. They are not valid JSON,
+/// but Python's `json.dumps` writes them by default.
+fn quote_non_finite_numbers(text: &str) -> String {
+    let mut result = String::with_capacity(text.len());
+    let (mut in_string, mut is_escaped) = (false, false);
+    let mut chars = text.chars();
+    loop {
+        let split = |word| Some((word, chars.as_str().strip_prefix(word)?));
+        if !in_string && let Some((word, rest)) = ["NaN", "Infinity", "-Infinity"].into_iter().find_map(split)
+        {
+            result.extend(["\"", word, "\""]);
+            chars = rest.chars();
+            continue;
+        }
+        let Some(next) = chars.next() else { return result };
+        in_string ^= next == '"' && !is_escaped;
+        is_escaped = next == '\\' && !is_escaped;
+        result.push(next);
     }
 }
 

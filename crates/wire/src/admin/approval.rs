@@ -141,6 +141,15 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
     }
 }
 
+/// Describes the labels and the relevant signals of an approval request in sentences.
+pub fn describe_findings(message: &admin::Approval) -> String {
+    let mut signals = message.signals.clone();
+    signals.retain(|name| {
+        decision::Signal::from_name(name).is_none_or(|signal| labels::is_relevant(signal, &message.reason))
+    });
+    labels::describe_findings(&signals, &message.labels)
+}
+
 /// Masks the secret values in the parameters of an approval request and of its successor.
 pub fn mask_secrets(message: &mut admin::Approval) {
     message.params_json = marked_params(&message.params_json, &message.secret_params).masked();

@@ -48,6 +48,14 @@ pub fn parse_findings(
     })
 }
 
+/// Returns whether a signal helps a person to understand a verdict with this reason.
+///
+/// Without a tool catalog, every call has the signal `tool.unlisted`. It is therefore described only
+/// if the deciding rule is named after it, as in the presets.
+pub fn is_relevant(signal: Signal, reason: &str) -> bool {
+    signal != Signal::ToolUnlisted || reason.contains("unlisted")
+}
+
 /// Describes signals and labels in sentences. If they cannot be parsed, for example because a newer
 /// server sent an unknown signal, it returns the signal names instead.
 pub fn describe_findings(signals: &[String], labels: &HashMap<String, u32>) -> String {

@@ -61,8 +61,9 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let facts = Value::from_iter(facts.into_iter().filter(|(name, _)| name != "rules"));
     let metadata = DecisionInputs::from_entry(&entry).unwrap_or_default().metadata;
     let rules = matched_rules(&entry, &metadata, &guards);
+    let is_relevant = |signal: &decision::Signal| wire::agent::labels::is_relevant(*signal, &entry.reason);
     let findings = Findings {
-        signals: metadata.signals,
+        signals: metadata.signals.iter().filter(is_relevant).collect(),
         labels: metadata.labels,
         ..Findings::default()
     };
