@@ -388,6 +388,7 @@ fn pending_approval(organization: &str) -> Row {
         decided: None,
         successor: None,
         findings: None,
+        calls_before: 0,
         metering: Box::default(),
     }))
 }

@@ -385,6 +385,7 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         decided: None,
         successor,
         findings: None,
+        calls_before: 0,
         metering: Box::default(),
     };
     // Skip the case unless the stored approval converts back to an equivalent transition.

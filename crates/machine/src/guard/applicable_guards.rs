@@ -11,8 +11,8 @@
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
-use crate::guard::inheritance::{combine, guard_limiting_subagents, lowest_budget};
-use crate::row::guard::{Setting, SettingSet};
+use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeats, lowest_budget};
+use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::price::Tokens;
 use crate::row::session::SharedBy;
 use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
@@ -31,6 +31,8 @@ pub struct GuardPath {
     observed: Option<SharedGuard>,
     digest: Digest,
     is_shared: bool,
+    /// Whether a guard above the one that permits a shared session latches the agent on a trip.
+    is_latch_retained: bool,
 }
 
 impl GuardPath {
@@ -53,6 +55,8 @@ impl GuardPath {
                 .observed
                 .map(|guard| guard.for_shared_session(retained).into()),
             is_shared,
+            is_latch_retained: retained.contains(&Setting::latch_scope)
+                && path.effective.latch_scope == LatchScope::Agent,
             ..path
         })
     }
@@ -131,6 +135,7 @@ impl GuardPath {
             observed: is_observed.then(|| combine(highest_first(&guards)).into()),
             digest: combined_digest(&guards),
             is_shared: false,
+            is_latch_retained: false,
             guards,
         })
     }
@@ -138,6 +143,31 @@ impl GuardPath {
     /// Returns whether the path belongs to a session that many runs share.
     pub fn is_shared(&self) -> bool {
         self.is_shared
+    }
+
+    /// Returns whether this is a shared session in which only policy rules trip the circuit
+    /// breaker.
+    pub(crate) fn trips_only_on_rules(&self) -> bool {
+        self.is_shared && !self.is_latch_retained
+    }
+
+    /// Returns whether an enforced guard sets a repeat limit.
+    pub(crate) fn has_explicit_repeat_limit(&self) -> bool {
+        self.enforced().any(|(_, guard)| limits_repeats(guard))
+    }
+
+    /// Returns whether the effective value of `setting` may reduce what is charged to `accounts`.
+    /// An account other than the session's can have a limit that the author of a tenant's guard
+    /// does not control, so only the ceiling and the default guard can permit that.
+    pub(crate) fn may_reduce_charges<'a>(
+        &self,
+        setting: &Setting,
+        mut accounts: impl Iterator<Item = &'a AccountId>,
+    ) -> bool {
+        accounts.all(|id| matches!(id, AccountId::Session(_)))
+            || self.enforced().any(|(scope, guard)| {
+                scope.organization().is_none() && guard.explicit_settings().contains(setting)
+            })
     }
 
     /// Returns the combination of the guards that are enforced. Only its merged settings are

@@ -179,6 +179,10 @@ fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     {
         protected.insert(&Setting::trip_policy);
     }
+    // Most denials do not trip the circuit breaker of a shared session.
+    if protected.union(limits).contains(&Setting::trip_policy) {
+        protected.insert(&Setting::shared_session);
+    }
     protected
 }
 
@@ -218,7 +222,7 @@ fn approvable_rules(guard: &Guard) -> RuleSet {
     }
 }
 
-fn limits_repeats(guard: &SharedGuard) -> bool {
+pub(super) fn limits_repeats(guard: &SharedGuard) -> bool {
     guard.explicit_settings().contains(&Setting::max_repeat_calls) && guard.max_repeat_calls.is_some()
         || guard
             .tool_limits

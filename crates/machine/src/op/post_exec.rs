@@ -28,10 +28,10 @@ use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
-use crate::row::guard::not_negative_or_unset;
+use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
 use crate::row::reply::{Reply, ReportWarning, Settled};
 use crate::row::{
-    Call, Fault, Guard, Hold, IdempotencyRecord, PARTIALS_MAX, Phase, Record, Requester, Session, price,
+    Call, Fault, Hold, IdempotencyRecord, PARTIALS_MAX, Phase, Record, Requester, Session, price,
 };
 use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
@@ -164,7 +164,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
 /// received the ALLOW. The tool may be running elsewhere. A completed report is always applied,
 /// because its cost and labels must not be lost.
 fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
-    report.execution != Execution::Completed && report.attempt.is_some() && report.attempt != call.attempt
+    report.execution != Execution::Completed && report.attempt != call.attempt
 }
 
 /// Applies a report to its call. This charges the accounts and meters, updates the session, which
@@ -180,9 +180,9 @@ fn settle_call(
     let available_before = own_available(ctx, path, &session)?;
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
-    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path.effective(), &mut hold, &charge)?;
+    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path, &mut hold, &charge)?;
     let remaining = own_available(ctx, path, &session)?;
-    update_session(ctx, report, &mut session, &call, amount);
+    update_session(ctx, report, path, &mut session, &call, amount);
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
@@ -247,13 +247,13 @@ fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) ->
 fn charge_accounts_and_meters<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
-    guard: &Guard,
+    path: &GuardPath,
     hold: &mut Hold,
     charge: &Charge,
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
     // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
     // `uncharged`.
-    let amount = charge.amount.min(max_charge(guard, hold));
+    let amount = charge.amount.min(max_charge(path, hold));
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let (account_settlement, meter_settlement) = match report.partial {
         // The meters keep what they were charged at expiry until the final report replaces it.
@@ -325,6 +325,7 @@ fn save_call_and_hold(
 fn update_session(
     ctx: &ApplyContext<'_>,
     report: &PostExec,
+    path: &GuardPath,
     session: &mut Session,
     call: &Record<Call>,
     amount: NanoUsd,
@@ -336,7 +337,7 @@ fn update_session(
         // A partial report does not tell whether the call succeeded.
         _ if report.partial => {}
         Execution::Completed => record_outcome(session, report),
-        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, call),
+        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
     }
 }
 
@@ -445,10 +446,14 @@ fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's
 /// `max_overdraft`, minus earlier charges.
-fn max_charge(guard: &Guard, hold: &Hold) -> NanoUsd {
+fn max_charge(path: &GuardPath, hold: &Hold) -> NanoUsd {
+    let mut max_overdraft = path.effective().max_overdraft;
+    if !path.may_reduce_charges(&Setting::max_overdraft, hold.accounts.iter()) {
+        max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
+    }
     let remaining = hold
         .amount
-        .saturating_add(guard.max_overdraft)
+        .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
     remaining.max(NanoUsd::ZERO)
 }

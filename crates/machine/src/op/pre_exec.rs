@@ -522,7 +522,9 @@ impl UnappliedDecision<'_> {
             // In a shared session, a trip stops many runs for the mistake of one, so only a rule
             // that explicitly asks for a trip causes one. A shared session has the policy
             // `EveryDenial` only if a guard above the one that permits sharing sets `trip_policy`.
-            TripPolicy::Behavior if self.path.is_shared() => decision.rule == Rule::P3 && rule_trips(),
+            TripPolicy::Behavior if self.path.trips_only_on_rules() => {
+                decision.rule == Rule::P3 && rule_trips()
+            }
             TripPolicy::Behavior if decision.rule == Rule::P3 => rule_trips(),
             // The first few denials by loop detection (Q6) are only warnings, which give the model
             // a chance to change its behavior.

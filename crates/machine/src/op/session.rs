@@ -16,7 +16,7 @@ use crate::command::{ClearLabels, ControlSession, EndSession, RecordHeartbeats, 
 use crate::event::Event;
 use crate::refusal::{AccessError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Record, Requester, RunPause, ScopeState, Session, SessionStatus};
+use crate::row::{Fault, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer};
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
@@ -85,7 +85,9 @@ fn is_paused_by_cluster_operator(target: &Target) -> bool {
 fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target: Target) -> ApplyResult {
     let kind = match action.action {
         SessionAction::Terminate => {
-            let mut session = target.open.ok_or(PreconditionError::SessionEnded)?;
+            let Some(mut session) = target.open else {
+                return block_key(ctx, action, &target);
+            };
             session.blocks_key = session.key.is_some();
             let (by, reason) = (&action.by.name, &action.justification);
             let sequence = terminate(ctx, session, by, reason, WORK_PER_COMMAND_MAX)?.sequence;
@@ -117,6 +119,30 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
     let reply = Reply::Session(target.status(), ctx.position(sequence));
     target.save(ctx)?;
     Ok(reply)
+}
+
+/// Terminates a run that has no open session. The session key is blocked as if the user had ended
+/// the run's latest session, so that an agent cannot evade the command by ending it first.
+fn block_key(ctx: &mut ApplyContext<'_>, action: &ControlSession, target: &Target) -> ApplyResult {
+    let latest = target.run.as_ref().and_then(|run| run.session.as_ref());
+    let latest = latest.map(|id| ctx.find::<Session>(id)).transpose()?.flatten();
+    let mut session = latest
+        .filter(|session| !session.blocks_key && !session.is_past_retention(ctx.now()))
+        .ok_or(PreconditionError::SessionEnded)?;
+    let ended_at = session.ended_at.ok_or(PreconditionError::SessionEnded)?;
+    let removal = Timer::SessionRemoval(session.id.clone());
+    ctx.cancel(ended_at.plus(session.retention()), removal.clone());
+    session.blocks_key = true;
+    ctx.schedule(ended_at.plus(session.retention()), removal);
+    ctx.save(session);
+    let entry = ctx.admin_entry(
+        Kind::SessionEnded,
+        &action.by,
+        &action.request,
+        &action.justification,
+    );
+    let sequence = ctx.record(with_target(entry, &action.session, target));
+    Ok(Reply::Session(SessionStatus::Terminated, ctx.position(sequence)))
 }
 
 /// Adds the session to an audit entry. It is the session that the user named, because the user's

@@ -59,6 +59,8 @@ decision::stored! {
         18 findings: Option<Findings>,
         /// What the call would add to meters.
         19 metering: Box<Metering>,
+        /// The number of calls that the session had been allowed when the approval was requested.
+        20 calls_before: u64,
     }
 
     /// What a pending call would add to meters.

@@ -45,6 +45,8 @@ pub const WINDOW_TOOLS_MAX: usize = 256;
 /// The number of consecutive paused or unstarted calls that do not count as repeats. Further ones
 /// do count, so that an agent cannot hide a loop by reporting every call as paused.
 pub const INCOMPLETE_CALLS_MAX: u32 = 100;
+/// The value that replaces [`INCOMPLETE_CALLS_MAX`] if a guard sets a repeat limit.
+pub const INCOMPLETE_CALLS_WITH_LIMIT_MAX: u32 = 3;
 /// The number of earlier sessions of a run in which a call's request ID is looked up. Each of them
 /// costs one read per call.
 pub const PREDECESSORS_MAX: usize = 4;

@@ -29,6 +29,7 @@ use crate::command::{PreExec, Principal, Request};
 use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
+use crate::row::guard::Setting;
 use crate::row::meter::CALL_TOKENS_MAX;
 use crate::row::reply::Reply;
 use crate::row::{
@@ -298,7 +299,9 @@ impl Accounts {
         let guard = path.effective();
         // `unsettled` determines whether an expired hold is charged or released. If calls must cost
         // at least their hold, an agent must not avoid that by letting holds expire.
-        let unsettled = match guard.settle_at_least_hold {
+        let ids = self.accounts.iter().map(|account| &account.id);
+        let must_charge = guard.settle_at_least_hold || !path.may_reduce_charges(&Setting::unsettled, ids);
+        let unsettled = match must_charge {
             true => Unsettled::Charge,
             false => guard.unsettled,
         };
@@ -473,8 +476,9 @@ pub(crate) enum Settle {
 /// `estimated` is added to the part of their spend that is only an estimate.
 ///
 /// A settlement never fails, because the report would be lost. Instead, a charge is limited to what
-/// every account can store, and a refund to what every account has spent. The second limit matters
-/// if a late report refunds the charge made at expiry after an adjustment has already removed it.
+/// every account can store, and a refund to the estimated spend of every account. The second limit
+/// matters if a late report refunds the charge made at expiry after an adjustment has removed that
+/// charge, or after the account has been deleted and created again.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
@@ -491,7 +495,8 @@ pub(crate) fn settle(
         let source = account.source().map(|source| ctx.require::<Account>(source));
         let source_room = source.transpose()?.map_or(NanoUsd::MAX, |source| room(&source));
         let max = room(account).min(source_room).saturating_add(released);
-        charge = charge.min(max).max(NanoUsd::ZERO.saturating_sub(account.spent));
+        let refundable = account.estimated.unwrap_or_default().min(account.spent);
+        charge = charge.min(max).max(NanoUsd::ZERO.saturating_sub(refundable));
     }
     for mut account in accounts {
         let overdraft = account.overdraft();

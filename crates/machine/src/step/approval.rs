@@ -59,6 +59,7 @@ pub(crate) fn open(
         status: ApprovalStatus::Pending,
         decided: None,
         successor: None,
+        calls_before: session.total_calls,
         findings: findings.clone().if_any(),
         metering: Box::new(Metering {
             model: call.model.clone().unwrap_or_default(),

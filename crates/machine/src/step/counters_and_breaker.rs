@@ -22,7 +22,7 @@ use crate::command::{PostExec, PreExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::reply::Warning;
-use crate::row::session::INCOMPLETE_CALLS_MAX;
+use crate::row::session::{INCOMPLETE_CALLS_MAX, INCOMPLETE_CALLS_WITH_LIMIT_MAX};
 use crate::row::{
     Account, Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip,
     WINDOW_TOOLS_MAX, Window,
@@ -250,8 +250,12 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
 
 /// Removes a call that paused or never started from the state of the repeat and loop detectors.
 /// The call still counts toward the limits on the number and rate of calls.
-pub(crate) fn forget_incomplete_call(session: &mut Session, call: &Record<Call>) {
-    if session.incomplete_calls >= INCOMPLETE_CALLS_MAX {
+pub(crate) fn forget_incomplete_call(session: &mut Session, path: &GuardPath, call: &Record<Call>) {
+    let max = match path.has_explicit_repeat_limit() {
+        true => INCOMPLETE_CALLS_WITH_LIMIT_MAX,
+        false => INCOMPLETE_CALLS_MAX,
+    };
+    if session.incomplete_calls >= max {
         return;
     }
     session.incomplete_calls = session.incomplete_calls.saturating_add(1);
@@ -271,7 +275,8 @@ pub(crate) fn forget_incomplete_call(session: &mut Session, call: &Record<Call>)
 }
 
 /// Trips the session if it has reached its token, cost or error rate limit, so that its next call
-/// is denied.
+/// is denied. This also applies to a session that has ended, because an agent could otherwise keep
+/// its run going by ending the session before it reports.
 pub(crate) fn trip_if_over_limit(
     ctx: &mut ApplyContext<'_>,
     session: &mut Record<Session>,
@@ -287,7 +292,11 @@ pub(crate) fn trip_if_over_limit(
     } else {
         return Ok(());
     };
-    trip(ctx, session, reason, call_number)
+    let is_run_tripped = runs::of_session(ctx, session)?.is_some_and(|run| run.trip.is_some());
+    if session.trip.is_some() || is_run_tripped {
+        return Ok(());
+    }
+    record_trip(ctx, session, reason, call_number)
 }
 
 /// Records that loop detection denied a call. The first few such denials are only warnings, and do
@@ -324,6 +333,16 @@ pub(crate) fn trip(
     if session.trip.is_some() || session.status == SessionStatus::Terminated {
         return Ok(());
     }
+    record_trip(ctx, session, reason, call_number)
+}
+
+/// Trips a session that has not tripped yet, together with its run.
+fn record_trip(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Record<Session>,
+    reason: Reason,
+    call_number: u64,
+) -> Result<(), Fault> {
     ctx.record_after(Entry {
         call_number,
         reason: reason.to_string(),
@@ -346,6 +365,17 @@ pub(crate) fn trip(
             origin: Some(session.id.clone()),
             ..trip.clone()
         });
+        // If this session has ended, the run may have continued in a newer one.
+        if session.ended_at.is_some()
+            && let Some(mut open) = runs::open_session(ctx, &run)?.filter(|open| open.trip.is_none())
+        {
+            open.trip.clone_from(&run.trip);
+            open.tickets_void_to = session.tickets_void_to;
+            ctx.emit(Event::Tripped {
+                session: open.id.clone(),
+            });
+            ctx.save(open);
+        }
         runs::save(ctx, run)?;
     }
     session.trip = Some(trip);

@@ -18,8 +18,8 @@ use decision::breaker::session_limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
 use decision::policy::{Denied, Matched};
 use decision::{
-    ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Status,
-    Timestamp, Transition,
+    ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Reason,
+    Rule, Status, Timestamp, Transition, Verdict, decide,
 };
 
 use crate::active_halts::ActiveHalts;
@@ -313,10 +313,39 @@ impl CallFacts<'_> {
     pub fn decide(&self) -> (Decision, Bytes) {
         let inputs = DecisionInputs {
             metadata: self.call_metadata(),
-            enforced: self.facts(self.path.effective(), Mode::Enforce),
+            enforced: self.recheck_limits(self.facts(self.path.effective(), Mode::Enforce)),
             observed: self.path.observed().map(|guard| self.facts(guard, Mode::Observe)),
         };
         decide_on(&inputs, self.call)
+    }
+
+    /// Removes the approval from the facts if the session's limits now deny the approved call.
+    ///
+    /// A pending call does not count toward any limit, so many pending calls can each pass a limit
+    /// that they exceed together. If another call has been allowed since the request, the approval
+    /// therefore overrides only the limits that `on_deny` lets an approver override.
+    fn recheck_limits<'f>(&self, facts: Facts<'f>) -> Facts<'f> {
+        let Some(approval) = &self.approval.approval else {
+            return facts;
+        };
+        if approval.calls_before == self.session.total_calls || !decide(&facts).approved {
+            return facts;
+        }
+        let unapproved = Facts {
+            status: Status::Active,
+            transition: None,
+            draw: None,
+            // An approval to exceed the budget remains valid after the budget has run out.
+            on_deny_rules: match approval.reason {
+                Reason::BudgetOverrun => facts.on_deny_rules.with(Rule::R5),
+                _ => facts.on_deny_rules,
+            },
+            ..facts.clone()
+        };
+        match decide(&unapproved).verdict {
+            Verdict::Deny => unapproved,
+            Verdict::Allow | Verdict::Hitl => facts,
+        }
     }
 
     fn call_metadata(&self) -> CallMetadata<'_> {

@@ -195,6 +195,8 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
         ctx.schedule(ctx.now().just_after(), Timer::SessionRemoval(id));
         return Ok(limit);
     }
+    // Settling the holds may have tripped the session.
+    let session = ctx.require::<Session>(&id)?;
     if let Some(trip) = session.own_trip() {
         remove_tripped(ctx, &session, trip)?;
     }

@@ -224,6 +224,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
             ..labels::parse_findings(&message.signals, &message.labels)?
         }
         .if_any(),
+        calls_before: 0,
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
