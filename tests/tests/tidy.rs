@@ -22,7 +22,7 @@ use source_file_helpers::{
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
 const LAYERS: [(&str, &[&str]); 16] = [
-    // `decision` and `wire` use `conformance` only in their tests.
+    // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
     ("audit", &["decision"]),
@@ -43,7 +43,7 @@ const LAYERS: [(&str, &[&str]); 16] = [
         "daemon",
         &[
             "channels", "outbound", "console", "gateway", "cluster", "store", "wire", "machine", "audit",
-            "decision",
+            "decision", "client",
         ],
     ),
     ("client", &["wire", "machine", "audit", "decision"]),

@@ -56,10 +56,10 @@ fn cases() -> Vec<Case> {
         (
             "circuit_open",
             sp::GuardConfig {
-                allowed_tools: tools(&["read"]),
+                max_total_calls: Some(1),
                 ..guard()
             },
-            vec![("delete", "{}"), read_a],
+            vec![read_a, read_b, ("write", "{}")],
         ),
         (
             "escalation:tool_not_allowed",

@@ -17,6 +17,9 @@ use chaos::background_load::{Load, LoadConfig};
 use chaos::cluster::Cluster;
 use rustix::fs::FallocateFlags;
 
+/// The audit quota is raised, because by default it would stop the load long before the disk is full.
+const CONFIG: &str = "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n\
+    [limits]\naudit_mib_per_day = 100000\naudit_mib_per_day_while_halted = 10000\n";
 const MOUNT_OPTIONS: &str = "size=130m";
 /// The space that another program is assumed to use on each disk. The load fills the rest.
 const BALLAST_BYTES: u64 = 60 << 20;
@@ -78,7 +81,7 @@ impl Drop for Tmpfs<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_survive_separate_full_disks() {
-    let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
+    let mut cluster = Cluster::configure(3, CONFIG);
     let dir = cluster.dir().to_owned();
     let paths: Vec<_> = (1..=3).map(|node| dir.join(format!("data-{node}"))).collect();
     let disks: Vec<_> = paths.iter().map(|path| Tmpfs::mount_at(path)).collect();
@@ -94,7 +97,7 @@ async fn nodes_survive_separate_full_disks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_survive_shared_full_disk() {
-    let mut cluster = Cluster::configure(3, "[raft]\nsnapshot_every = 2000\nretained_entries = 1000000\n");
+    let mut cluster = Cluster::configure(3, CONFIG);
     let shared = cluster.dir().join("disk");
     let disk = Tmpfs::mount_at(&shared);
     for node in 0..3 {

@@ -27,6 +27,8 @@ pub(crate) struct OutcomeReport {
     client: Arc<Client>,
     /// The report to send, or `None` if it has been sent or discarded.
     report: Option<sp::PostExecNotification>,
+    /// Whether the request resubmits a call that was waiting for approval, and has no verdict yet.
+    is_resubmitting: bool,
 }
 
 impl OutcomeReport {
@@ -43,6 +45,7 @@ impl OutcomeReport {
         Self {
             client: Arc::clone(client),
             report: Some(report),
+            is_resubmitting: !request.approval_id.is_empty(),
         }
     }
 
@@ -54,6 +57,7 @@ impl OutcomeReport {
     /// Records that the tool is starting. If the report is dropped from now on, it says that the
     /// call failed at an unknown cost.
     pub fn start(&mut self) {
+        self.is_resubmitting = false;
         if let Some(report) = &mut self.report {
             report.set_execution(sp::Execution::Completed);
             "the tool was canceled".clone_into(&mut report.error_message);
@@ -78,7 +82,16 @@ impl OutcomeReport {
     fn send(&mut self) -> Option<JoinHandle<()>> {
         let (client, report) = (Arc::clone(&self.client), self.report.take()?);
         // Without a runtime, the program is exiting, and the reservation is left to expire.
-        Some(Handle::try_current().ok()?.spawn(deliver(client, report)))
+        let (runtime, is_resubmitting) = (Handle::try_current().ok()?, self.is_resubmitting);
+        Some(runtime.spawn(async move {
+            deliver(&client, &report).await;
+            // If the report overtook the request, it found the call still pending and had no effect.
+            if is_resubmitting {
+                tokio::time::sleep(RETRY_PERIOD).await;
+                let request_id = request_id();
+                deliver(&client, &sp::PostExecNotification { request_id, ..report }).await;
+            }
+        }))
     }
 }
 
@@ -88,9 +101,9 @@ impl Drop for OutcomeReport {
     }
 }
 
-async fn deliver(client: Arc<Client>, report: sp::PostExecNotification) {
+async fn deliver(client: &Client, report: &sp::PostExecNotification) {
     let started = Instant::now();
-    while let Err(status) = client.post_exec(&report).await {
+    while let Err(status) = client.post_exec(report).await {
         // NOT_FOUND means that the report arrived before the call's PreExec request.
         let code = RpcError::from_status(&status).code;
         let may_succeed = matches!(code, Code::NotFound | Code::DaemonUnavailable | Code::RateLimited);
