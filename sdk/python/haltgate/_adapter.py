@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterator, Mapping
-from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -27,6 +27,8 @@ from urllib.parse import quote
 
 from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
+from haltgate._edits import changed_names, describe_edit
+from haltgate._params import encode_params
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
 from haltgate.verdict import ApprovalPending, Denied, Unavailable
@@ -204,7 +206,7 @@ class Authorizer:
                 raise
             try:
                 if call._is_edited:
-                    current = _edit(tool, current, call._encoded.values)
+                    current = _edit(tool, current, call)
                     is_authorized = current.encodes_to(call._encoded.values)
                     call._update_estimate(functools.partial(self._price, tool, current.values))
                 else:
@@ -280,6 +282,17 @@ class Execution:
         """The objects that the tool must receive, by parameter name. Do not validate them again."""
         return self.arguments.values
 
+    @property
+    def edit_notice(self) -> str:
+        """The text that tells the model about an approver's edits. Empty if there were none."""
+        return self.arguments.edit_notice
+
+    def with_edit_notice(self, result: Any) -> Any:
+        """Appends `edit_notice` to a text result. Application code may depend on other results."""
+        if self.edit_notice and type(result) is str:
+            return f"{result}\n\n{self.edit_notice}"
+        return result
+
     def matches(self, values: Mapping[str, Any]) -> bool:
         """Returns whether `values` are exactly the authorized arguments."""
         try:
@@ -342,18 +355,31 @@ def refusal(tool: str, cause: str) -> Denied:
     return Denied(message, reason="INVALID_REQUEST", model_message=message)
 
 
-def _edit(tool: str, arguments: Arguments, params: Mapping[str, Any]) -> Arguments:
+def _edit(tool: str, arguments: Arguments, call: AnyCall) -> Arguments:
     """Applies an approver's edit, or raises `Denied` if the tool would not accept it."""
+    before, params = encode_params(arguments.values).values, call._encoded.values
     if arguments.encodes_to(params):
         return arguments
     try:
         edited = arguments.with_edit(params)
     except Exception as error:
         # The text of a validation error can contain secret values, so the model does not get it.
-        raise refusal(tool, "the arguments that an approver edited are not valid") from error
+        names = ", ".join(_invalid_names(error) or changed_names(before, params))
+        raise refusal(tool, f"an approver's edit of {names} is not valid") from error
     if canonical(edited.values) == canonical(arguments.values):
         raise refusal(tool, "the tool would ignore the change that an approver made")
+    after, secret_paths = encode_params(edited.values)
+    secret_paths += call._encoded.secret_paths
+    notice = describe_edit(tool, before, after, secret_paths, call._edit_message)
+    edited.edit_notice = f"{arguments.edit_notice} {notice}".lstrip()
     return edited
+
+
+def _invalid_names(error: Any) -> list[str]:
+    """Returns the parameters that a Pydantic error names. Its text could contain a secret."""
+    with suppress(Exception):
+        return sorted({str(each["loc"][0]) for each in error.errors()})
+    return []
 
 
 def _report_not_started(call: AnyCall) -> None:

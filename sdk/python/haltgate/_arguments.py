@@ -97,6 +97,8 @@ class Arguments:
         self._is_prevalidated = validated is not None
         self.validated: Any = self._run(raw) if validated is None else validated
         """The object that `validate` returned."""
+        self.edit_notice = ""
+        """The text that tells the model about an approver's edits, if there were any."""
 
     @property
     def values(self) -> dict[str, Any]:

@@ -12,10 +12,11 @@ import base64
 import copy
 import dataclasses
 import datetime
+import re
 import types
 import typing
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from decimal import Decimal
@@ -24,6 +25,7 @@ from typing import Any
 
 from haltgate._params import (
     TYPES_KEY,
+    child_path,
     dump_json,
     encode_value,
     is_model,
@@ -35,6 +37,12 @@ from haltgate._params import (
 from haltgate.verdict import Denied
 
 _JSON_TYPES = (type(None), bool, int, float, str, list, dict)
+# The response to an edited call contains the approver's note only in its message for the model.
+_NOTE = re.compile(
+    r"""(The approver's note: ".*?"\.) (?:Call the tool again|Do not retry)""", re.DOTALL
+)
+# The number of characters of edited arguments that are quoted for the model.
+_MAX_QUOTED_LENGTH = 4096
 
 
 def apply_edit(
@@ -69,6 +77,46 @@ def unusable_edit(problem: str) -> Denied:
         model_message=f"An approver edited this call, but {problem}, so it did not run. "
         "Tell the user.",
     )
+
+
+def changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Returns the names of the JSON parameters that an edit added, removed or changed."""
+    same = {name for name in before if name in after and is_equal_json(before[name], after[name])}
+    return sorted({*before, *after} - same - {TYPES_KEY})
+
+
+def describe_edit(
+    tool: str,
+    before: Mapping[str, Any],
+    after: Mapping[str, Any],
+    secret_paths: Collection[str],
+    model_message: str,
+) -> str:
+    """Returns the text that tells the model how an approver changed a call's JSON parameters.
+
+    Unchanged parameters are omitted, because they can hold values that the model has never seen.
+    `model_message` belongs to the verdict that replaced the original call.
+    """
+    masked = _masked(after, "", secret_paths)
+    changes = ", ".join(
+        f"{name} is now {dump_json(masked[name])}" if name in after else f"{name} was removed"
+        for name in changed_names(before, after)
+    )
+    if len(changes) > _MAX_QUOTED_LENGTH:
+        changes = f"{changes[:_MAX_QUOTED_LENGTH]} [truncated]"
+    text = f"Haltgate: An approver changed the arguments of this call to {tool} before it ran"
+    note = _NOTE.search(model_message)
+    return f"{text}: {changes}. {note[1]}" if note else f"{text}: {changes}."
+
+
+def _masked(value: Any, path: str, secret_paths: Collection[str]) -> Any:
+    if path in secret_paths:
+        return "[masked]"
+    if isinstance(value, Mapping):
+        return {key: _masked(value[key], child_path(path, key), secret_paths) for key in value}
+    if isinstance(value, list):
+        return [_masked(item, f"{path}/{n}", secret_paths) for n, item in enumerate(value)]
+    return value
 
 
 def _restore(old: Any, new: Any, hint: Any) -> Any:

@@ -251,7 +251,7 @@ class _Encoder:
     def encode_mapping(self, mapping: Mapping[Any, Any], path: str, depth: int) -> dict[str, Any]:
         members = {}
         for key, name in key_names(mapping).items():
-            member = _child_path(path, self.encode(name, path, depth))
+            member = child_path(path, self.encode(name, path, depth))
             if name in members:
                 raise unrepresentable(member, "is the name of two different keys")
             if type(key) is not str:
@@ -321,7 +321,7 @@ class _Encoder:
         if inner.details:
             # Details can contain keys and digits, so they are as secret as the value.
             self._add_detail(path, dump_json(inner.details))
-            self.secret_paths.append(_child_path(f"/{TYPES_KEY}", path))
+            self.secret_paths.append(child_path(f"/{TYPES_KEY}", path))
         return encoded
 
     def _encode_record(self, value: Any, fields: dict[str, Any], path: str, depth: int) -> Any:
@@ -341,7 +341,7 @@ class _Encoder:
             # it has no JSON form, it is a resource such as a lock or a connection, and is omitted.
             with suppress(Denied):
                 members[name] = self._encode_secret(
-                    private[name], _child_path(path, name), depth + 1
+                    private[name], child_path(path, name), depth + 1
                 )
         return members
 
@@ -375,7 +375,7 @@ def _is_instance(value: object, classes: Mapping[str, tuple[str, ...]]) -> bool:
     )
 
 
-def _child_path(path: str, name: str) -> str:
+def child_path(path: str, name: str) -> str:
     return f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
 
 

@@ -434,6 +434,8 @@ class BaseCall:
         self._encoded = encode_params(params)
         # Whether an approver has edited `params`.
         self._is_edited = False
+        # The message of the verdict that announced the edit. It contains the approver's note.
+        self._edit_message = ""
         copied = _deep_copy(params) if copy_params else None
         # Whether other code can change the objects in `params` while this call waits.
         self._has_shared_params = copied is None
@@ -549,6 +551,7 @@ class BaseCall:
                 successor.params, tuple(path for path in paths if has_path(successor.params, path))
             )
             self.id, self._is_edited = successor.request_id or new_id(), True
+            self._edit_message = verdict.model_message
             self._fields["nonce"] = successor.nonce
             # The cluster finds the approval by its ID, or else by the tool and parameters.
             if verdict.approval and not self._fields["follow_approval"]:

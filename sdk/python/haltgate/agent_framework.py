@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from agent_framework import FunctionInvocationContext, FunctionMiddleware, FunctionTool
+from agent_framework import Content, FunctionInvocationContext, FunctionMiddleware, FunctionTool
 from agent_framework._mcp import MCPTool
 from agent_framework.exceptions import ToolException, UserInputRequiredException
 
@@ -48,7 +48,7 @@ class HaltgateMiddleware(FunctionMiddleware):
         self, context: FunctionInvocationContext, call_next: Callable[[], Awaitable[None]]
     ) -> None:
         tool, outer = context.function, _invocation.get()
-        invocation = _Invocation(self._authorizer, context, outer.subagent if outer else None)
+        invocation = _Invocation(self._authorizer, context, outer.subagent if outer else None, [])
         try:
             if _INVOCATION_KEY in context.metadata:
                 raise refusal(tool.name, "the agent has more than one HaltgateMiddleware")
@@ -60,6 +60,8 @@ class HaltgateMiddleware(FunctionMiddleware):
             context.metadata[_INVOCATION_KEY] = invocation
             with assigned(_invocation, invocation):
                 await call_next()
+            if invocation.edit_notices and isinstance(context.result, list):
+                context.result = [*context.result, *map(Content.from_text, invocation.edit_notices)]
         except Denied as denied:
             context.result = denied.model_message
         finally:
@@ -73,6 +75,8 @@ class _Invocation(NamedTuple):
     context: FunctionInvocationContext
     subagent: str | None
     """The name of the tool inside which the calling agent runs, if any."""
+    edit_notices: list[str]
+    """Text that the middleware appends after the framework has converted the tool's result."""
 
 
 _invocation: ContextVar[_Invocation | None] = ContextVar("haltgate_invocation", default=None)
@@ -151,6 +155,10 @@ async def _run_authorized(
         contents = result if isinstance(result, list) else [result]
         errors = [item.message or "" for item in contents if getattr(item, "type", "") == "error"]
         execution.done(ok=not errors, error=" ".join(errors), result=_comparable(contents))
+        if tool is not invocation.context.function:
+            return execution.with_edit_notice(result)
+        if execution.edit_notice:
+            invocation.edit_notices.append(execution.edit_notice)
         return result
 
 

@@ -195,6 +195,10 @@ class _Hooks:
             result = event.get("tool_response")
             call.execution.done(ok=error is None, error=error or "", result=result)
             call.execution.finish()
+            if notice := call.execution.edit_notice:
+                return _hook_output(
+                    hookEventName=event["hook_event_name"], additionalContext=notice
+                )
         return {}
 
     async def after_batch(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:

@@ -218,7 +218,8 @@ class _ToolCall:
     def finish(self, execution: Execution, result: Any) -> None:
         failure = detect_tool_failure(result)
         execution.done(ok=not failure, error=failure.message if failure else "", result=result)
-        self.result = result
+        has_schema = getattr(self._entry_point.tool, "result_schema", None)
+        self.result = result if has_schema else execution.with_edit_notice(result)
 
     @contextmanager
     def running(self, execution: Execution) -> Iterator[None]:

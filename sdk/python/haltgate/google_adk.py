@@ -97,7 +97,7 @@ class _Run:
                     execution.paused()
                     raise
                 self._record(execution, result)
-                return result
+                return execution.with_edit_notice(result)
         except Denied as denied:
             return {"error": denied.model_message}
 

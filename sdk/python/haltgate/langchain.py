@@ -120,6 +120,7 @@ class _GuardedTool(BaseTool):
             with _recording_pauses(execution):
                 result = tool.invoke(input, self._step.tool_config(config), **kwargs)
             execution.done(**_outcome(result))
+            _add_edit_notice(execution, result, call.id)
             return result
 
     async def ainvoke(self, input: Any, config: Any = None, **kwargs: Any) -> Any:
@@ -136,6 +137,7 @@ class _GuardedTool(BaseTool):
             with _recording_pauses(execution):
                 result = await tool.ainvoke(input, self._step.tool_config(config), **kwargs)
             execution.done(**_outcome(result))
+            _add_edit_notice(execution, result, call.id)
             return result
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
@@ -298,6 +300,17 @@ def _outcome(result: Any) -> dict[str, Any]:
     errors = [message.text for message in messages if message.status == "error"]
     contents = [message.content for message in messages]
     return {"ok": not errors, "error": "\n".join(errors), "result": contents or None}
+
+
+def _add_edit_notice(execution: Execution, result: Any, call_id: str | None) -> None:
+    """Tells the model about an approver's edit, in the message that answers its call."""
+    for message in _tool_messages(result):
+        if execution.edit_notice and message.tool_call_id == call_id:
+            if isinstance(message.content, str):
+                message.content = execution.with_edit_notice(message.content)
+            else:
+                block = {"type": "text", "text": execution.edit_notice}
+                message.content = [*message.content, block]
 
 
 def _tool_messages(result: Any) -> Iterator[ToolMessage]:

@@ -233,7 +233,7 @@ class _GuardedInvoker:
                 execution.paused()
             failed = bool(errors) or getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
             execution.done(ok=not failed, error=str(result) if failed else "", result=result)
-            return result
+            return result if self._tool.output_json_schema else execution.with_edit_notice(result)
 
     def _validate(self, raw: dict[str, Any], input: str) -> Arguments:
         if not self._schema:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pydantic_ai import ApprovalRequired, CallDeferred, RunContext, ToolFailed
+from pydantic_ai import ApprovalRequired, CallDeferred, RunContext, ToolFailed, UserError
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.messages import ModelResponse
 from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
@@ -113,6 +113,10 @@ class _GuardedToolset(WrapperToolset[Any]):
                     execution.finish()
                     raise
                 execution.done(result=result)
+                if execution.edit_notice:
+                    # A context that belongs to no agent run has no queue for messages.
+                    with suppress(UserError):
+                        ctx.enqueue(execution.edit_notice)
                 return result
 
         async def run(execution: Execution) -> Any:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 
 from haltgate import Denied
 from haltgate._adapter import Authorizer, Execution, Origin
 from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
 from haltgate.testing import Scripted, allow
+from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
+from haltgate.testing.conformance._trial import RecordingClient
 
 
 def test_different_tools_have_different_names() -> None:
@@ -137,3 +141,25 @@ def test_canceled_resumption_keeps_the_approval_of_a_paused_call() -> None:
     with Scripted({"pay": {**allow(), "reason": "hitl_transition:approve"}}) as haltgate:
         authorizer = Authorizer(haltgate.session(), None, None)
         asyncio.run(main())
+
+
+def test_edit_notice_masks_secrets_and_leaves_structured_results_alone() -> None:
+    def validate(raw: dict[str, Any]) -> dict[str, Any]:
+        return {**raw, "to": [{"bank": raw["to"][0]["bank"], "a/b": SecretStr("hidden")}]}
+
+    to = {"bank": "A", "a/b": "hidden"}
+    params = {"memo": "unchanged", "to": [{**to, "bank": "B"}]}
+    cluster = FakeCluster()
+    with RecordingClient(cluster, timeout=30) as client:
+        authorizer = Authorizer(client.session(), None, None)
+        arguments = Arguments({"memo": "unchanged", "to": [to], "urgent": True}, validate)
+        assert isinstance(authorizer.begin("gated", arguments), Denied)
+        cluster.decide(client.pending_approvals.get_nowait(), f"modified {json.dumps(params)}")
+        execution = authorizer.begin("gated", arguments)
+        assert isinstance(execution, Execution)
+        assert execution.with_edit_notice("paid") == (
+            "paid\n\nHaltgate: An approver changed the arguments of this call to gated before it "
+            'ran: to is now [{"a/b":"[masked]","bank":"B"}], urgent was removed. '
+            f'The approver\'s note: "{EDIT_NOTE}".'
+        )
+        assert execution.with_edit_notice({"paid": True}) == {"paid": True}

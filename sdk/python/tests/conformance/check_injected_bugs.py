@@ -24,6 +24,7 @@ class UnauthorizedExecution:
     """A stand-in for an execution that was never authorized."""
 
     is_replaced = False
+    edit_notice = ""
 
     def __init__(self, arguments: Arguments, on_exit: Any = lambda: None) -> None:
         self.arguments, self._on_exit = arguments, on_exit
@@ -31,6 +32,9 @@ class UnauthorizedExecution:
 
     def matches(self, values: Any) -> bool:
         return True
+
+    def with_edit_notice(self, result: Any) -> Any:
+        return result
 
     def done(self, **_: Any) -> None: ...
 

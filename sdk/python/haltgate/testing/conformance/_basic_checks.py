@@ -8,6 +8,7 @@ from haltgate._client_logic import Attempt
 from haltgate._http import Response
 from haltgate.testing import _verdict_response, allow
 from haltgate.testing.conformance import FAILING_AMOUNT, SLOW_AMOUNT
+from haltgate.testing.conformance._cluster import EDIT_NOTE
 from haltgate.testing.conformance._fault_injection import trace_lines
 from haltgate.testing.conformance._trial import CheckFailed, CheckSkipped, Fault, Target, require
 
@@ -69,10 +70,16 @@ def check_reject(target: Target) -> None:
 
 
 def check_modify(target: Target) -> None:
-    """If an approver edits the arguments, the original call never runs."""
+    """If an approver edits the arguments, only the edited call runs, and the model is told."""
     with target.trial(needs_admin=True) as trial:
-        trial.run(("gated", 5), decision='modified {"amount": 7}', wait=30)
-        require(trial.runs in ([], [("gated", 7)]), f"unexpected executions: {trial.runs}")
+        results = trial.run(("gated", 5), decision='modified {"amount": 7}', wait=30)
+        trial.expect_runs([("gated", 7)])
+        for text in "paid 7", "An approver changed", "amount is now 7", EDIT_NOTE:
+            require(text in "".join(results), f"the model received {results}, without {text!r}")
+    with target.trial(needs_admin=True) as trial:
+        results = trial.run(("gated", 5), decision='modified {"amount": "all"}', wait=30)
+        trial.expect_runs([], "after an invalid edit")
+        require("amount" in "".join(results), f"{results} does not name the invalid parameter")
 
 
 def time_out(attempt: Attempt) -> Response:

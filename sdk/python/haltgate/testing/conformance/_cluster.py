@@ -42,6 +42,8 @@ rules = [
   {{ id = "refund", effect = "deny", tools = ["refund", "*.refund"], expr = "{large}" }},
 ]
 """
+EDIT_NOTE = "Only part of the invoice is due."
+"""The note that the approver adds to every edit."""
 LARGE_AMOUNT = "has(args.amount) && args.amount > 100"
 
 
@@ -119,7 +121,11 @@ class FakeCluster:
                 successor = asdict(
                     Successor(edited_params, nonce=approval_id, call="2", request_id=successor_id)
                 )
-                return {**deny("hitl_transition:superseded_original"), "successor": successor}
+                return {
+                    **deny("hitl_transition:superseded_original"),
+                    "model_message": f'The approver\'s note: "{EDIT_NOTE}". Call the tool again.',
+                    "successor": successor,
+                }
             return deny("hitl_transition:reject") if status == "rejected" else pending(approval_id)
         # Deny a retry of a request whose approval has already been used or has expired.
         if any(approval["id"] == request_id for approval in self._approvals.values()):
@@ -157,7 +163,7 @@ class RealCluster:
         # A real approval request expires by itself.
         if status != "expired":
             verb = {"approved": "approve", "rejected": "reject", "modified": "modify"}[status]
-            options = ["--params", params] if params else []
+            options = ["--params", params, "--note", EDIT_NOTE] if params else []
             self._cli("approver", "approvals", verb, approval, *options)
 
     def halt(self, session: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import re
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -158,6 +159,10 @@ def response_events(
     results = [
         json.dumps(block.get("content")) for block in blocks if block["type"] == "tool_result"
     ]
+    if results:
+        # The context that a hook adds to a result can arrive outside the result's block.
+        others = re.findall(r"hook additional context: [^<]*", json.dumps(request["messages"]))
+        results[-1] += "".join(text for text in others if text not in "".join(results))
     # Request the calls only if they have no results yet and the request offers tools.
     requested = [] if results or not request.get("tools") else tool_calls
     if (

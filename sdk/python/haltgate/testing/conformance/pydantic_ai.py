@@ -22,6 +22,7 @@ from pydantic_ai.messages import (
     TextPart,
     ToolCallPart,
     ToolReturnPart,
+    UserPromptPart,
 )
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
@@ -52,6 +53,9 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
             str(part.content) for part in parts if isinstance(part, ToolReturnPart)
         ]
         if scenario.model_saw:
+            # The first prompt is the user's. Any others accompany the results.
+            prompts = [str(part.content) for part in parts if isinstance(part, UserPromptPart)]
+            scenario.model_saw += prompts[1:]
             return ModelResponse([TextPart("done")])
         calls = [
             ToolCallPart(name, args, f"call_{index}")
