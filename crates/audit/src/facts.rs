@@ -201,7 +201,7 @@ macro_rules! maps {
 maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
-        16 exceeded_meter, 80 subagent,
+        16 exceeded_meter, 17 subagent,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {

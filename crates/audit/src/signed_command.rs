@@ -79,7 +79,7 @@ decision::string_enum! {
         /// Opens the console, and delegates signing to the browser key that the command names.
         21 OpenConsole "open_console",
         /// Deletes an account.
-        70 DeleteBudget "delete_budget",
+        22 DeleteBudget "delete_budget",
     }
 }
 

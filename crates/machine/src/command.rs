@@ -141,7 +141,7 @@ decision::stored! {
         /// Replaces the command-signing CAs.
         42 SetAuthorities(SetAuthorities),
         /// Deletes an account.
-        70 DeleteBudget(DeleteBudget),
+        43 DeleteBudget(DeleteBudget),
     }
 }
 

@@ -133,7 +133,7 @@ decision::stored! {
         #[error("identity {0}: the caller's own certificate was revoked")]
         23 RevokedCaller(String),
         #[error("{0}: only a cluster operator can delete an organization's budget")]
-        70 DeletesBudget(AccountId),
+        24 DeletesBudget(AccountId),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -265,7 +265,7 @@ decision::stored! {
         #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
         37 ForwardedTrustStore,
         #[error("a command that deletes a guard must not have any settings")]
-        70 DeletionWithSettings,
+        38 DeletionWithSettings,
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -304,7 +304,7 @@ decision::stored! {
         #[error("identity {0} is not revoked")]
         6 Revocation(String),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
-        90 Call,
+        7 Call,
     }
 
     /// The part of the current state that prevents a command.
@@ -380,27 +380,27 @@ decision::stored! {
         #[error("the cluster's members changed while a new state machine version was being activated (the members were {confirmed:?} and are now {members:?}); try again")]
         35 MembersChanged { 0 members: Vec<u64>, 1 confirmed: Vec<u64> },
         #[error("cannot start a new run: {0} has {1} stopped runs, the most that its guard allows (max_stopped_runs); an operator must review them with `haltgate session runs {0}` and clear them with `haltgate session clear-runs {0}`")]
-        60 TooManyStoppedRuns(AccountId, u32),
+        36 TooManyStoppedRuns(AccountId, u32),
         #[error("cannot start a new run: {0} has {1} idle runs with labels, the most that its guard allows (max_labeled_runs); an operator must raise the limit or clear them with `haltgate session clear-runs {0} --labels`")]
-        61 TooManyLabeledRuns(AccountId, u32),
+        37 TooManyLabeledRuns(AccountId, u32),
         #[error("cannot delete guard {0}, because its kill switch is engaged; release it first")]
-        70 GuardHalted(GuardScope),
+        38 GuardHalted(GuardScope),
         #[error("cannot delete guard {0}, because guard {1} names it in parent_guard_id or required_guard; change or delete that guard first")]
-        71 GuardHasDependent(GuardScope, GuardScope),
+        39 GuardHasDependent(GuardScope, GuardScope),
         #[error("cannot delete guard {0}, because it has open sessions ({1}); remove its `agents` key to keep new sessions out, and end the open ones with `haltgate session terminate`")]
-        72 GuardHasSessions(GuardScope, u32),
+        40 GuardHasSessions(GuardScope, u32),
         #[error("cannot delete guard {0}, because budget is allocated to it; return the allocation with `haltgate budget return` first")]
-        73 GuardHasAllocation(GuardScope),
+        41 GuardHasAllocation(GuardScope),
         #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
-        74 DeletedGuardInUse(GuardScope),
+        42 DeletedGuardInUse(GuardScope),
         #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents or guards; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
-        75 TooManyToCheck(OrganizationId, usize),
+        43 TooManyToCheck(OrganizationId, usize),
         #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
-        76 AccountHasHolds(AccountId, NanoUsd),
+        44 AccountHasHolds(AccountId, NanoUsd),
         #[error("cannot delete account {0}, because it has meters; remove them with `haltgate budget meter remove` first")]
-        77 AccountHasMeters(AccountId),
+        45 AccountHasMeters(AccountId),
         #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
-        78 AccountHasGuard(AccountId, GuardScope),
+        46 AccountHasGuard(AccountId, GuardScope),
     }
 }
 

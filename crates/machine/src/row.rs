@@ -118,13 +118,13 @@ decision::stored! {
         /// The command-signing CAs.
         20 TrustStore(TrustStore),
         /// The run that a session ID belongs to.
-        60 RunId(RunId),
+        21 RunId(RunId),
         /// The user who is responsible for a pending action.
-        61 Actor(Actor),
+        22 Actor(Actor),
         /// The bytes that an organization has added to the logs today.
-        100 AuditUsage(AuditUsage),
+        23 AuditUsage(AuditUsage),
         /// An API key that was revoked before it expired.
-        101 RevokedApiKey(RevokedApiKey),
+        24 RevokedApiKey(RevokedApiKey),
     }
 }
 

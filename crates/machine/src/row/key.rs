@@ -69,13 +69,13 @@ decision::stored! {
         /// The command-signing CAs.
         23 Authorities,
         /// An index of runs by the IDs of their sessions.
-        60 RunIndex(SessionId),
+        24 RunIndex(SessionId),
         /// An action of a user that has not taken effect yet.
-        61 PendingAction(PendingAction),
+        25 PendingAction(PendingAction),
         /// The bytes that an organization has added to the logs today.
-        100 AuditUsage(OrganizationId),
+        26 AuditUsage(OrganizationId),
         /// An API key that was revoked before it expired.
-        101 RevokedApiKey(CredentialId),
+        27 RevokedApiKey(CredentialId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
