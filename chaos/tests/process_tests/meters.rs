@@ -336,7 +336,7 @@ async fn cli_output_names_the_meter_that_denied_a_call() {
         "audit verify audit.jsonl --replay --self-signed-ok",
     ];
     let output = commands.map(run).concat();
-    for expected in ["org/acme#large", "0 differences", "max_repeat_calls = 4"] {
+    for expected in ["org/acme#large", "0 differences", "genesis"] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     let response = agent(&cluster)

@@ -578,10 +578,6 @@ fn agent() -> AgentId {
 /// `HALTGATE_CONFORMANCE`.
 fn read_published_cases() -> String {
     let default = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../shared/conformance");
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "an environment variable locates the conformance files"
-    )]
     let directory = std::env::var("HALTGATE_CONFORMANCE").unwrap_or_else(|_| default.to_owned());
     let compressed = std::fs::File::open(PathBuf::from(directory).join("decide_vectors.jsonl.gz"))
         .expect("cannot open the reference cases");

@@ -3,6 +3,8 @@
 //! A guard is a set of limits and policy rules. A lower guard inherits what higher guards set, and
 //! can only tighten it. A guard in observe mode has no effect on what is enforced.
 
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
 use tonic::transport::Channel;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;

@@ -1,7 +1,5 @@
 //! Tests of calls whose arguments are close to the limit of 1 MiB.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;

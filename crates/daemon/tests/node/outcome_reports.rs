@@ -1,6 +1,10 @@
 //! Tests that the cost in an outcome report is recorded, whatever else the report contains.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
 
 use serde_json::{Value, json};
 use tonic::transport::Channel;
