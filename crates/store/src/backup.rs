@@ -100,7 +100,7 @@ impl Backup {
 /// Determines why a file has no valid snapshot footer.
 ///
 /// A snapshot file ends with `MAGIC`, which consists of a name, a format digit and a newline. A
-/// file without that newline is assumed to be truncated.
+/// file without that name and newline is assumed to be truncated.
 fn diagnose_footer(file: &Path) -> BackupError {
     let mut end = [0; MAGIC.len()];
     let read = File::open(file).and_then(|mut file| {
@@ -111,7 +111,10 @@ fn diagnose_footer(file: &Path) -> BackupError {
     let ([name @ .., format, b'\n'], [expected_name @ .., supported_format, _]) = (&end, MAGIC) else {
         return BackupError::Truncated;
     };
-    match read.is_ok() && name == expected_name && format > supported_format {
+    if read.is_err() || name != expected_name {
+        return BackupError::Truncated;
+    }
+    match format > supported_format {
         true => BackupError::NewerFormat,
         false => BackupError::Footer,
     }

@@ -132,6 +132,8 @@ async fn truncated_or_modified_backup_is_rejected_with_a_reason() {
         flipped[offset] ^= 1;
         rejection(&flipped);
     }
+    // A truncated file can end with a newline by chance, as a complete one does.
+    assert!(rejection(&[&intact[..frame], b"\n"].concat()).contains("truncated"));
     let swapped = [&intact[frame..2 * frame], &intact[..frame], &intact[2 * frame..]].concat();
     assert!(rejection(&swapped).contains("do not match the snapshot's checksum"));
     assert!(rejection(&intact[frame..]).contains("footer is corrupt"));
