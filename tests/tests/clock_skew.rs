@@ -314,6 +314,7 @@ async fn agent(mut client: Client) -> SimResult {
             numbers: Vec::new(),
             rules: None,
             subagent: None,
+            has_error_signal: false,
             follow_approval: false,
             attempt: None,
             model: None,

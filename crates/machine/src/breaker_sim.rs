@@ -71,6 +71,7 @@ impl<'g> BreakerSimulator<'g> {
             numbers: Vec::new(),
             rules: None,
             subagent: None,
+            has_error_signal: false,
             follow_approval: false,
             attempt: None,
             model: None,

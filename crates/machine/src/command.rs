@@ -282,6 +282,8 @@ decision::stored! {
         16 model: Option<String>,
         /// The number of tokens that the call is expected to use.
         17 tokens: Option<u64>,
+        /// Whether the parameters contain an error marker such as `401` (SP/1.0 §3.6).
+        18 has_error_signal: bool,
     }
 }
 

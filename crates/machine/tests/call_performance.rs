@@ -168,6 +168,7 @@ fn call(session: &SessionId, number: u64) -> Command {
         numbers: Vec::new(),
         rules: None,
         subagent: None,
+        has_error_signal: false,
         follow_approval: false,
         attempt: None,
         model: None,

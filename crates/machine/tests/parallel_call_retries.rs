@@ -158,6 +158,7 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         numbers: Vec::new(),
         rules: None,
         subagent: None,
+        has_error_signal: false,
         follow_approval: false,
         attempt: None,
         model: None,

@@ -20,6 +20,7 @@ pub mod ticket;
 use std::collections::HashMap;
 
 use audit::facts::Software;
+use decision::breaker::session_limits::has_error_signal;
 pub use decision::params::PARAMS_BYTES_MAX;
 use decision::params::json::Value;
 use decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
@@ -218,6 +219,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
+        has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,

@@ -155,6 +155,7 @@ settings! {
     default_tokens = default_tokens;
     max_stopped_runs = max_stopped_runs;
     max_labeled_runs = max_labeled_runs;
+    error_signals_in_params = error_signals_in_params;
 }
 
 /// The keys that apply only to an organization's guards, and not to the default guard.

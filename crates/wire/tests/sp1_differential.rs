@@ -241,6 +241,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
         numbers: Vec::new(),
         rules: None,
         subagent: None,
+        has_error_signal: false,
         follow_approval: false,
         attempt: None,
         model: None,

@@ -330,6 +330,7 @@ fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResul
         numbers: Vec::new(),
         rules: None,
         subagent: None,
+        has_error_signal: false,
         follow_approval: false,
         attempt: None,
         model: None,

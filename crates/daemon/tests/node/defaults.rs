@@ -214,6 +214,18 @@ async fn sp1_preset_pauses_the_session_trips_on_every_denial_and_allows_three_re
         "max_repeat_exceeded"
     );
 
+    // An error marker in the parameters lowers the limit by one, but a reported failure does not.
+    for (key, text, allowed) in [("marker", "Got 401 Unauthorized", 2), ("failure", "fine", 3)] {
+        for _ in 0..allowed {
+            let response = agent.call(key, "ls", json!({ "text": text })).await;
+            assert_eq!(response["verdict"], "ALLOW");
+            let outcome = json!({ "session_key": key, "call": response["request_id"], "ok": false });
+            agent.post("/v1/calls/outcome", &outcome).await;
+        }
+        let response = agent.call(key, "ls", json!({ "text": text })).await;
+        assert_eq!(response["reason"], "max_repeat_exceeded");
+    }
+
     // SP/1.0 does not detect cycles.
     for tool in ["a", "b"].repeat(12) {
         assert_eq!(agent.call("cycle", tool, json!({})).await["verdict"], "ALLOW");

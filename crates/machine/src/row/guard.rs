@@ -271,9 +271,11 @@ guard! {
     60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;
     /// The number of idle runs with labels at which an agent cannot start new runs.
     61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
+    /// Whether an error marker in a call's parameters lowers the repeat limit by one.
+    62 error_signals_in_params: bool = false, either;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
-    71 deleted: bool = false, not_merged;
+    63 deleted: bool = false, not_merged;
 
     parts {
         46 name_streak = breakers.name_streak, min_limit;

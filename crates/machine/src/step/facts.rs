@@ -489,8 +489,11 @@ pub(crate) fn behavior_facts<'f>(history: &CallHistory, guard: &Guard, call: &Pr
         max_repeat: guard.max_repeats_for(&call.tool),
         repeats: breakers.repeats(repeats, recent, &candidate),
         same_tool: last_call.is_some_and(|last| last.tool == call.tool),
-        last_error_signal: identical_call.is_some_and(|last| last.failed),
-        error_amplification: guard.error_amplification,
+        last_error_signal: identical_call.is_some_and(|last| {
+            (guard.error_amplification && last.failed)
+                || (guard.error_signals_in_params && call.has_error_signal)
+        }),
+        error_amplification: guard.error_amplification || guard.error_signals_in_params,
         // Each finding can come from a pattern detector, which reads the recent calls, or from the
         // loop detector, which has its own `state`.
         name_repeat_exceeded: breakers.name_repeat_exceeded(recent, &candidate)

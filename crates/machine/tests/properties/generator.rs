@@ -386,6 +386,7 @@ impl Generator {
             numbers: Vec::new(),
             rules: None,
             subagent: None,
+            has_error_signal: false,
             follow_approval: false,
             attempt: None,
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
@@ -426,6 +427,7 @@ impl Generator {
             numbers: Vec::new(),
             rules: None,
             subagent: None,
+            has_error_signal: false,
             follow_approval: false,
             attempt: None,
             model: None,

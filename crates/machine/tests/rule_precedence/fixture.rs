@@ -112,6 +112,7 @@ impl World {
             numbers: Vec::new(),
             rules: None,
             subagent: None,
+            has_error_signal: false,
             follow_approval: false,
             attempt: None,
             model: None,

@@ -238,6 +238,7 @@ fn pre_exec(index: u64) -> Command {
         numbers: Vec::new(),
         rules: None,
         subagent: None,
+        has_error_signal: false,
         follow_approval: false,
         attempt: None,
         model: None,
