@@ -57,9 +57,9 @@ def request_body(path: str, params: str = '{"a":{"b":1}}', tool: str = "read") -
     if path == "/access/v1/evaluation":
         subject = '"subject":{"type":"agent","id":"bot-1"},"action":{"name":"use"}'
         return f'{{{subject},"resource":{{"type":"tool","id":"{tool}"}},"context":{params}}}'
-    # The remaining endpoint is LiteLLM's guardrail API.
-    call = f'{{"id":"{id}","function":{{"name":"{tool}","arguments":{json.dumps(params)}}}}}'
-    return f'{{"input_type":"response","litellm_call_id":"{id}","litellm_trace_id":"malformed","tool_calls":[{call}]}}'
+    # The remaining endpoint is LiteLLM's guardrail API. It ignores call IDs, so none is sent.
+    call = f'{{"function":{{"name":"{tool}","arguments":{json.dumps(params)}}}}}'
+    return f'{{"input_type":"response","litellm_trace_id":"malformed","tool_calls":[{call}]}}'
 
 
 def post(dev_node: DevNode, path: str, body: str | bytes, **headers: str) -> HttpResponse:

@@ -34,7 +34,7 @@ def start(node: DevNode, key: str, calls: int = 1) -> tuple[str, str]:
     session = node.request("/v1/sessions", {"session_key": key}).body["session"]
     call = {"tool": "search", "params": {}}
     responses = [
-        node.request(f"/v1/sessions/{session}/calls", call, idempotency_key=str(number))
+        node.request(f"/v1/sessions/{session}/calls", call, idempotency_key=f"{session}-{number}")
         for number in range(calls)
     ]
     assert node.request(f"/v1/sessions/{session}/end", b"").status == 200
