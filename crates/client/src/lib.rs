@@ -53,7 +53,7 @@
 //!
 //!     match result {
 //!         Ok(text) => println!("{text}"),
-//!         Err(RunError::Denied { reason }) => eprintln!("denied: {reason}"),
+//!         Err(RunError::Denied { message, .. }) => eprintln!("denied: {message}"),
 //!         Err(RunError::Hitl { approval_id, .. }) => eprintln!("{approval_id} is still pending"),
 //!         Err(RunError::Aborted { reason }) => eprintln!("stopped while running: {reason}"),
 //!         Err(RunError::Tool(error)) => eprintln!("the tool failed: {error}"),
