@@ -1,0 +1,1 @@
+//! A proxy that applies budgets, policies and the kill switch to requests for LLM providers.
