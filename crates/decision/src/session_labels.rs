@@ -118,7 +118,7 @@ impl Findings {
     }
 }
 
-/// Formats what is known about the rule, and then one sentence for each signal and each label.
+/// Formats the details of the rule, and then one sentence for each signal and each label.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |signal: Signal| format!("The call {} ({signal}).", signal.text());

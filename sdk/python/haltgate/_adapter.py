@@ -218,7 +218,7 @@ class Authorizer:
                 raise
             if is_authorized:
                 yield execution
-            # Validation changed the approver's values, so the result needs a verdict of its own.
+            # Validation changed the approver's values, so the result needs a separate verdict.
             _report_not_started(call)
         raise refusal(tool, "its arguments changed each time after they were authorized")
 
@@ -284,7 +284,7 @@ class Execution:
 
     @property
     def edit_notice(self) -> str:
-        """The text that tells the model about an approver's edits. Empty if there were none."""
+        """The description of an approver's edits for the model. Empty if there were none."""
         return self.arguments.edit_notice
 
     def with_edit_notice(self, result: Any) -> Any:

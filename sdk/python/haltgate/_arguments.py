@@ -98,7 +98,7 @@ class Arguments:
         self.validated: Any = self._run(raw) if validated is None else validated
         """The object that `validate` returned."""
         self.edit_notice = ""
-        """The text that tells the model about an approver's edits, if there were any."""
+        """The description of an approver's edits for the model, if there were any."""
 
     @property
     def values(self) -> dict[str, Any]:

@@ -92,7 +92,7 @@ def describe_edit(
     secret_paths: Collection[str],
     model_message: str,
 ) -> str:
-    """Returns the text that tells the model how an approver changed a call's JSON parameters.
+    """Returns a notice for the model about how an approver changed a call's JSON parameters.
 
     Unchanged parameters are omitted, because they can hold values that the model has never seen.
     `model_message` belongs to the verdict that replaced the original call.

@@ -90,7 +90,7 @@ class ToolStep:
         saver = settings.get(CONFIG_KEY_CHECKPOINTER)
         self._saver = saver if info and isinstance(saver, BaseCheckpointSaver) else None
         self._must_load = bool(self._saver and settings.get(CONFIG_KEY_RESUMING))
-        # `create_agent` gives each call its own task, whose result LangGraph saves by itself.
+        # `create_agent` gives each call its own task, whose result LangGraph already saves.
         has_own_task = (
             metadata.get("ls_integration") == "langchain_create_agent"
             and metadata.get("langgraph_node") == "tools"

@@ -1,4 +1,4 @@
-"""The fields of an outcome report, which tells the cluster how a tool call ended and what it cost.
+"""The fields of an outcome report, which states how a tool call ended and what it cost.
 
 The values usually come from a model provider's response or from the tool, and the tool has already
 run. Nothing in this module raises an exception for an unusable value, because that would lose the

@@ -1,4 +1,4 @@
-"""Blocking work on threads of its own.
+"""Blocking work on dedicated threads.
 
 The client never uses the default executor of an event loop. That executor has only a few threads,
 and frameworks run synchronous tools on it. A long wait for an approver would stall those tools, and

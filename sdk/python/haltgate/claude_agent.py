@@ -270,7 +270,7 @@ class _Hooks:
         execution = await self._authorizer.begin_async(tool, arguments, call.origin)
         if isinstance(execution, Execution):
             if call.execution:
-                # The model has used one ID for two calls, so their outcomes cannot be told apart.
+                # The model has used one ID for two calls, so their outcomes are ambiguous.
                 call.execution.finish()
             call.execution = execution
         return execution

@@ -303,7 +303,7 @@ def _outcome(result: Any) -> dict[str, Any]:
 
 
 def _add_edit_notice(execution: Execution, result: Any, call_id: str | None) -> None:
-    """Tells the model about an approver's edit, in the message that answers its call."""
+    """Appends a notice of an approver's edit to the message that answers the call."""
     for message in _tool_messages(result):
         if execution.edit_notice and message.tool_call_id == call_id:
             if isinstance(message.content, str):

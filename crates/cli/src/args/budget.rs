@@ -28,7 +28,7 @@ pub enum Budget {
         /// List only the accounts within this scope, such as `org/ORG`.
         scope: Option<String>,
     },
-    /// Delete an account, with its limit and the record of what it has spent.
+    /// Delete an account, including its limit and its recorded spending.
     ///
     /// The account must have no meters, allocations or running calls, and no guard may set its
     /// budget. Only a cluster-wide role can delete the account of an organization.

@@ -102,7 +102,7 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
     Ok(approval)
 }
 
-/// Masks the secret parameters of a request, and tells the user how to see them.
+/// Masks the secret parameters of a request, and prints how to reveal them.
 fn hide_secrets(approval: &mut admin::Approval) {
     mask_secrets(approval);
     if !approval.secret_params.is_empty() {

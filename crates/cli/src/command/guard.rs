@@ -199,7 +199,8 @@ fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
     );
 }
 
-/// Prints what a change has made less strict, according to the preview that preceded it.
+/// Prints the settings that a change has made less strict, according to the preview that preceded
+/// it.
 fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliError>) {
     let Ok(preview) = preview else {
         return output::warning("could not determine whether the change is less strict");
@@ -227,7 +228,7 @@ fn setting_json(setting: &admin::EffectiveSetting) -> Value {
 fn as_file(scope: &str, config: Option<&GuardConfig>) -> Result<String, CliError> {
     let Some(config) = config else {
         return Ok(format!(
-            "# {scope} has no guard of its own. Use --effective to see what it inherits."
+            "# No guard is stored for {scope}. Use --effective to see the inherited settings."
         ));
     };
     let file = toml::to_string(config).map_err(display_error)?;

@@ -100,7 +100,7 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Tells the user that a stop of one session or run does not cover the agent's other runs.
+/// Prints a note that a stop of one session or run does not cover the agent's other runs.
 pub fn note_run_stop_limit() {
     output::note(RUN_STOP_LIMIT);
     output::hint("to stop every run, use `haltgate kill engage org/ORG/agent/AGENT`");

@@ -236,7 +236,7 @@ fn arguments_section(approval: &admin::Approval, show_secrets: bool) -> Html {
 }
 
 /// Lists the secret parameters, with a link that reveals them or masks them again. The agent chooses
-/// which values are secret, so the approver must be told that the page does not show everything.
+/// which values are secret, so the page must warn the approver that some values are hidden.
 fn secrets_notice(approval: &admin::Approval, show_secrets: bool) -> Option<Html> {
     let page = url("/console/approvals").segment(&approval.approval_id);
     let (state, toggle) = match show_secrets {

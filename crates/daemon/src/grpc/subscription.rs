@@ -34,7 +34,7 @@ pub struct Subscription {
     on_gap: OnGap,
 }
 
-/// What happens if a subscriber is so slow that it misses events.
+/// The action to take if a subscriber is so slow that it misses events.
 #[derive(Clone, Copy)]
 enum OnGap {
     /// The stream receives an empty batch, and reads the state again.

@@ -47,7 +47,7 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     Ok(all.layer(from_fn_with_state(state.metrics.clone(), record_metrics)))
 }
 
-/// Tells a reverse proxy to forward each event of an event stream immediately. By default, nginx
+/// Sets a header that makes a reverse proxy forward each event immediately. By default, nginx
 /// waits until its buffer is full, which would delay the announcement of a halt indefinitely.
 async fn disable_proxy_buffering(mut response: Response) -> Response {
     let headers = response.headers_mut();

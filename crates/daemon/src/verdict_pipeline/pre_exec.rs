@@ -251,7 +251,7 @@ async fn store_pending_params(
     }
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
     let approval = state.cluster.read_local(|view| view.approval(id))?;
-    // A call can also be told to wait for the approval request of a different call.
+    // The verdict can also refer to an approval request that belongs to a different call.
     if approval
         .as_ref()
         .is_some_and(|approval| approval.digest != Some(digest))

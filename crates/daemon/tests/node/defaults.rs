@@ -198,7 +198,7 @@ async fn sp1_preset_pauses_the_session_trips_on_every_denial_and_allows_three_re
         "circuit_open"
     );
 
-    // The fourth identical call is denied, whatever the results and the subagents are.
+    // The fourth identical call is denied, regardless of the results and the subagents.
     for number in 0..3 {
         let body =
             json!({ "session_key": "repeat", "tool": "ls", "params": {}, "subagent": format!("s{number}") });

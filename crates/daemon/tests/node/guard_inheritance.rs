@@ -359,7 +359,7 @@ async fn guard_in_observe_mode_changes_nothing_that_is_enforced() {
         ("", "tool_prices = [{ tool = 'pay', cost_usd = 2.0 }]", None),
         (
             "",
-            "rules = [{ id = 'dear', effect = 'cost', cost_usd = 2.0 }]",
+            "rules = [{ id = 'expensive', effect = 'cost', cost_usd = 2.0 }]",
             None,
         ),
         ("", "required_guard = 'team'", None),

@@ -1,4 +1,4 @@
-//! Tests that the cost in an outcome report is recorded, whatever else the report contains.
+//! Tests that the cost in an outcome report is recorded, even if other fields are invalid.
 
 #![expect(
     clippy::unwrap_used,
@@ -20,7 +20,7 @@ use crate::http_api::{CALLS, Caller, send_json, start_with_api_key};
 pub const CENT: i64 = 10_000_000;
 const OUTCOME: &str = "/v1/calls/outcome";
 
-/// Returns what the organization `acme` has spent and what it holds, in nano-USD.
+/// Returns the spent and held amounts of the organization `acme`, in nano-USD.
 pub async fn spent_and_held(root: &Channel) -> (i64, i64) {
     let get = admin::BudgetsGetRequest {
         scope: "org/acme".to_owned(),

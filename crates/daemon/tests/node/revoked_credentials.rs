@@ -40,7 +40,7 @@ async fn denials(node: &TestNode, identity: &str, is_complete: impl Fn(&[String]
     details
 }
 
-/// Returns the number of attempts that the entries stand for.
+/// Returns the number of attempts that the entries record.
 fn attempts(details: &[String]) -> usize {
     let more = |detail: &String| {
         detail

@@ -1,9 +1,9 @@
 //! Masking of secret arguments for display.
 //!
 //! An agent can mark values in a call's arguments as secret by listing their JSON Pointers (RFC
-//! 6901). Policy rules, digests and approvals always use the real values. Masking changes only what
-//! people and notification channels see: each secret value is replaced by a *mask*, which is a
-//! string such as `[masked: /auth/token]`.
+//! 6901). Policy rules, digests and approvals always use the real values. Masking affects only the
+//! copy that is shown to users and sent to notification channels: each secret value is replaced by
+//! a *mask*, which is a string such as `[masked: /auth/token]`.
 //!
 //! A mask contains its pointer. If an approver reorders a list while editing a call, the masks no
 //! longer match their positions, and the edit is rejected instead of receiving the wrong secrets.
@@ -49,7 +49,7 @@ impl MarkedParams {
         exact_json(&params).into_bytes()
     }
 
-    /// Applies an approver's edit, in which each unchanged mask stands for the real value.
+    /// Applies an approver's edit, and replaces each unchanged mask with the real value.
     ///
     /// A value that the approver typed in place of a mask is also treated as secret. An edit that
     /// is not valid JSON is returned unchanged, and the caller must reject it.

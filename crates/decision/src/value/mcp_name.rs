@@ -6,7 +6,7 @@
 //! become one identity. Only patterns and rule expressions also match the other spelling.
 //!
 //! A name is ambiguous if its server or tool contains a separator. For example, `mcp.a.b.c` can
-//! stand for `mcp__a__b.c` or for `mcp__a.b__c`. A restriction applies to every reading, but a
+//! mean either `mcp__a__b.c` or `mcp__a.b__c`. A restriction applies to every reading, but a
 //! permission applies only to the one in which the server's name has no separator.
 
 use crate::value::id::ToolName;

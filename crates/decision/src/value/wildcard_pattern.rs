@@ -110,7 +110,7 @@ impl ToolPattern {
     }
 
     /// Returns whether the tool name matches, case-sensitively. The name of an MCP tool also
-    /// matches in its other spelling, unless that spelling could stand for a different tool.
+    /// matches in its other spelling, unless that spelling could refer to a different tool.
     pub fn matches(&self, tool: &ToolName) -> bool {
         self.0.matches(tool.as_str())
             || tool

@@ -50,7 +50,7 @@ struct Function {
     arguments: String,
 }
 
-/// Decides the tool calls in a model response, and tells the proxy whether to forward it.
+/// Decides the tool calls in a model response, and returns whether the proxy may forward it.
 pub async fn guardrail(
     client: CallerClient,
     Query(wait): Query<Wait>,

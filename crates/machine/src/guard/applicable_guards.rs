@@ -88,7 +88,7 @@ impl GuardPath {
     }
 
     /// Loads the guards that apply wherever the guard of `scope` applies, followed by the guard
-    /// `named` and its ancestors. The scope need not have a guard of its own.
+    /// `named` and its ancestors. The scope does not need to have a stored guard.
     pub fn for_scope(
         rows: &(impl Rows + ?Sized),
         scope: &GuardScope,

@@ -105,7 +105,7 @@ impl Run {
         self.earlier_sessions.extend(self.session.replace(session));
     }
 
-    /// Returns an ended session that stands in for a session of this run that has been deleted.
+    /// Returns an ended session as a placeholder for a deleted session of this run.
     pub(crate) fn deleted_session(&self, id: &RunId) -> Session {
         let (organization, agent) = (id.organization.clone(), id.agent.clone());
         Session {

@@ -68,7 +68,7 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
 /// Updates the counters that all subagents share for an allowed call.
 ///
 /// `observed` has the limits of guards in observe mode. A session has one counter of each kind, so
-/// those limits select how calls are counted only where `guard` has no limit of its own.
+/// those limits select how calls are counted only where `guard` sets no limit.
 pub(crate) fn count_allowed_call(
     session: &mut Session,
     call: &PreExec,

@@ -32,7 +32,7 @@ pub async fn list(args: ListRuns, output: Output) -> Result<(), CliError> {
 }
 
 /// Resets the circuit breakers of idle runs, and optionally clears their labels. Each run gets its
-/// own command, so that the audit log shows exactly what was lifted.
+/// own command, so that the audit log shows exactly which runs were cleared.
 pub async fn clear(args: ClearRuns, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
     let runs = fetch(&remote, args.scope.clone(), args.labels).await?;

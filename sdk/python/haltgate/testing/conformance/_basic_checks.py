@@ -70,7 +70,7 @@ def check_reject(target: Target) -> None:
 
 
 def check_modify(target: Target) -> None:
-    """If an approver edits the arguments, only the edited call runs, and the model is told."""
+    """If an approver edits the arguments, only the edited call runs, and the model is notified."""
     with target.trial(needs_admin=True) as trial:
         results = trial.run(("gated", 5), decision='modified {"amount": 7}', wait=30)
         trial.expect_runs([("gated", 7)])
