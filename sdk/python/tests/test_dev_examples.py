@@ -1,12 +1,11 @@
-"""Tests that the curl and Python examples that `haltgate dev` prints work when pasted."""
+"""Tests that the commands that `haltgate dev` prints work when pasted."""
 
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
-import sys
-import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HA
 
 @pytest.fixture
 def printed(tmp_path: Path) -> Iterator[list[str]]:
-    """Starts a node and yields the paragraphs of its startup output."""
+    """Starts a node and yields the indented commands in each paragraph of its startup output."""
     command = [
         "setpriv",
         "--pdeathsig",
@@ -34,32 +33,25 @@ def printed(tmp_path: Path) -> Iterator[list[str]]:
         output = ""
         for line in dev.stdout:
             output += line
-            if line.startswith("Claude Code"):
+            if line.strip() == "haltgate console":
                 break
-        yield output.split("\n\n")
+        yield [part.partition(":\n")[2] for part in output.split("\n\n")]
         dev.terminate()
 
 
-@pytest.fixture
-def paste(tmp_path: Path) -> Callable[[str], str]:
-    """Returns a function that runs text in a shell that has sourced the agent's environment."""
-
-    def paste(text: str) -> str:
-        shell = f". {tmp_path}/agent-env\n{text}"
-        return subprocess.run(
-            ["bash", "-c", shell], stdout=subprocess.PIPE, text=True, timeout=60, check=True
-        ).stdout
-
-    return paste
+def paste(commands: str) -> str:
+    """Runs commands in a new shell, and returns their output."""
+    script = f'haltgate() {{ {shlex.quote(str(BINARY))} "$@"; }}\n{commands}'
+    return subprocess.run(
+        ["bash", "-ec", script], stdout=subprocess.PIPE, text=True, timeout=60, check=True
+    ).stdout
 
 
-def test_printed_examples_receive_verdicts(printed: list[str], paste: Callable[[str], str]) -> None:
-    (curl,) = (part for part in printed if part.startswith("  curl"))
-    (python,) = (textwrap.dedent(part) for part in printed if part.startswith("  from"))
-    assert (
-        paste(f"{sys.executable} - <<'END'\n{python}\nEND") == "allowed: {'query': 'rust raft'}\n"
-    )
-    first, second = (json.loads(paste(curl)) for _ in range(2))
+def test_printed_commands_request_verdicts_and_open_the_console(printed: list[str]) -> None:
+    _, agent, admin = printed
+    assert "/console/" in paste(admin)
+    # The call costs $3, so the budget of $5 covers it only once.
+    first, second = (json.loads(paste(agent)) for _ in range(2))
     assert (first["verdict"], second["verdict"], second["reason"]) == (
         "ALLOW",
         "DENY",

@@ -12,7 +12,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
@@ -21,7 +20,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from claude_harness import ClaudeCode
-from cluster import BINARY, DEFAULT_HOLD, DevNode, ThreeNodeCluster, until
+from cluster import DEFAULT_HOLD, DevNode, ThreeNodeCluster, until
 
 sdk = pytest.importorskip(
     "claude_agent_sdk", reason="needs the Claude Code executable from claude-agent-sdk"
@@ -260,41 +259,3 @@ def test_allow_decide_bypasses_claude_code_permissions(
     assert claude.run(
         settings(state, allowed=False, query="?allow=decide"), state.environment(), "ran"
     )[0], claude.results
-
-
-def test_settings_printed_by_dev_work_when_pasted(
-    dev_node: DevNode, claude: ClaudeCode, tmp_path: Path
-) -> None:
-    directory = tmp_path / "dev"
-    command = [
-        "setpriv",
-        "--pdeathsig",
-        "KILL",
-        BINARY,
-        "dev",
-        str(directory),
-        "--memory",
-        "--base-port",
-        "0",
-    ]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as dev:
-        assert dev.stdout
-        printed = ""
-        # Collect the JSON settings from the output. They start with `{"hooks"` and span several
-        # lines.
-        while not printed.endswith("}]}]}}"):
-            line = dev.stdout.readline()
-            assert line, "haltgate dev exited before printing the hook settings"
-            printed += line.strip() if printed or line.lstrip().startswith('{"hooks"') else ""
-        environment = dict(
-            re.findall(r"export (\w+)='(.*)'", (directory / "agent-env").read_text())
-        )
-        pasted, allowed = json.loads(printed), ["--allowedTools", "Bash(touch:*)", "--", "go"]
-        environment["NODE_EXTRA_CA_CERTS"] = environment["HALTGATE_CA"]
-        assert claude.run(pasted, environment, "ran", *allowed)[0], claude.results
-        assert not claude.run(
-            pasted, {**environment, "HALTGATE_API_KEY": "hg_wrong"}, "ran", *allowed
-        )[0]
-        dev.terminate()
-        dev.wait()
-        assert not claude.run(pasted, environment, "ran", *allowed)[0]

@@ -213,28 +213,22 @@ impl DevNode {
     }
 
     fn print(&self) {
-        let (dir, https) = (self.dir.display(), &self.https);
-        outln!("Haltgate is running as a single node in {dir}\n");
-        outln!("  HTTP API   https://{https}");
+        let (dir, https, grpc) = (self.dir.display(), &self.https, &self.grpc);
+        outln!("Haltgate is running at https://{https} (gRPC {grpc}). Press Ctrl+C to stop it.");
         if let Some(socket) = &self.socket {
-            outln!("  Socket     unix://{}", socket.display());
+            outln!("Local agents can also connect to unix://{}", socket.display());
         }
-        outln!("  gRPC       {}", self.grpc);
-        outln!("  Console    https://{https}/console (sign in with `haltgate console`)");
-        outln!("  Metrics    http://{}/metrics\n", self.http);
-        outln!("To run `haltgate` commands as the cluster admin, load its credentials:\n");
-        outln!("  . {dir}/env\n");
-        outln!("The admin cannot approve calls. Add these flags to `haltgate approvals approve`:\n");
-        outln!("  --cert {dir}/clients/approver.crt --key {dir}/clients/approver.key\n");
-        outln!("The organization {ORGANIZATION} starts with a budget of ${INITIAL_BUDGET_USD}.");
-        outln!("To act as its agent {AGENT}, load the agent's API key:\n");
-        outln!("  . {dir}/{AGENT_ENV_FILE}\n");
-        outln!("Run this request twice. The first call is allowed, and the second exceeds the budget:\n");
+        if self.is_persistent {
+            outln!("Its data and credentials are in {dir}\n");
+        } else {
+            outln!("Its data is discarded when it stops. Its credentials are in {dir}\n");
+        }
+        outln!("To connect as the agent {AGENT}, load its API key and request a verdict:");
+        outln!("  . {dir}/{AGENT_ENV_FILE}");
         outln!("{CURL}\n");
-        outln!("In Python, after `pip install ./sdk/python`:\n");
-        outln!("{PYTHON}\n");
-        outln!("Claude Code needs NODE_EXTRA_CA_CERTS=$HALTGATE_CA and this in .claude/settings.json:\n");
-        outln!("{}", CLAUDE_CODE.replace("HOST", &self.https));
+        outln!("To run `haltgate` commands and open the web console, load the admin's credentials:");
+        outln!("  . {dir}/env");
+        outln!("  haltgate console");
     }
 }
 
@@ -246,16 +240,3 @@ fn parse_api_key(environment: &str) -> Option<&str> {
 
 const CURL: &str = r#"  curl --cacert "$HALTGATE_CA" "$HALTGATE_URL/v1/calls" -H "Authorization: Bearer $HALTGATE_API_KEY" \
     -H "Idempotency-Key: call-$RANDOM" -d '{"session_key":"first","tool":"pay","params":{"amount":3},"estimate":"3.00"}'"#;
-
-const PYTHON: &str = r#"  from haltgate import Haltgate
-  with Haltgate.from_env().session(key="first-run") as session:
-      with session.call("web_search", {"query": "rust raft"}, estimate="0.01") as call:
-          print("allowed:", call.params)    # the tool runs here"#;
-
-const CLAUDE_CODE: &str = r#"  {"hooks": {
-    "PreToolUse": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
-      "onFailure": "block", "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}],
-    "PostToolUse": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
-      "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}],
-    "PostToolUseFailure": [{"matcher": "*", "hooks": [{"type": "http", "url": "https://HOST/v1/hooks/claude-code", "timeout": 30,
-      "headers": {"Authorization": "Bearer $HALTGATE_API_KEY"}, "allowedEnvVars": ["HALTGATE_API_KEY"]}]}]}}"#;
