@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, ToolName, Verdict};
-use machine::command::{AgentPattern, Limit, Params, PreExec, Principal, Register, Request, SetBudget};
+use machine::command::{AgentPattern, Limit, PreExec, Principal, Register, Request, SetBudget};
 use machine::{AccountId, Command, Reply};
 use tests::invariants;
 use tests::sim::{Client, Sim, SimResult};
@@ -300,25 +300,15 @@ async fn agent(mut client: Client) -> SimResult {
             break;
         }
         let call = Command::PreExec(PreExec {
-            by: by.clone(),
-            session: registered.session.clone(),
-            call_number: number,
-            tool: ToolName::parse("search")?,
-            digest: Some(Digest::sha256(&number.to_be_bytes())),
-            params: Params::Inspectable,
             estimate: Some(NanoUsd::new(1_000)),
-            nonce: number,
             request: Some(request(&format!("call-{number}"))?),
-            parent_guard: None,
-            approval: None,
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
-            model: None,
-            tokens: None,
+            ..PreExec::new(
+                by.clone(),
+                registered.session.clone(),
+                number,
+                ToolName::parse("search")?,
+                Some(Digest::sha256(&number.to_be_bytes())),
+            )
         });
         client.send_with_retry(&call, TEST_DURATION).await;
         tokio::time::sleep(CALL_INTERVAL).await;

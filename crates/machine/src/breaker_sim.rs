@@ -14,7 +14,7 @@ use decision::{
     decide,
 };
 
-use crate::command::{Execution, Params, PostExec, PreExec, Principal};
+use crate::command::{Execution, PostExec, PreExec, Principal};
 use crate::row::{Guard, Session};
 use crate::step::counters_and_breaker::{
     record_loop_denial, record_outcome, remember_call, warnings_exhausted,
@@ -56,27 +56,7 @@ impl<'g> BreakerSimulator<'g> {
         if self.tripped {
             return vec![Reason::CircuitOpen];
         }
-        let call = PreExec {
-            by: self.by.clone(),
-            session: self.id.clone(),
-            call_number: number,
-            tool,
-            digest: Some(digest),
-            params: Params::Inspectable,
-            estimate: None,
-            nonce: number,
-            request: None,
-            parent_guard: None,
-            approval: None,
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
-            model: None,
-            tokens: None,
-        };
+        let call = PreExec::new(self.by.clone(), self.id.clone(), number, tool, Some(digest));
         let history = &mut self.session.histories.main;
         let decision = decide(&behavior_facts(history, self.guard, &call));
         match decision.rule {

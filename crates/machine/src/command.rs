@@ -288,6 +288,37 @@ decision::stored! {
 }
 
 impl PreExec {
+    /// Returns a call with inspectable parameters and no optional fields. Its nonce is its number.
+    pub fn new(
+        by: Principal,
+        session: SessionId,
+        call_number: u64,
+        tool: ToolName,
+        digest: Option<Digest>,
+    ) -> Self {
+        Self {
+            by,
+            session,
+            call_number,
+            tool,
+            digest,
+            params: Params::Inspectable,
+            estimate: None,
+            nonce: call_number,
+            request: None,
+            parent_guard: None,
+            approval: None,
+            numbers: Vec::new(),
+            rules: None,
+            attempt: None,
+            subagent: None,
+            follow_approval: false,
+            model: None,
+            tokens: None,
+            has_error_signal: false,
+        }
+    }
+
     /// Returns the tool name in lowercase. Per-tool call limits and loop detection use this form,
     /// so that changing the case does not evade them.
     pub fn lowercase_tool(&self) -> ToolName {

@@ -15,7 +15,7 @@ use decision::{
     AgentId, BudgetFacts, Digest, Facts, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp, ToolName,
     Verdict, decide,
 };
-use machine::command::{AgentPattern, Init, Limit, Params, PreExec, Principal, Register, Request, SetBudget};
+use machine::command::{AgentPattern, Init, Limit, PreExec, Principal, Register, Request, SetBudget};
 use machine::row::{Fault, Key, Row, Rows, bytes};
 use machine::{AccountId, Batch, Change, Command, Guard, Overlay, Position, Reply, VERSION, apply};
 
@@ -154,25 +154,14 @@ fn fund(account: AccountId) -> Command {
 
 fn call(session: &SessionId, number: u64) -> Command {
     Command::PreExec(PreExec {
-        by: bot(),
-        session: session.clone(),
-        call_number: number,
-        tool: ToolName::parse("search").unwrap(),
-        digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Inspectable,
         estimate: Some(NanoUsd::new(5)),
-        nonce: number,
-        request: None,
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(
+            bot(),
+            session.clone(),
+            number,
+            ToolName::parse("search").unwrap(),
+            Some(Digest::sha256(&number.to_be_bytes())),
+        )
     })
 }
 

@@ -16,9 +16,7 @@ use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, ToolName, Verdict};
 use log_batches::{batch, run};
-use machine::command::{
-    AgentPattern, ApprovalDecision, Decide, Init, Params, PreExec, Principal, Register, Request,
-};
+use machine::command::{AgentPattern, ApprovalDecision, Decide, Init, PreExec, Principal, Register, Request};
 use machine::reply::Reply;
 use machine::row::{ApprovalStatus, Key, Row};
 use machine::{Command, Guard, ToolLimit};
@@ -144,25 +142,15 @@ fn call(session: &SessionId, number: u64, with_ids: bool) -> Command {
         "read"
     };
     Command::PreExec(PreExec {
-        by: principal("org/acme/agent/bot-1", &["bot-1"]),
-        session: session.clone(),
-        call_number: number,
-        tool: ToolName::parse(tool).unwrap(),
-        digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Inspectable,
         estimate: Some(NanoUsd::new(1)),
-        nonce: number,
         request: with_ids.then(|| request(&format!("r{number}"))),
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(
+            principal("org/acme/agent/bot-1", &["bot-1"]),
+            session.clone(),
+            number,
+            ToolName::parse(tool).unwrap(),
+            Some(Digest::sha256(&number.to_be_bytes())),
+        )
     })
 }
 

@@ -585,25 +585,14 @@ impl Script {
         let mut counts = BTreeMap::<String, u64>::new();
         for call_number in from..=to {
             let call = Command::PreExec(PreExec {
-                by: by.clone(),
-                session: session.clone(),
-                call_number,
-                tool: ToolName::parse("search")?,
-                digest: Some(Digest::sha256(&call_number.to_be_bytes())),
-                params: Params::Inspectable,
                 estimate: cost,
-                nonce: call_number,
-                request: None,
-                parent_guard: None,
-                approval: None,
-                numbers: Vec::new(),
-                rules: None,
-                subagent: None,
-                has_error_signal: false,
-                follow_approval: false,
-                attempt: None,
-                model: None,
-                tokens: None,
+                ..PreExec::new(
+                    by.clone(),
+                    session.clone(),
+                    call_number,
+                    ToolName::parse("search")?,
+                    Some(Digest::sha256(&call_number.to_be_bytes())),
+                )
             });
             let report = Command::PostExec(PostExec {
                 by: by.clone(),

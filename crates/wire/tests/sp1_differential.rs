@@ -223,11 +223,6 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
     );
     let mut session = session(facts, tool);
     let mut call = PreExec {
-        by: bot(),
-        session: session_id(),
-        call_number: CALL_NUMBER,
-        tool: tool.clone(),
-        digest: facts.digest,
         params: match (facts.malformed, facts.opaque) {
             (true, _) => Params::Malformed,
             (false, true) => Params::Opaque,
@@ -235,17 +230,7 @@ fn rows_and_call(cluster: &Rows, facts: &Facts<'_>, tool: &ToolName) -> Result<(
         },
         estimate: Some(facts.estimate),
         nonce,
-        request: None,
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(bot(), session_id(), CALL_NUMBER, tool.clone(), facts.digest)
     };
     if let Some(transition) = &facts.transition {
         call.approval = ApprovalId::parse("apr_1").ok();

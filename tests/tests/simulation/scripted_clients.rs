@@ -16,8 +16,8 @@ use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
 };
 use machine::command::{
-    ControlSession, EndSession, Engage, Limit, Params, PostExec, PreExec, Principal, PutGuard, Register,
-    Release, Request, SessionAction, SetBudget,
+    ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, Register, Release,
+    Request, SessionAction, SetBudget,
 };
 use machine::row::HaltMode;
 use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
@@ -316,25 +316,14 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
 /// Returns a call without a request ID.
 fn call_without_id(by: &Principal, session: &SessionId, number: u64) -> SimResult<PreExec> {
     Ok(PreExec {
-        by: by.clone(),
-        session: session.clone(),
-        call_number: number,
-        tool: ToolName::parse("search")?,
-        digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Inspectable,
         estimate: Some(PRICE),
-        nonce: number,
-        request: None,
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(
+            by.clone(),
+            session.clone(),
+            number,
+            ToolName::parse("search")?,
+            Some(Digest::sha256(&number.to_be_bytes())),
+        )
     })
 }
 

@@ -17,7 +17,7 @@ use decision::params::json::Value;
 use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, Reason, RequestId, SessionId, ToolName, Verdict, hex,
 };
-use machine::command::{EndSession, Engage, Params, PreExec, Principal, Register, Release};
+use machine::command::{EndSession, Engage, PreExec, Principal, Register, Release};
 use machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
 use machine::{Command, Overlay, Reply, Scope};
 use wire::agent::RuleInput;
@@ -232,25 +232,14 @@ fn release(by: Principal, session: &SessionId) -> Result<Release, RpcError> {
 /// `number`, so that it does not look like a repeated call.
 fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, RpcError> {
     Ok(PreExec {
-        by: probe.clone(),
-        session: session.clone(),
-        call_number: number,
-        tool: ToolName::parse(AGENT).map_err(RpcError::internal)?,
-        digest: Some(Digest::sha256(&number.to_be_bytes())),
-        params: Params::Inspectable,
         estimate: Some(NanoUsd::ZERO),
-        nonce: number,
-        request: None,
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(
+            probe.clone(),
+            session.clone(),
+            number,
+            ToolName::parse(AGENT).map_err(RpcError::internal)?,
+            Some(Digest::sha256(&number.to_be_bytes())),
+        )
     })
 }
 

@@ -92,6 +92,20 @@ pub async fn start_with_api_key() -> (TestNode, Channel, admin::CredentialsIssue
     (node, root, key)
 }
 
+/// Returns an approval request. Its secret values are masked unless `show_secrets` is set.
+pub async fn get_approval(
+    approver: &mut ApprovalsClient<Channel>,
+    approval: &str,
+    show_secrets: bool,
+) -> admin::Approval {
+    let request = admin::ApprovalsGetRequest {
+        approval_id: approval.to_owned(),
+        show_secrets,
+    };
+    let response = approver.get(request).await.unwrap();
+    response.into_inner().approval.unwrap()
+}
+
 pub async fn approve(approver: &mut ApprovalsClient<Channel>, approval: &str) {
     let request = admin::ApprovalsDecideRequest {
         decision: admin::ApprovalDecision::Approve.into(),
@@ -106,16 +120,11 @@ pub async fn decide(
     approval: &str,
     decision: admin::ApprovalsDecideRequest,
 ) {
-    let current = approver
-        .get(admin::ApprovalsGetRequest {
-            approval_id: approval.to_owned(),
-            show_secrets: false,
-        })
-        .await;
+    let current = get_approval(approver, approval, false).await;
     let decide = admin::ApprovalsDecideRequest {
         request_id: format!("decided-{approval}"),
         approval_id: approval.to_owned(),
-        info_digest: current.unwrap().into_inner().approval.unwrap().info_digest,
+        info_digest: current.info_digest,
         ..decision
     };
     approver.decide(decide).await.unwrap();

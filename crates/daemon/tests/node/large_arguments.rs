@@ -1,12 +1,11 @@
 //! Tests of calls whose arguments are close to the limit of 1 MiB.
 
 use serde_json::{Value, json};
-use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use wire::proto::shackle::v1 as shackle;
 
 use crate::fixture::{TestNode, call};
-use crate::http_api::start_with_api_key;
+use crate::http_api::{get_approval, start_with_api_key};
 use crate::protocol_adapters::{HOOK, hook_denial, install_guard};
 
 const LIMIT: usize = 1 << 20;
@@ -94,17 +93,7 @@ async fn approver_sees_arguments_of_the_maximum_size() {
     };
     let approval_id = agent.pre_exec(request).await.unwrap().into_inner().approval_id;
     let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
-    let request = admin::ApprovalsGetRequest {
-        approval_id,
-        show_secrets: false,
-    };
-    let shown = approver
-        .get(request)
-        .await
-        .unwrap()
-        .into_inner()
-        .approval
-        .unwrap();
+    let shown = get_approval(&mut approver, &approval_id, false).await;
     assert!(shown.params_json == params, "{} bytes", shown.params_json.len());
     node.stop().await;
 }

@@ -5,12 +5,11 @@
 
 use serde_json::{Value, json};
 use wire::admin::approval::info_digest;
-use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 
 use crate::console::{Browser, get};
 use crate::defaults::Agent;
-use crate::http_api::{CALLS, approve};
+use crate::http_api::{CALLS, approve, get_approval};
 
 const MAIL_TOOL: &str = r#"
     [[tools]]
@@ -61,13 +60,7 @@ async fn rule_message_reaches_the_model_and_the_approver() {
 
     // The approver's decision is bound to the message.
     let mut approver = ApprovalsClient::new(agent.node.connect_with(Some(&ada)).await.unwrap());
-    let response = approver
-        .get(admin::ApprovalsGetRequest {
-            approval_id,
-            ..Default::default()
-        })
-        .await;
-    let mut approval = response.unwrap().into_inner().approval.unwrap();
+    let mut approval = get_approval(&mut approver, &approval_id, false).await;
     assert_eq!(approval.rule_message, "Check the <invoice> first.");
     assert_eq!(
         info_digest(&approval).unwrap().as_bytes(),

@@ -10,7 +10,7 @@ use wire::proto::shackle::v1 as shackle;
 
 use crate::console::{Browser, get, login_link, post};
 use crate::fixture::TestNode;
-use crate::http_api::{CALLS, Caller, approve, decide, issue, send_json};
+use crate::http_api::{CALLS, Caller, approve, decide, get_approval, issue, send_json};
 use crate::notification_channels::{DELIVERY_TIMEOUT, receiver};
 use crate::protocol_adapters::install_guard;
 
@@ -51,17 +51,7 @@ async fn approval_is_bound_to_the_real_value_but_shows_a_mask() {
     let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let real = MASKED.replace("[masked: /to]", SECRET);
     for (show_secrets, expected) in [(false, MASKED), (true, &real)] {
-        let request = admin::ApprovalsGetRequest {
-            approval_id: approval.clone(),
-            show_secrets,
-        };
-        let shown = approver
-            .get(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .approval
-            .unwrap();
+        let shown = get_approval(&mut approver, &approval, show_secrets).await;
         assert_eq!(String::from_utf8(shown.params_json).unwrap(), expected);
         assert_eq!(shown.secret_params, ["/to"]);
     }
@@ -86,17 +76,7 @@ async fn repeated_call_cannot_change_which_values_are_secret() {
         });
         let (_, response) = crate::at_most_once::post(&node, &key, id, CALLS, &body).await;
         assert_eq!(response["approval"]["id"], approval.as_str(), "{response}");
-        let request = admin::ApprovalsGetRequest {
-            approval_id: approval.clone(),
-            show_secrets: false,
-        };
-        let shown = approver
-            .get(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .approval
-            .unwrap();
+        let shown = get_approval(&mut approver, &approval, false).await;
         assert_eq!(String::from_utf8(shown.params_json).unwrap(), MASKED);
     }
     node.stop().await;
@@ -115,17 +95,7 @@ async fn edit_keeps_the_real_value_and_hides_it_from_the_model() {
         ..Default::default()
     };
     decide(&mut approver, &approval, edit).await;
-    let request = admin::ApprovalsGetRequest {
-        approval_id: approval,
-        show_secrets: false,
-    };
-    let shown = approver
-        .get(request)
-        .await
-        .unwrap()
-        .into_inner()
-        .approval
-        .unwrap();
+    let shown = get_approval(&mut approver, &approval, false).await;
     assert_eq!(
         shown.successor.unwrap().params_json,
         MASKED.replace('5', "3").as_bytes()

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use decision::{AgentId, Digest, NanoUsd, OrganizationId, Reason, SessionId, ToolName};
 use machine::command::{
-    AgentPattern, ControlSession, Init, Params, PostExec, PreExec, Principal, Register, Request,
-    SessionAction,
+    AgentPattern, ControlSession, Init, PostExec, PreExec, Principal, Register, Request, SessionAction,
 };
 use machine::row::{Key, Row};
 use machine::{Command, Guard, Refusal, Reply};
@@ -63,25 +62,14 @@ impl World {
 
     pub fn default_call(&self, number: u64) -> PreExec {
         PreExec {
-            by: bot(),
-            session: self.session.clone(),
-            call_number: number,
-            tool: ToolName::parse("search").unwrap(),
-            digest: Some(Digest::sha256(b"a")),
-            params: Params::Inspectable,
             estimate: Some(NanoUsd::new(1)),
-            nonce: number,
-            request: None,
-            parent_guard: None,
-            approval: None,
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
-            model: None,
-            tokens: None,
+            ..PreExec::new(
+                bot(),
+                self.session.clone(),
+                number,
+                ToolName::parse("search").unwrap(),
+                Some(Digest::sha256(b"a")),
+            )
         }
     }
 

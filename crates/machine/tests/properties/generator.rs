@@ -369,29 +369,24 @@ impl Generator {
             _ => Params::Inspectable,
         };
         let mut pre_exec = PreExec {
-            by: agent_principal(agent),
-            session,
-            call_number: number,
-            tool: ToolName::parse(&format!("tool-{}", call.tool)).unwrap(),
-            digest: (params != Params::Malformed).then(|| digest(call.digest)),
             params,
             estimate: call.cost.map(NanoUsd::new),
             nonce,
-            request: None,
             parent_guard: call.parent.then(|| "left".to_owned()),
             approval: match call.approval {
                 Some(index) => Some(approval_at(rows, index)?.0),
                 None => None,
             },
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
+            ..PreExec::new(
+                agent_principal(agent),
+                session,
+                number,
+                ToolName::parse(&format!("tool-{}", call.tool)).unwrap(),
+                (params != Params::Malformed).then(|| digest(call.digest)),
+            )
         };
         pre_exec.rules = rule_results(rows, &pre_exec, call.digest, call.stale);
         pre_exec.request = call.request.map(|id| call_request(&pre_exec, id));
@@ -413,25 +408,16 @@ impl Generator {
         let owner = (approval.organization.as_str(), approval.agent.as_str());
         let agent = AGENTS.iter().position(|agent| *agent == owner)?;
         let mut call = PreExec {
-            by: agent_principal(agent),
-            session: approval.session.clone(),
-            call_number: approval.call_number,
-            tool: approval.tool.clone(),
-            digest: approval.digest,
-            params: Params::Inspectable,
             estimate: Some(approval.estimate),
             nonce: approval.nonce,
-            request: None,
-            parent_guard: None,
             approval: Some(id),
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
-            model: None,
-            tokens: None,
+            ..PreExec::new(
+                agent_principal(agent),
+                approval.session.clone(),
+                approval.call_number,
+                approval.tool.clone(),
+                approval.digest,
+            )
         };
         if let (true, Some(next)) = (successor, &approval.successor) {
             call.call_number = next.call_number;

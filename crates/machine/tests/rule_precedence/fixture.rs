@@ -9,8 +9,8 @@ use decision::breaker::session_limits::Rate;
 use decision::{AgentId, ApprovalId, Breakers, Digest, DurationNs, NanoUsd, OrganizationId, SessionId};
 use decision::{GuardId, ToolName};
 use machine::command::{
-    AdjustSpend, AgentPattern, ApprovalDecision, ControlSession, Decide, Engage, Init, Limit, Params,
-    PostExec, PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction, SetBudget,
+    AdjustSpend, AgentPattern, ApprovalDecision, ControlSession, Decide, Engage, Init, Limit, PostExec,
+    PreExec, Principal, PutGuard, Register, Request, RuleFacts, SessionAction, SetBudget,
 };
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{HaltMode, Key, Row, Session};
@@ -98,25 +98,14 @@ impl World {
     /// Returns the call under test, before any rule setup changes it. It repeats the arguments A.
     pub fn base_call(&self) -> PreExec {
         PreExec {
-            by: bot(),
-            session: self.session.clone(),
-            call_number: CALL_NUMBER,
-            tool: ToolName::parse("search").unwrap(),
-            digest: Some(Digest::sha256(b"a")),
-            params: Params::Inspectable,
             estimate: Some(NanoUsd::new(5)),
-            nonce: CALL_NUMBER,
-            request: None,
-            parent_guard: None,
-            approval: None,
-            numbers: Vec::new(),
-            rules: None,
-            subagent: None,
-            has_error_signal: false,
-            follow_approval: false,
-            attempt: None,
-            model: None,
-            tokens: None,
+            ..PreExec::new(
+                bot(),
+                self.session.clone(),
+                CALL_NUMBER,
+                ToolName::parse("search").unwrap(),
+                Some(Digest::sha256(b"a")),
+            )
         }
     }
 

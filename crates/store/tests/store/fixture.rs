@@ -224,25 +224,17 @@ fn register(number: u64) -> Command {
 /// Returns a tool call. The sessions take turns in making the calls.
 fn pre_exec(index: u64) -> Command {
     Command::PreExec(PreExec {
-        by: agent_identity(),
-        session: session(index % SESSIONS),
-        call_number: index / SESSIONS + 1,
-        tool: ToolName::parse(&format!("tool-{index}")).unwrap(),
-        digest: Some(Digest::sha256(&index.to_be_bytes())),
         params: Params::HashOnly,
         estimate: Some(NanoUsd::new(1_000_000)),
         nonce: index << 8,
         request: Some(request(index)),
-        parent_guard: None,
-        approval: None,
-        numbers: Vec::new(),
-        rules: None,
-        subagent: None,
-        has_error_signal: false,
-        follow_approval: false,
-        attempt: None,
-        model: None,
-        tokens: None,
+        ..PreExec::new(
+            agent_identity(),
+            session(index % SESSIONS),
+            index / SESSIONS + 1,
+            ToolName::parse(&format!("tool-{index}")).unwrap(),
+            Some(Digest::sha256(&index.to_be_bytes())),
+        )
     })
 }
 
