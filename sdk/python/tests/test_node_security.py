@@ -1,0 +1,104 @@
+"""Tests the statements in SECURITY.md about TLS versions, keys and call parameters."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import secrets
+import socket
+import ssl
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from test_real_node import BINARY
+
+from haltgate import Haltgate
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+@pytest.mark.parametrize("port", ["grpc", "https"])
+def test_node_requires_tls_1_3(port: str) -> None:
+    with Node.dev() as node:
+        host, number = node.info[port].split(":")
+
+        def handshake(version: ssl.TLSVersion) -> str | None:
+            context = ssl.create_default_context(cafile=node.ca)
+            context.maximum_version = version
+            clients = node.directory / "clients"
+            context.load_cert_chain(clients / "agent.crt", clients / "agent.key")
+            connection = socket.create_connection((host, int(number)), timeout=20)
+            with context.wrap_socket(connection, server_hostname=host) as stream:
+                return stream.version()
+
+        assert handshake(ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
+        with pytest.raises(ssl.SSLError):
+            handshake(ssl.TLSVersion.TLSv1_2)
+
+
+@pytest.fixture
+def logged_node(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Starts a node with its data and a debug log in `tmp_path`, and yields its addresses."""
+    command = ["setpriv", "--pdeathsig", "KILL", str(BINARY), "dev", str(tmp_path)]
+    with (
+        (tmp_path / "process.log").open("w") as log,
+        subprocess.Popen(
+            [*command, "--base-port", "0", "--output", "json"],
+            stdout=subprocess.PIPE,
+            stderr=log,
+            env={**os.environ, "HALTGATE_LOG_LEVEL": "debug"},
+        ) as dev,
+    ):
+        assert dev.stdout
+        yield json.loads(dev.stdout.readline())
+        dev.terminate()
+
+
+def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
+    logged_node: dict[str, str], tmp_path: Path
+) -> None:
+    tool, parameter = secrets.token_hex(16), secrets.token_hex(16)
+    url, api_key = f"https://{logged_node['https']}", logged_node["key"]
+    with (
+        Haltgate(url, api_key=api_key, ca=logged_node["ca"], timeout=20) as client,
+        client.session() as session,
+        session.call(tool, {"password": parameter}),
+    ):
+        pass
+
+    def cli(arguments: str) -> bytes:
+        script = f'. ./env; "$0" {arguments}'
+        return subprocess.check_output(["sh", "-c", script, str(BINARY)], cwd=tmp_path)
+
+    signing_key = tmp_path / "data-1/audit.key"
+    files = [path for path in (tmp_path / "data-1").rglob("*") if path.is_file()]
+    places = {str(path): path.read_bytes() for path in files if path != signing_key}
+    places["audit log"] = cli("audit tail org/acme --no-follow --output json")
+    places["keys"] = cli("audit key list --output json") + cli("api-key list --output json")
+    places["process log"] = (tmp_path / "process.log").read_bytes()
+    with urllib.request.urlopen(f"http://{logged_node['http']}/metrics", timeout=20) as response:
+        places["metrics"] = response.read()
+
+    def find(value: bytes) -> list[str]:
+        return [name for name, content in places.items() if value in content]
+
+    # The tool name is stored, so finding it shows that the search covers the call's records.
+    found = find(tool.encode())
+    assert "audit log" in found and any("/log/" in name for name in found), found
+    assert b"DEBUG" in places["process log"]
+    seed = signing_key.read_text().strip()
+    pem_lines = (tmp_path / "node-1.key").read_text().splitlines()[1:-1]
+    for name, value in {
+        "parameter": parameter.encode(),
+        "API key": api_key.split("_", 2)[2].encode(),
+        "signing key in hexadecimal": seed.encode(),
+        "signing key": bytes.fromhex(seed),
+        "TLS key in Base64": pem_lines[0].encode(),
+        "TLS key": base64.b64decode("".join(pem_lines)),
+    }.items():
+        assert find(value) == [], name
