@@ -249,7 +249,7 @@ decision::string_enum! {
         /// The body of an existing guard was recorded because this chain did not contain it yet, as
         /// happens after a restore.
         25 GuardRecorded "guard_recorded",
-        /// The parameters of a pending call were displayed to an approver.
+        /// The secret parameters of a call were revealed to an approver.
         32 ApprovalShown "approval_shown",
         /// An approver decided an approval request.
         33 ApprovalDecided "approval_decided",

@@ -103,7 +103,7 @@ impl Message {
         let url = console.map(|console| format!("{console}/console/approvals/{}", entry.approval_id));
         let (agent, tool) = (&approval.agent, &approval.tool);
         let call = format!("{tool} by {agent} ({})", approval.organization);
-        let (kind, summary) = match entry.kind {
+        let (kind, mut summary) = match entry.kind {
             Kind::ApprovalDecided => {
                 let (approver, decision) = (&entry.operator_id, &entry.reason);
                 let note = match entry.detail.as_str() {
@@ -128,12 +128,21 @@ impl Message {
                 ),
             ),
         };
+        let secrets_notice = format!(
+            "The agent hid some parameter values by marking them as secret. To see them, an approver can use the \
+             console or run `haltgate approvals show {} --show-secrets`.",
+            entry.approval_id
+        );
+        if !secrets.is_empty() {
+            summary = format!("{}. {secrets_notice}", summary.trim_end_matches('.'));
+        }
         // The digest of the parameters is left out, because a receiver could use it to guess a
         // short secret.
         let mut data = json!({
             "approval_id": entry.approval_id,
             "organization_id": approval.organization.as_str(),
             "agent_id": agent.as_str(),
+            "subagent": approval.subagent,
             "session_id": approval.session.as_str(),
             "call_number": approval.call_number,
             "tool_name": tool.as_str(),
@@ -148,6 +157,7 @@ impl Message {
             data.insert("params_json".to_owned(), params.as_str().into());
             if !secrets.is_empty() {
                 data.insert("secret_params".to_owned(), secrets.clone().into());
+                data.insert("secrets_notice".to_owned(), secrets_notice.into());
             }
         }
         if let (Kind::ApprovalDecided, Some(data)) = (entry.kind, data.as_object_mut()) {
@@ -246,9 +256,9 @@ fn opens(entry: &Entry, approval: &Approval) -> bool {
         && approval.session.as_str() == entry.session_id
 }
 
-/// Describes the findings, model, tokens and exceeded meter of an approval request. The message
-/// must display these details, because approving with a Slack button also confirms them. A nonempty
-/// result starts with a period, because it is appended to a sentence.
+/// Describes the findings, subagent, model, tokens and exceeded meter of an approval request. The
+/// message must display these details, because approving with a Slack button also confirms them. A
+/// nonempty result starts with a period, because it is appended to a sentence.
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [
@@ -263,6 +273,10 @@ fn approval_details(approval: &Approval) -> String {
                 findings.to_string()
             })
             .filter(|text| !text.is_empty()),
+        approval
+            .subagent
+            .as_ref()
+            .map(|name| format!("Subagent: {name}.")),
         (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
         (!metering.exceeded_meter.is_empty())

@@ -25,7 +25,7 @@ const CHARS_MAX: usize = 2_900;
 const REPLAY_WINDOW_SECS: u64 = 300;
 
 /// The note below arguments that contain masked values.
-const SECRETS_NOTE: &str = "The agent marked some parameters as secret, so they are masked. Review and approve this call in the console or the CLI.";
+const SECRETS_NOTE: &str = "This message does not show the values that the agent hid, so the call cannot be approved here. Review and approve it in the console or the CLI.";
 
 /// A button click whose signature has been verified.
 #[derive(Debug, PartialEq, Eq)]

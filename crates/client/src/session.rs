@@ -119,7 +119,7 @@ impl Call {
     }
 
     /// Names the subagent that makes the call. Repeats and loops are detected separately for each
-    /// subagent.
+    /// subagent, and an approval is valid only for the subagent that requested it.
     #[must_use]
     pub fn subagent(self, name: impl Into<String>) -> Self {
         Self {

@@ -183,7 +183,7 @@ reasons! {
     15 NonceMismatch: "hitl_transition:nonce_mismatch", PolicyViolation,
         "The approval is for a call with a different nonce.";
     16 DigestMismatch: "hitl_transition:digest_mismatch", PolicyViolation,
-        "The approval is for a call with different arguments, a different tool or model, or a lower estimate.";
+        "The approval is for a call with different arguments, a different tool, model, subagent or tags, or a lower estimate.";
     17 Approved: "hitl_transition:approve", Unspecified, "An approver approved the call.";
     18 ModifiedSuccessor: "hitl_transition:modify_successor", Unspecified,
         "An approver approved the call with these modified arguments.";

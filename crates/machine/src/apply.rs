@@ -141,6 +141,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::AdjustSpend(adjust) => op::budget::adjust_spend(ctx, adjust),
         Command::Redeem(redeem) => op::redeem_ticket::apply(ctx, redeem),
         Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
+        Command::RevealSecrets(reveal) => op::decide_approval::reveal_secrets(ctx, reveal),
         Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
         Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),

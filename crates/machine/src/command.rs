@@ -142,6 +142,8 @@ decision::stored! {
         42 SetAuthorities(SetAuthorities),
         /// Deletes an account.
         43 DeleteBudget(DeleteBudget),
+        /// Records that an approver requested the secret parameters of a call.
+        50 RevealSecrets(RevealSecrets),
     }
 }
 
@@ -173,7 +175,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    EndConsole DeleteBudget SetAuthorities;
+    EndConsole DeleteBudget RevealSecrets SetAuthorities;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
@@ -284,6 +286,8 @@ decision::stored! {
         17 tokens: Option<u64>,
         /// Whether the parameters contain an error marker such as `401` (SP/1.0 §3.6).
         18 has_error_signal: bool,
+        /// The digest of the call's tags, or `None` if it has none. The tags never enter the log.
+        19 tags: Option<Digest>,
     }
 }
 
@@ -316,7 +320,18 @@ impl PreExec {
             model: None,
             tokens: None,
             has_error_signal: false,
+            tags: None,
         }
+    }
+
+    /// Returns the subagent's name without its `#INSTANCE` suffix. Approvals are bound to this name,
+    /// because a framework often starts a new instance of a subagent in order to retry a call.
+    pub fn subagent_name(&self) -> Option<&str> {
+        self.subagent
+            .as_deref()?
+            .split('#')
+            .next()
+            .filter(|name| !name.is_empty())
     }
 
     /// Returns the tool name in lowercase. Per-tool call limits and loop detection use this form,
@@ -880,6 +895,15 @@ decision::stored! {
         0 channel: String,
         /// The sequence number of the audit entry up to which notifications have been delivered.
         1 to: u64,
+    }
+
+    /// Records that an approver requested the secret parameters of a call. The node returns them
+    /// only after this command has been committed.
+    pub struct RevealSecrets {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The approval request that the parameters belong to.
+        1 approval: ApprovalId,
     }
 
     /// Ends a user's console sessions.

@@ -20,7 +20,7 @@ use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
 };
 
-use crate::row::key::{pending_action_range, revocation_range};
+use crate::row::key::{pending_action_index_range, pending_action_range, revocation_range};
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
     Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
@@ -94,6 +94,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         ),
         revocation_range(None),
         pending_action_range(),
+        pending_action_index_range(None),
         (
             Key::Timer(Timestamp::ZERO, Timer::first()),
             Key::Timer(Timestamp::MAX, Timer::first()),

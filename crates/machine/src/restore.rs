@@ -198,7 +198,7 @@ impl Restore {
                 Key::Session(id) => self.end_session(ctx, &id)?,
                 Key::ConsoleIndex(_, id) => {
                     let console_session = ctx.require::<Credential>(&id)?;
-                    credential::remove(ctx, console_session);
+                    credential::remove(ctx, console_session)?;
                 }
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
                 obsolete => ctx.delete_key(obsolete),

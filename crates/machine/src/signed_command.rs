@@ -155,6 +155,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::RevokeCredential(_)
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
+        | Command::RevealSecrets(_)
         | Command::AdvanceChannelCursor(_) => return None,
     })
 }

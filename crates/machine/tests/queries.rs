@@ -389,6 +389,8 @@ fn pending_approval(organization: &str) -> Row {
         successor: None,
         findings: None,
         calls_before: 0,
+        subagent: None,
+        tags: None,
         metering: Box::default(),
     }))
 }

@@ -49,6 +49,7 @@ pub(crate) mod table {
     pub const PENDING_ACTION: u8 = 61;
     pub const AUDIT_USAGE: u8 = 100;
     pub const REVOKED_API_KEY: u8 = 101;
+    pub const PENDING_ACTION_INDEX: u8 = 102;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -133,6 +134,10 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Run(id) => writer.byte(table::RUN).run(id),
         Key::RunIndex(id) => writer.byte(table::RUN_INDEX).text(id.as_str()),
         Key::PendingAction(action) => writer.byte(table::PENDING_ACTION).pending_action(action),
+        Key::PendingActionIndex(user, action) => writer
+            .byte(table::PENDING_ACTION_INDEX)
+            .text(user)
+            .pending_action(action),
         Key::Credential(id) => writer.byte(table::CREDENTIAL).text(id.as_str()),
         Key::CredentialIndex(organization, id) => writer
             .byte(table::CREDENTIAL_INDEX)
@@ -172,6 +177,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::RUN => Key::Run(reader.run()?),
         table::RUN_INDEX => Key::RunIndex(reader.session()?),
         table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
+        table::PENDING_ACTION_INDEX => Key::PendingActionIndex(reader.text()?, reader.pending_action()?),
         table::CREDENTIAL => Key::Credential(reader.credential()?),
         table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),

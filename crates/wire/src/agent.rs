@@ -221,6 +221,7 @@ pub fn pre_exec(
         rules: None,
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
+        tags: (!message.tags.is_empty()).then(|| Fingerprint::new("tags").pairs(&message.tags).digest()),
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,

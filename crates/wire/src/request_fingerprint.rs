@@ -73,11 +73,16 @@ impl Fingerprint {
         fingerprint
     }
 
+    /// Returns the digest of the fields.
+    pub fn digest(self) -> Digest {
+        Digest::sha256(&self.0)
+    }
+
     /// Validates the idempotency key, and combines it with the digest of the fields.
     pub fn finish(self, idempotency_key: &str) -> Result<Request, ValidationError> {
         Ok(Request {
             id: request_id(idempotency_key)?,
-            payload: Digest::sha256(&self.0),
+            payload: self.digest(),
         })
     }
 }

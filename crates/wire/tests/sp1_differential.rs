@@ -372,6 +372,8 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         successor,
         findings: None,
         calls_before: 0,
+        subagent: None,
+        tags: None,
         metering: Box::default(),
     };
     // Skip the case unless the stored approval converts back to an equivalent transition.

@@ -48,8 +48,8 @@ _MAX_EDITS = 4
 # The number of pending or paused calls that a session remembers. A forgotten call still fails
 # closed: it needs a new approval.
 _MAX_REMEMBERED_CALLS = 1_000
-# The cluster rejects longer names of subagents.
-_MAX_SUBAGENT_LENGTH = 256
+# The cluster accepts 256 bytes for a subagent's name and instance together.
+_MAX_SUBAGENT_PART_LENGTH = 127
 
 
 @dataclass(frozen=True)
@@ -57,11 +57,14 @@ class Origin:
     """Where a call comes from, as far as the framework can tell."""
 
     subagent: str | None = None
-    """The subagent that makes the call. Loop detection counts each subagent separately."""
+    """The subagent that makes the call. An approval is valid only for this name, so it must stay
+    the same when the call is retried."""
     owner: str | None = None
     """The agent that the tool belongs to, if two agents can have different tools with one name."""
     resume_key: Hashable = None
     """An ID that stays the same when the framework resumes the call. See `Execution.paused`."""
+    instance: str | None = None
+    """The ID of this run of the subagent. Loop detection counts each run separately."""
 
 
 _NO_ORIGIN = Origin()
@@ -81,7 +84,7 @@ class Authorizer:
 
     Every execution needs its own ALLOW, so the framework's tool call ID is unsuitable: frameworks
     reuse it after a retry, a pause or a crash, and some models give all their calls the same ID.
-    Approvals are matched by tool and arguments instead (`follow_approval`).
+    Approvals are matched by tool, arguments and subagent instead (`follow_approval`).
 
     Denials are returned and not raised, because adapters pass them to the model as tool results.
     A call whose arguments have no exact JSON form is denied. If `arguments` is a plain mapping, the
@@ -168,7 +171,8 @@ class Authorizer:
         it has the execution, or if it is canceled.
         """
         requested = arguments if isinstance(arguments, Arguments) else Arguments(arguments)
-        key = _CallKey(tool, requested.input_key(), origin.owner)
+        subagent, instance = self._subagent(origin)
+        key = _CallKey(tool, requested.input_key(), origin.owner, subagent)
         if paused := self._resumable.take_paused(key, origin.resume_key):
             try:
                 yield _Request(paused._call, is_reconfirmation=True)
@@ -192,7 +196,7 @@ class Authorizer:
         for _ in range(_MAX_EDITS):
             sent = canonical(current.values)
             self._resumable.refuse_if_pending_for_other_owner(key, sent)
-            call = self._new_call(tool, current.values, origin)
+            call = self._new_call(tool, current.values, _subagent_field(subagent, instance))
             try:
                 yield _Request(call)
             except ApprovalPending as denied:
@@ -222,14 +226,14 @@ class Authorizer:
             _report_not_started(call)
         raise refusal(tool, "its arguments changed each time after they were authorized")
 
-    def _new_call(self, tool: str, values: Mapping[str, Any], origin: Origin) -> AnyCall:
+    def _new_call(self, tool: str, values: Mapping[str, Any], subagent: str | None) -> AnyCall:
         call = self._session.call(
             tool,
             values,
             estimate=self._price(tool, values),
             wait=self._wait,
             follow_approval=True,
-            subagent=self._subagent(origin),
+            subagent=subagent,
         )
         # The framework's own validation converts an approver's edit (see `_edit`).
         call._convert_edit = lambda params, edited: edited
@@ -238,15 +242,17 @@ class Authorizer:
     def _price(self, tool: str, values: Mapping[str, Any]) -> Money | None:
         return self._estimate(tool, values) if callable(self._estimate) else self._estimate
 
-    def _subagent(self, origin: Origin) -> str | None:
-        """Names the caller. An agent that a guarded tool starts is a new subagent each time."""
-        names, parent = [origin.subagent], _running.get()
+    def _subagent(self, origin: Origin) -> tuple[str, str]:
+        """Returns the caller's name and instance.
+
+        An agent that a guarded tool starts is named after that tool, and is a new instance each
+        time. The name stays the same when the tool is called again to retry a pending call.
+        """
+        names, instances, parent = [origin.subagent], [origin.instance], _running.get()
         if parent and parent._has_started and parent._call._session is self._session:
-            names.append(parent._call.id)
-        name = quote("/".join(filter(None, names)), errors="replace")
-        if len(name) > _MAX_SUBAGENT_LENGTH:
-            return hashlib.sha256(name.encode()).hexdigest()
-        return name or None
+            names = [parent._key.subagent, parent._key.tool, *names]
+            instances.append(parent._call.id)
+        return "/".join(filter(None, names)), "/".join(filter(None, instances))
 
 
 class Execution:
@@ -355,6 +361,17 @@ def refusal(tool: str, cause: str) -> Denied:
     return Denied(message, reason="INVALID_REQUEST", model_message=message)
 
 
+def _subagent_field(name: str, instance: str) -> str | None:
+    """Returns `NAME#INSTANCE`, in which the cluster binds approvals only to the name."""
+
+    def encode(text: str) -> str:
+        text = quote(text, errors="replace")
+        is_short = len(text) <= _MAX_SUBAGENT_PART_LENGTH
+        return text if is_short else hashlib.sha256(text.encode()).hexdigest()
+
+    return f"{encode(name)}#{encode(instance)}" if instance else encode(name) or None
+
+
 def _edit(tool: str, arguments: Arguments, call: AnyCall) -> Arguments:
     """Applies an approver's edit, or raises `Denied` if the tool would not accept it."""
     before, params = encode_params(arguments.values).values, call._encoded.values
@@ -370,7 +387,7 @@ def _edit(tool: str, arguments: Arguments, call: AnyCall) -> Arguments:
         raise refusal(tool, "the tool would ignore the change that an approver made")
     after, secret_paths = encode_params(edited.values)
     secret_paths += call._encoded.secret_paths
-    notice = describe_edit(tool, before, after, secret_paths, call._edit_message)
+    notice = describe_edit(tool, before, after, secret_paths, call._edit_note)
     edited.edit_notice = f"{arguments.edit_notice} {notice}".lstrip()
     return edited
 
@@ -393,6 +410,7 @@ class _CallKey(NamedTuple):
     tool: str
     raw_arguments: str
     owner: str | None
+    subagent: str
 
 
 class _Pending(NamedTuple):
@@ -431,10 +449,10 @@ class _ResumableCalls:
         return None
 
     def refuse_if_pending_for_other_owner(self, key: _CallKey, params: str) -> None:
-        """Keeps a tool from using the approval of another agent's tool with the same name."""
+        """Keeps tools that the cluster cannot tell apart from using each other's approvals."""
         for other in self._pending:
-            is_same_call = other.key.tool == key.tool and other.params == params
-            if is_same_call and other.key.owner != key.owner:
+            is_same_tool = (other.key.tool, other.key.subagent) == (key.tool, key.subagent)
+            if is_same_tool and other.params == params and other.key.owner != key.owner:
                 raise refusal(
                     key.tool,
                     "another agent has asked for approval of a call with the same name and "

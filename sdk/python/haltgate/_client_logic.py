@@ -320,7 +320,13 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         session=body["session"],
         approval=approval and Approval(approval["id"], approval["expires_at"]),
         successor=successor
-        and Successor(**{name: successor[name] for name in Successor.__slots__}),
+        and Successor(
+            params=successor["params"],
+            nonce=successor["nonce"],
+            call=successor["call"],
+            request_id=successor["request_id"],
+            note=successor.get("note") or "",
+        ),
         budget_remaining=body["budget"] and body["budget"]["remaining"],
         retry_after_ms=body["retry_after_ms"],
         warnings=tuple(body["warnings"]),

@@ -12,7 +12,6 @@ import base64
 import copy
 import dataclasses
 import datetime
-import re
 import types
 import typing
 from collections import deque
@@ -37,10 +36,6 @@ from haltgate._params import (
 from haltgate.verdict import Denied
 
 _JSON_TYPES = (type(None), bool, int, float, str, list, dict)
-# The response to an edited call contains the approver's note only in its message for the model.
-_NOTE = re.compile(
-    r"""(The approver's note: ".*?"\.) (?:Call the tool again|Do not retry)""", re.DOTALL
-)
 # The number of characters of edited arguments that are quoted for the model.
 _MAX_QUOTED_LENGTH = 4096
 
@@ -90,12 +85,12 @@ def describe_edit(
     before: Mapping[str, Any],
     after: Mapping[str, Any],
     secret_paths: Collection[str],
-    model_message: str,
+    note: str,
 ) -> str:
     """Returns a notice for the model about how an approver changed a call's JSON parameters.
 
     Unchanged parameters are omitted, because they can hold values that the model has never seen.
-    `model_message` belongs to the verdict that replaced the original call.
+    `note` is the approver's note, or an empty string.
     """
     masked = _masked(after, "", secret_paths)
     changes = ", ".join(
@@ -105,8 +100,8 @@ def describe_edit(
     if len(changes) > _MAX_QUOTED_LENGTH:
         changes = f"{changes[:_MAX_QUOTED_LENGTH]} [truncated]"
     text = f"Haltgate: An approver changed the arguments of this call to {tool} before it ran"
-    note = _NOTE.search(model_message)
-    return f"{text}: {changes}. {note[1]}" if note else f"{text}: {changes}."
+    text = f"{text}: {changes}."
+    return f'{text} The approver\'s note: "{note}".' if note else text
 
 
 def _masked(value: Any, path: str, secret_paths: Collection[str]) -> Any:

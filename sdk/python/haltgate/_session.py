@@ -167,10 +167,12 @@ class BaseSession(Generic[CallType]):
             tags: Up to 32 key-value pairs that policy rules can match.
             model: The name of the model that the call uses, for policy rules and meters.
             estimated_tokens: The number of tokens that the call is expected to use.
-            follow_approval: Whether an approval of the same tool and parameters in this session
-                also authorizes this call, once. Set it if a retry cannot use the same `id`.
+            follow_approval: Whether an approval of the same tool, parameters, subagent and tags in
+                this session also authorizes this call, once. Set it if a retry cannot use the same
+                `id`.
             subagent: The name of the subagent that makes the call. Loop detection counts the calls
-                of each subagent separately.
+                of each subagent separately, and an approval is valid only for the subagent that
+                requested it. Instances that are named `NAME#INSTANCE` share their approvals.
 
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
@@ -435,7 +437,7 @@ class BaseCall:
         # Whether an approver has edited `params`.
         self._is_edited = False
         # The message of the verdict that announced the edit. It contains the approver's note.
-        self._edit_message = ""
+        self._edit_note = ""
         copied = _deep_copy(params) if copy_params else None
         # Whether other code can change the objects in `params` while this call waits.
         self._has_shared_params = copied is None
@@ -551,7 +553,7 @@ class BaseCall:
                 successor.params, tuple(path for path in paths if has_path(successor.params, path))
             )
             self.id, self._is_edited = successor.request_id or new_id(), True
-            self._edit_message = verdict.model_message
+            self._edit_note = successor.note
             self._fields["nonce"] = successor.nonce
             # The cluster finds the approval by its ID, or else by the tool and parameters.
             if verdict.approval and not self._fields["follow_approval"]:

@@ -168,8 +168,11 @@ intercept(Query, "close", _close)
 
 def _call_for(event: Any) -> _Call:
     resume_key = event["session_id"], event["tool_use_id"]
-    origin = Origin(subagent=event.get("agent_id"), resume_key=resume_key)
-    return _calls.get().setdefault((origin.subagent, event["tool_use_id"]), _Call(origin))
+    # A retry usually comes from a new subagent of the same type, which has a new ID.
+    instance = event.get("agent_id")
+    subagent = instance and (event.get("agent_type") or instance)
+    origin = Origin(subagent=subagent, resume_key=resume_key, instance=instance)
+    return _calls.get().setdefault((instance, event["tool_use_id"]), _Call(origin))
 
 
 class _Hooks:

@@ -44,6 +44,8 @@ _guard_lock = threading.Lock()
 _authorizer: Authorizer | None = None
 # The role of the agent that is calling a tool, if it is known.
 _role: ContextVar[str | None] = ContextVar("haltgate_role", default=None)
+# The notices about edits that `_after_tool_call` appends to the text that the model receives.
+_notices: ContextVar[list[str] | None] = ContextVar("haltgate_notices", default=None)
 
 
 def guard(
@@ -70,8 +72,8 @@ def guard(
         )
     # Start now, so that tools are guarded even if the caller forgets `with`.
     _authorizer = authorizer
-    register(InterceptionPoint.PRE_TOOL_CALL, _set_role)
-    register(InterceptionPoint.POST_TOOL_CALL, _clear_role)
+    register(InterceptionPoint.PRE_TOOL_CALL, _before_tool_call)
+    register(InterceptionPoint.POST_TOOL_CALL, _after_tool_call)
     stack: ExitStack[None] = ExitStack()
     stack.callback(_uninstall)
     return stack
@@ -79,18 +81,22 @@ def guard(
 
 def _uninstall() -> None:
     global _authorizer
-    unregister(InterceptionPoint.PRE_TOOL_CALL, _set_role)
-    unregister(InterceptionPoint.POST_TOOL_CALL, _clear_role)
+    unregister(InterceptionPoint.PRE_TOOL_CALL, _before_tool_call)
+    unregister(InterceptionPoint.POST_TOOL_CALL, _after_tool_call)
     _authorizer = None
     _guard_lock.release()
 
 
-def _set_role(context: Any) -> None:
+def _before_tool_call(context: Any) -> None:
     _role.set(getattr(context.agent, "role", None))
+    _notices.set([])
 
 
-def _clear_role(context: Any) -> None:
+def _after_tool_call(context: Any) -> None:
+    if notices := _notices.get():
+        context.tool_result = "\n\n".join([str(context.tool_result), *notices])
     _role.set(None)
+    _notices.set(None)
 
 
 def _get_attribute(tool: Any, name: str) -> Any:
@@ -189,6 +195,7 @@ class _ToolCall:
         self._entry_point, self._args, self._kwargs = entry_point, args, kwargs
         self._implementation = _implementation(entry_point)
         self._is_mcp = isinstance(entry_point.tool, (MCPNativeTool, MCPToolWrapper))
+        self._notices = _notices.get()
         self.result: Any = None
 
     def is_authorized(self) -> bool:
@@ -218,8 +225,17 @@ class _ToolCall:
     def finish(self, execution: Execution, result: Any) -> None:
         failure = detect_tool_failure(result)
         execution.done(ok=not failure, error=failure.message if failure else "", result=result)
-        has_schema = getattr(self._entry_point.tool, "result_schema", None)
-        self.result = result if has_schema else execution.with_edit_notice(result)
+        # If the tool ran an agent, the hooks for that agent's calls have replaced the list.
+        _notices.set(self._notices)
+        tool = self._entry_point.tool
+        if type(result) is str and not getattr(tool, "result_schema", None):
+            self.result = execution.with_edit_notice(result)
+            return
+        self.result = result
+        # A result that becomes the task's answer is read by the application, not by the model.
+        is_answer = getattr(tool, "result_as_answer", False)
+        if execution.edit_notice and self._notices is not None and not is_answer:
+            self._notices.append(execution.edit_notice)
 
     @contextmanager
     def running(self, execution: Execution) -> Iterator[None]:

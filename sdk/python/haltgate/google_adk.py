@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
 from google.adk.code_executors.code_execution_utils import CodeExecutionInput, CodeExecutionResult
+from google.adk.flows.llm_flows.tools import _caller
 from google.adk.plugins import BasePlugin
 from google.adk.tools import _node_tool
 from google.adk.tools.base_tool import BaseTool
@@ -28,6 +30,8 @@ from haltgate.verdict import Denied
 _PLUGIN_NAME = "haltgate"
 # The attribute of a tool context that holds the authorizer of the app's plugin.
 _AUTHORIZER_ATTRIBUTE = "_haltgate_authorizer"
+# The attribute of a tool context that holds the notice about an edit, if the result is not text.
+_NOTICE_ATTRIBUTE = "_haltgate_edit_notice"
 _CODE_TOOL_NAME = "execute_code"
 
 
@@ -97,6 +101,8 @@ class _Run:
                     execution.paused()
                     raise
                 self._record(execution, result)
+                if execution.edit_notice and type(result) is not str:
+                    setattr(self.context, _NOTICE_ATTRIBUTE, execution.edit_notice)
                 return execution.with_edit_notice(result)
         except Denied as denied:
             return {"error": denied.model_message}
@@ -303,8 +309,25 @@ def _execute_code(
         allowed = dataclasses.replace(code_execution_input, code=execution.values["code"])
         result = execute(executor, invocation_context, allowed)
         execution.done(ok=not result.stderr, error=result.stderr, result=result.stdout)
-        return result
+        if not execution.edit_notice:
+            return result
+        # The model sees only `stderr` if there is any.
+        if result.stderr:
+            return dataclasses.replace(result, stderr=execution.with_edit_notice(result.stderr))
+        return dataclasses.replace(result, stdout=execution.with_edit_notice(result.stdout or ""))
+
+
+def _add_edit_notice(
+    build: Callable[..., Any], tool: Any, result: Any, tool_context: Any, invocation_context: Any
+) -> Any:
+    """Adds the notice to the model's copy of a result. Callbacks receive the result unchanged."""
+    event = build(tool, result, tool_context, invocation_context)
+    if notice := getattr(tool_context, _NOTICE_ATTRIBUTE, ""):
+        for each in event.get_function_responses():
+            each.response = {**(each.response or {}), "haltgate_notice": notice}
+    return event
 
 
 intercept(FunctionTool, "_invoke_callable", _invoke_callable)
 intercept(FunctionTool, "_run_generator_as_node", _run_generator)
+_caller._build_response_event = functools.partial(_add_edit_notice, _caller._build_response_event)

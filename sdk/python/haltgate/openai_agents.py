@@ -27,7 +27,12 @@ from agents import (
 from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp.util import _MCPPolicyInvoker
-from agents.tool import _DEFAULT_FAILURE_HANDLED_ATTR, _FailureHandlingFunctionToolInvoker
+from agents.run_internal.tool_execution import _FunctionToolBatchExecutor
+from agents.tool import (
+    _DEFAULT_FAILURE_HANDLED_ATTR,
+    _FailureHandlingFunctionToolInvoker,
+    _is_programmatic_tool_call,
+)
 from agents.tool_context import ToolContext
 from pydantic import ValidationError
 
@@ -35,11 +40,15 @@ from haltgate import _adapter
 from haltgate._adapter import AnySession, Estimate, Origin
 from haltgate._arguments import Arguments, opaque_defaults, schema_validator, tool_name
 from haltgate._client_logic import Wait
+from haltgate._interception import intercept
 from haltgate.verdict import Denied
 
 _Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
 # Collects the results in which an MCP server reported that the current call failed.
 _mcp_errors: ContextVar[list[Any] | None] = ContextVar("haltgate_mcp_errors", default=None)
+
+# The attribute of a tool context that holds the notice about an edit, if the result is not text.
+_NOTICE_ATTRIBUTE = "_haltgate_edit_notice"
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
@@ -233,7 +242,12 @@ class _GuardedInvoker:
                 execution.paused()
             failed = bool(errors) or getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
             execution.done(ok=not failed, error=str(result) if failed else "", result=result)
-            return result if self._tool.output_json_schema else execution.with_edit_notice(result)
+            # An output with a schema must match it exactly, so it has no room for a notice.
+            if self._tool.output_json_schema:
+                return result
+            if type(result) is not str:
+                setattr(context, _NOTICE_ATTRIBUTE, execution.edit_notice)
+            return execution.with_edit_notice(result)
 
     def _validate(self, raw: dict[str, Any], input: str) -> Arguments:
         if not self._schema:
@@ -258,6 +272,26 @@ class _GuardedInvoker:
         omitted = type(model).model_fields.keys() - vars(model).keys()
         defaults = {name: self._schema.signature.parameters[name].default for name in omitted}
         return self._schema.to_call_args(model.model_copy(update=defaults))
+
+
+async def _add_edit_notice(invoke: Callable[..., Any], executor: Any, **call: Any) -> Any:
+    """Adds the notice to the model's copy of a result. The application's object is unchanged."""
+    result = await invoke(executor, **call)
+    notice = getattr(call["tool_context"], _NOTICE_ATTRIBUTE, "")
+    # The result of a programmatic call is parsed by a program, and not read by the model.
+    if not notice or _is_programmatic_tool_call(call["tool_call"]):
+        return result
+    if item := executor.output_items_by_tool_run.get(id(call["task_state"].tool_run)):
+        output = item.raw_item["output"]
+        item.raw_item["output"] = (
+            f"{output}\n\n{notice}"
+            if isinstance(output, str)
+            else [*output, {"type": "input_text", "text": notice}]
+        )
+    return result
+
+
+intercept(_FunctionToolBatchExecutor, "_invoke_tool_and_run_post_invoke", _add_edit_notice)
 
 
 def _error(context: ToolContext[Any], message: str) -> str:

@@ -83,6 +83,8 @@ class Successor:
     """The call number of the replacement call within the session."""
     request_id: str
     """The suggested ID for the replacement call. It may be empty."""
+    note: str = ""
+    """The approver's note, or an empty string."""
 
 
 class Denied(Exception):

@@ -163,3 +163,20 @@ def test_edit_notice_masks_secrets_and_leaves_structured_results_alone() -> None
             f'The approver\'s note: "{EDIT_NOTE}".'
         )
         assert execution.with_edit_notice({"paid": True}) == {"paid": True}
+
+
+def test_nested_agent_keeps_its_name_when_the_tool_that_starts_it_is_called_again() -> None:
+    def delegate(tool: str) -> Execution | Denied:
+        with authorizer.call(tool, {}):
+            return authorizer.begin("gated", {"amount": 5})
+
+    cluster = FakeCluster()
+    with RecordingClient(cluster, timeout=30) as client:
+        authorizer = Authorizer(client.session(), None, None)
+        assert isinstance(delegate("ask_staging"), Denied)
+        cluster.decide(client.pending_approvals.get_nowait(), "approved")
+        assert isinstance(delegate("ask_production"), Denied)
+        assert isinstance(authorizer.begin("gated", {"amount": 5}), Denied)
+        assert isinstance(delegate("ask_staging"), Execution)
+        first, *_, last = (each["subagent"] for each in client.requests if "subagent" in each)
+        assert first != last and first.startswith("ask_staging#")

@@ -24,7 +24,8 @@ pub enum Approvals {
         remote: RemoteArgs,
         /// Approval ID, as shown by `haltgate approvals list`.
         approval: String,
-        /// Print the real values of the parameters that the agent marked as secret.
+        /// Print the real values of the parameters that the agent marked as secret. This requires
+        /// the approver role, and is recorded in the audit log.
         #[arg(long)]
         show_secrets: bool,
     },

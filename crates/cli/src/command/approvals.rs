@@ -6,7 +6,9 @@
 use client::request_id;
 use decision::{hex, unhex};
 use serde_json::{Value, json};
-use wire::admin::approval::{marked_params, mask_secrets, restore_secrets};
+use wire::admin::approval::{
+    info_digest, marked_params, masked_info_digest, restore_secrets, secret_pointers,
+};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::{ApprovalStatus, Successor};
@@ -18,7 +20,7 @@ use crate::output;
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
 const FIELDS: &str = "approval status reason rule_message exceeded_meter findings signals labels tool params \
-     masked estimate_usd model estimated_tokens organization agent requested_by session call_number opened_at expires_at \
+     masked estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
@@ -29,13 +31,15 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             approval,
             show_secrets,
         } => {
-            let mut fetched = fetch(&remote.connect()?, approval).await?;
-            if show_secrets {
-                fetched.secret_params.clear();
-            } else {
-                hide_secrets(&mut fetched);
-            }
+            let fetched = fetch(&remote.connect()?, approval, show_secrets).await?;
             let mut row = approval_json(&fetched);
+            let masked: &[String] = match show_secrets {
+                true => &[],
+                false => secret_pointers(&fetched),
+            };
+            warn_about_masks(&fetched.approval_id, masked);
+            // Only this command fetches the parameters, so only it knows which ones are masked.
+            output::add_fields(&mut row, json!({ "masked": masked }));
             if output == Output::Table {
                 adapt_for_table(&mut row);
             }
@@ -73,12 +77,16 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
 
 /// Fetches an approval request. Fails if the request is open and does not match its digest.
 ///
-/// The result contains the real values of secret parameters, because the digest covers them.
-async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, CliError> {
+/// Secret parameters are masked unless `show_secrets` is set, which the audit log records.
+async fn fetch(
+    remote: &Remote,
+    approval_id: String,
+    show_secrets: bool,
+) -> Result<admin::Approval, CliError> {
     let response = remote
         .call(admin::ApprovalsGetRequest {
             approval_id,
-            show_secrets: true,
+            show_secrets,
         })
         .await?;
     let Some(approval) = response.approval else {
@@ -90,8 +98,11 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
     // it, so that a compromised node cannot display one call and obtain approval for another.
     if let ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated = approval.status()
     {
-        let digest = wire::admin::approval::info_digest(&approval).map_err(CliError::failure)?;
-        if digest.as_bytes() != approval.info_digest.as_slice() {
+        let digest = match show_secrets {
+            true => info_digest(&approval),
+            false => masked_info_digest(&approval),
+        };
+        if digest.map_err(CliError::failure)?.as_bytes() != approval.info_digest.as_slice() {
             let error = CliError::failure(
                 "the approval request that the node returned does not match its hash (info_digest), so its contents cannot be trusted",
             );
@@ -102,13 +113,13 @@ async fn fetch(remote: &Remote, approval_id: String) -> Result<admin::Approval, 
     Ok(approval)
 }
 
-/// Masks the secret parameters of a request, and prints how to reveal them.
-fn hide_secrets(approval: &mut admin::Approval) {
-    mask_secrets(approval);
-    if !approval.secret_params.is_empty() {
-        output::note(&format!(
-            "the agent marked some parameters as secret, so they are masked; to see them, run `haltgate approvals show {} --show-secrets`",
-            output::one_line(&approval.approval_id)
+/// Tells the user which values the agent has hidden, and how to see them.
+fn warn_about_masks(approval_id: &str, masked: &[String]) {
+    if !masked.is_empty() {
+        output::warning(&format!(
+            "the agent hid the values of {} by marking them as secret, so the parameters are incomplete and were not checked against their hash; to see and check them, an approver can run `haltgate approvals show {} --show-secrets`",
+            output::one_line(&masked.join(", ")),
+            output::one_line(approval_id)
         ));
     }
 }
@@ -121,7 +132,8 @@ async fn submit_decision(
 ) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
     if let Some(successor) = &mut successor {
-        let original = fetch(&remote, args.approval.clone()).await?;
+        // The signature covers the real parameters, so an edit needs the secret values.
+        let original = fetch(&remote, args.approval.clone(), true).await?;
         let edited = restore_secrets(&original, &successor.params_json).map_err(CliError::failure)?;
         // Compare the masked forms, because the keys inside a secret value are secret too.
         let shown = marked_params(&original.params_json, &original.secret_params).masked();
@@ -141,11 +153,11 @@ async fn submit_decision(
         })?,
         // Without a digest, show the user which call the decision applies to.
         None => {
-            let mut fetched = fetch(&remote, args.approval.clone()).await?;
-            mask_secrets(&mut fetched);
+            let fetched = fetch(&remote, args.approval.clone(), false).await?;
             let params = String::from_utf8_lossy(&fetched.params_json);
             let call = format!("{} {params}", summary_line(&fetched));
             output::note(&format!("deciding on {}", output::one_line(&call)));
+            warn_about_masks(&fetched.approval_id, secret_pointers(&fetched));
             fetched.info_digest
         }
     };
@@ -224,12 +236,12 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "status": status_name(approval.status()),
         "organization": approval.organization_id,
         "agent": approval.agent_id,
+        "subagent": approval.subagent,
         "session": approval.session_id,
         "requested_by": approval.requested_by,
         "call_number": approval.call_number,
         "tool": approval.tool_name,
         "params": String::from_utf8_lossy(&approval.params_json),
-        "masked": approval.secret_params,
         "params_hash": hex(&approval.params_hash),
         "nonce": approval.nonce,
         // The nonce is repeated as a string, because many JSON parsers round 64-bit integers.

@@ -7,7 +7,7 @@
 use axum::extract::Path;
 use axum::response::Response;
 use decision::{hex, unhex};
-use wire::admin::approval::{mask_secrets, restore_secrets};
+use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::shackle::v1::Successor;
@@ -46,13 +46,14 @@ async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Resu
     let mut request = parse_decision(fields, id)?;
     ctx.require_recent_login()?;
     if let Some(successor) = &mut request.successor {
-        successor.params_json = restore_secrets(&fetch(ctx, id).await?, &successor.params_json)?.json;
+        // The signature covers the real parameters, so an edit needs the secret values.
+        successor.params_json = restore_secrets(&fetch(ctx, id, true).await?, &successor.params_json)?.json;
     }
     let decision = request.decision();
     let approval_id = ctx.call(request).await?.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
-    if let Ok(current) = fetch(ctx, &approval_id).await
+    if let Ok(current) = fetch(ctx, &approval_id, false).await
         && current.decided_by != ctx.user.name
     {
         let message = format!(
@@ -105,11 +106,12 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
     })
 }
 
-/// Fetches an approval request with the real values of its secret parameters.
-async fn fetch(ctx: &PageContext, id: &str) -> Result<admin::Approval, RpcError> {
+/// Fetches an approval request. Secret parameters are masked unless `show_secrets` is set, which
+/// the audit log records.
+async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin::Approval, RpcError> {
     let request = admin::ApprovalsGetRequest {
         approval_id: id.to_owned(),
-        show_secrets: true,
+        show_secrets,
     };
     ctx.call(request).await?.approval.ok_or_else(incomplete_response)
 }
@@ -122,15 +124,16 @@ async fn body(
     edited_params: &str,
     show_secrets: bool,
 ) -> Result<Html, RpcError> {
-    let mut approval = fetch(ctx, id).await?;
+    let approval = fetch(ctx, id, show_secrets).await?;
     let open = is_open(&approval);
     // Recompute the digest, so that the form confirms exactly the values that this page displays.
-    if open && wire::admin::approval::info_digest(&approval)?.as_bytes() != approval.info_digest.as_slice() {
+    let digest = match show_secrets {
+        true => info_digest(&approval),
+        false => masked_info_digest(&approval),
+    };
+    if open && digest?.as_bytes() != approval.info_digest.as_slice() {
         let message = "the approval request that the node returned does not match its hash (info_digest); do not decide this request";
         return Err(RpcError::new(Code::Internal, message));
-    }
-    if !show_secrets {
-        mask_secrets(&mut approval);
     }
     let approval = &approval;
     let announcement = format!("{}: {}", approval.tool_name, status(approval));
@@ -149,6 +152,7 @@ async fn body(
         .row("Signals and labels", findings)
         .row("Remaining budget", remaining_budget(ctx, approval).await)
         .row("Requested by", &approval.requested_by)
+        .row("Subagent", &approval.subagent)
         .row("Session", link(&session_url, &approval.session_id))
         .row("Calls in this session", session_calls(ctx, approval).await)
         .row("Requested at", time(approval.opened_at_ns));
@@ -170,7 +174,7 @@ async fn body(
             ]),
         decision_summary(approval),
         properties,
-        open.then(|| arguments_section(approval, show_secrets)),
+        open.then(|| arguments_section(approval, show_secrets, may_decide)),
         open.then(|| match may_decide {
             true => decision_forms(ctx, approval, edited_params),
             false => paragraph("none", read_only_note),
@@ -215,7 +219,7 @@ async fn session_calls(ctx: &PageContext, approval: &admin::Approval) -> Option<
 }
 
 /// Renders the call's arguments, which the node has verified against their digest.
-fn arguments_section(approval: &admin::Approval, show_secrets: bool) -> Html {
+fn arguments_section(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Html {
     let content = match approval.params_json.is_empty() {
         false => params_view::render(&approval.params_json),
         true => html![
@@ -230,24 +234,30 @@ fn arguments_section(approval: &admin::Approval, show_secrets: bool) -> Html {
     };
     tag("section").attr("aria-label", "Parameters").children(html![
         tag("h2").children("Parameters"),
-        secrets_notice(approval, show_secrets),
+        secrets_notice(approval, show_secrets, may_decide),
         content
     ])
 }
 
 /// Lists the secret parameters, with a link that reveals them or masks them again. The agent chooses
 /// which values are secret, so the page must warn the approver that some values are hidden.
-fn secrets_notice(approval: &admin::Approval, show_secrets: bool) -> Option<Html> {
+fn secrets_notice(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Option<Html> {
     let page = url("/console/approvals").segment(&approval.approval_id);
-    let (state, toggle) = match show_secrets {
-        true => ("shown", link(&page, "Mask the secret values")),
-        false => (
-            "masked",
-            link(&page.query("secrets", "show"), "Show the secret values"),
-        ),
-    };
     let pointers = approval.secret_params.join(", ");
-    let text = format!("The agent marked these parameters as secret, and they are {state}: {pointers}. ");
+    let text = match show_secrets {
+        true => format!("The agent marked these parameters as secret, and they are shown: {pointers}. "),
+        false => {
+            format!("The agent hid the values of these parameters by marking them as secret: {pointers}. ")
+        }
+    };
+    let toggle = match (show_secrets, may_decide) {
+        (true, _) => link(&page, "Mask the secret values"),
+        (false, true) => html![
+            link(&page.query("secrets", "show"), "Show the secret values"),
+            " (this is recorded in the audit log).",
+        ],
+        (false, false) => html!["Only an approver can see them."],
+    };
     (!pointers.is_empty()).then(|| tag("p").class("notice").children(html![text, toggle]))
 }
 

@@ -211,7 +211,10 @@ impl Admission {
             return Ok(());
         }
         let allowed = describe_allowed(ctx.rpc);
-        let reason = format!("permission denied for {}: {allowed}", ctx.identity);
+        let reason = format!(
+            "permission denied for {}: its credential is valid, but {allowed}",
+            ctx.identity
+        );
         Err(self.deny(ctx, "role", reason))
     }
 

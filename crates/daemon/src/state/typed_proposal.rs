@@ -7,8 +7,8 @@ use cluster::{Entropy as _, SystemEntropy};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
     Engage, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem,
-    Register, Release, ResetLatch, RetireKey, ReturnAllocation, RevokeCredential, SetAuthorities, SetBudget,
-    SetMeter, SetRevocation,
+    Register, Release, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential,
+    SetAuthorities, SetBudget, SetMeter, SetRevocation,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -113,6 +113,7 @@ proposals! {
     // Users may always end their own console sessions. The state machine checks access to those of
     // other users.
     EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition,             target |_| Target::CheckedLater;
+    RevealSecrets => RevealSecrets { Reply::Done(value) => value } -> CommitPosition,         target |_| Target::CheckedLater;
     PutGuard    => PutGuard    { Reply::Guard(value, at) => (*value, at) } -> (Guard, CommitPosition),
                                                                                target |command| guard_write_target(&command.scope);
 }

@@ -537,3 +537,26 @@ async fn crl_update_ends_console_sessions() {
     }
     node.stop().await;
 }
+
+/// A browser attaches a user's cookie and certificate to requests that another site makes. The
+/// agent API has no origin check, so it must accept neither of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn web_page_cannot_use_the_agent_api() {
+    let (node, root, _) = crate::http_api::start_with_api_key().await;
+    let signed_in = get(&node, Browser::default(), &login_link(&root).await).await;
+    let certificate = node.authority.issue("org/acme/admin/ann").unwrap();
+    let headers = "Origin: https://evil.example\r\nContent-Type: text/plain\r\nIdempotency-Key: 1\r\n";
+    let body = r#"{"agent":"bot-1","session_key":"run","tool":"pay","params":{}}"#;
+    for (certificate, cookie, expected) in [
+        (None, "", 401),
+        (None, signed_in.cookie(), 401),
+        (Some(&certificate), "", 403),
+    ] {
+        let browser = Browser { certificate, cookie };
+        let page = request(&node, browser, "POST /v1/calls", headers, body).await;
+        assert_eq!(page.status, expected, "{}", page.text);
+        let preflight = request(&node, browser, "OPTIONS /v1/calls", headers, "").await;
+        assert_eq!(preflight.header("access-control-allow-origin"), "");
+    }
+    node.stop().await;
+}

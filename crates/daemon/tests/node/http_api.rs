@@ -462,3 +462,15 @@ async fn event_streams_disable_proxy_buffering() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_role_is_described_as_a_lack_of_permission() {
+    let node = TestNode::start("").await.unwrap();
+    let mut auditor = ApprovalsClient::new(node.connect("org/acme/auditor/ayo").await.unwrap());
+    let request = admin::ApprovalsDecideRequest::default();
+    let status = auditor.decide(request).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::PermissionDenied);
+    let expected = "its credential is valid, but this operation requires an organization role (approver)";
+    assert!(status.message().contains(expected), "{status}");
+    node.stop().await;
+}

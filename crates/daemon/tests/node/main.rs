@@ -2,6 +2,7 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
+mod approval_binding;
 mod at_most_once;
 mod audit_quota;
 mod certificate_expiry_and_revocation;

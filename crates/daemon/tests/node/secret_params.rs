@@ -6,6 +6,8 @@
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use wire::proto::haltgate::audit::v1 as audit;
+use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1 as shackle;
 
 use crate::console::{Browser, get, login_link, post};
@@ -88,6 +90,7 @@ async fn edit_keeps_the_real_value_and_hides_it_from_the_model() {
     let mut approver = ApprovalsClient::new(node.connect("org/acme/approver/ada").await.unwrap());
     let edit = admin::ApprovalsDecideRequest {
         decision: admin::ApprovalDecision::Modify.into(),
+        note: "Pay less.".to_owned(),
         successor: Some(shackle::Successor {
             params_json: MASKED.replace('5', "3").into_bytes(),
             ..Default::default()
@@ -105,6 +108,7 @@ async fn edit_keeps_the_real_value_and_hides_it_from_the_model() {
         response["successor"]["params"],
         json!({ "amount": 3, "to": SECRET })
     );
+    assert_eq!(response["successor"]["note"], "Pay less.");
     let message = response["model_message"].as_str().unwrap();
     assert!(
         message.contains("[masked: /to]") && !message.contains(SECRET),
@@ -130,7 +134,10 @@ async fn console_reveals_secrets_only_on_request() {
         "{}",
         page.text
     );
+    assert!(page.text.contains("The agent hid the values"), "{}", page.text);
+    assert_eq!(reveals(&node).await, []);
     assert!(get(&node, browser, &reveal).await.text.contains(SECRET));
+    assert_eq!(reveals(&node).await.len(), 1);
     let edit = MASKED.replace('5', "3");
     let mut fields = vec![("request_id", "edit"), ("decision", "modify"), ("params", &edit)];
     fields.extend(["form", "shown"].map(|name| (name, page.hidden(name))));
@@ -141,6 +148,104 @@ async fn console_reveals_secrets_only_on_request() {
         response["successor"]["params"],
         json!({ "amount": 3, "to": SECRET })
     );
+    node.stop().await;
+}
+
+/// Returns the user and the approval ID of each `approval_shown` entry in the audit log.
+async fn reveals(node: &TestNode) -> Vec<(String, String)> {
+    let auditor = node.connect("org/acme/auditor/ayo").await.unwrap();
+    let mut auditor = audit::audit_client::AuditClient::new(auditor);
+    let request = audit::AuditStreamRequest::default();
+    let mut stream = auditor.stream(request).await.unwrap().into_inner();
+    let mut found = Vec::new();
+    while let Some(message) = stream.message().await.unwrap() {
+        if let Some(Item::Entry(entry)) = message.item
+            && entry.kind == "approval_shown"
+        {
+            found.push((entry.operator_id, entry.approval_id));
+        }
+    }
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_approvers_reveal_secrets_and_each_reveal_is_audited() {
+    let (node, _, approval) = start_with_pending_call("").await;
+    let show = async |user: &str, show_secrets| {
+        let request = admin::ApprovalsGetRequest {
+            approval_id: approval.clone(),
+            show_secrets,
+        };
+        let mut client = ApprovalsClient::new(node.connect(user).await.unwrap());
+        client
+            .get(request)
+            .await
+            .map(drop)
+            .map_err(|status| status.code())
+    };
+    let (ada, readers) = (
+        "org/acme/approver/ada",
+        [
+            "org/acme/auditor/ayo",
+            "org/acme/operator/olga",
+            "cluster/admin/root",
+        ],
+    );
+    for user in readers {
+        assert_eq!(show(user, false).await, Ok(()), "{user}");
+        assert_eq!(
+            show(user, true).await,
+            Err(tonic::Code::PermissionDenied),
+            "{user}"
+        );
+    }
+    assert_eq!(
+        show("org/globex/approver/gil", true).await,
+        Err(tonic::Code::NotFound)
+    );
+    assert_eq!(show(ada, false).await, Ok(()));
+    assert_eq!(reveals(&node).await, []);
+    assert_eq!(show(ada, true).await, Ok(()));
+    assert_eq!(reveals(&node).await, [(ada.to_owned(), approval.clone())]);
+
+    // The successor of an edited call contains the same secrets.
+    let edit = admin::ApprovalsDecideRequest {
+        decision: admin::ApprovalDecision::Modify.into(),
+        successor: Some(shackle::Successor {
+            params_json: MASKED.replace('5', "3").into_bytes(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    decide(
+        &mut ApprovalsClient::new(node.connect(ada).await.unwrap()),
+        &approval,
+        edit,
+    )
+    .await;
+    assert_eq!(
+        show("org/acme/auditor/ayo", true).await,
+        Err(tonic::Code::PermissionDenied)
+    );
+    assert_eq!(show(ada, true).await, Ok(()));
+    assert_eq!(reveals(&node).await.len(), 2);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn console_does_not_reveal_secrets_to_an_operator() {
+    let (node, _, approval) = start_with_pending_call("").await;
+    let link = login_link(&node.connect("org/acme/operator/olga").await.unwrap()).await;
+    let signed_in = get(&node, Browser::default(), &link).await;
+    let browser = Browser {
+        cookie: signed_in.cookie(),
+        ..Browser::default()
+    };
+    let path = format!("/console/approvals/{approval}");
+    let page = get(&node, browser, &path).await.text;
+    assert!(page.contains("Only an approver can see them"), "{page}");
+    let page = get(&node, browser, &format!("{path}?secrets=show")).await.text;
+    assert!(page.contains("approver role") && !page.contains(SECRET), "{page}");
     node.stop().await;
 }
 
@@ -160,6 +265,7 @@ async fn notifications_contain_masks() {
         let body = deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap().body;
         let text = body.to_string();
         assert!(text.contains("[masked: /to]") && !text.contains(SECRET), "{text}");
+        assert!(text.contains("--show-secrets"), "{text}");
         assert!(!text.contains("sha256"), "{text}");
     }
     node.stop().await;

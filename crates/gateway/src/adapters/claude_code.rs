@@ -45,6 +45,9 @@ const INFORMATIONAL_EVENTS: [&str; 7] = [
     "SubagentStop",
 ];
 
+/// The longest subagent type that is used as a name. The rest of the name's 256 bytes is for the ID.
+const AGENT_TYPE_BYTES_MAX: usize = 128;
+
 /// A hook event from Claude Code. Unknown fields are ignored.
 #[derive(Debug, Deserialize)]
 pub struct Event {
@@ -52,6 +55,8 @@ pub struct Event {
     session_id: String,
     /// The ID of the subagent that makes the call. It is absent for the main conversation.
     agent_id: Option<String>,
+    /// The name of the subagent's definition, such as `Explore`.
+    agent_type: Option<String>,
     #[serde(default)]
     tool_name: String,
     tool_input: Option<Box<RawValue>>,
@@ -157,13 +162,28 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
     (event.hook_event_name == "PreToolUse").then(|| ToolCall {
         session: SessionChoice::PerRun(event.session_id),
         agent: String::new(),
-        subagent: event.agent_id.unwrap_or_default(),
+        subagent: event
+            .agent_id
+            .map_or_else(String::new, |id| subagent(event.agent_type, id)),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
         attempt: String::new(),
         tool: event.tool_name,
         params: event.tool_input.map_or_else(Vec::new, |input| input.get().into()),
     })
+}
+
+/// Names a subagent as `TYPE#ID`, so that a later subagent of the same type can use its approval.
+/// If the type is missing or unsuitable, the name is only the ID.
+fn subagent(agent_type: Option<String>, id: String) -> String {
+    let is_suitable = |name: &String| {
+        (1..=AGENT_TYPE_BYTES_MAX).contains(&name.len())
+            && name.chars().all(|c| c != '#' && wire::validate::is_visible(c))
+    };
+    match agent_type.filter(is_suitable) {
+        Some(name) => format!("{name}#{id}"),
+        None => id,
+    }
 }
 
 /// Converts a verdict into the hook's response. `denial_message` is `None` for an allowed call.

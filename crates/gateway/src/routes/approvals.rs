@@ -48,12 +48,14 @@ pub struct Successor {
     call: Uint64String,
     /// The `Idempotency-Key` to submit the call with. If it is null, use a new key.
     request_id: Option<String>,
+    /// The approver's note.
+    note: Option<String>,
 }
 
 impl Successor {
     /// Converts the protobuf message. Returns `None` after the successor has run, because its
     /// arguments are then erased.
-    pub fn from_proto(successor: proto::Successor) -> Option<Self> {
+    pub fn from_proto(successor: proto::Successor, note: String) -> Option<Self> {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {
             params: RawValue::from_string(params).ok()?,
@@ -61,6 +63,7 @@ impl Successor {
             nonce: Uint64String(successor.nonce),
             call: Uint64String(successor.call_number),
             request_id: non_empty(successor.request_id),
+            note: non_empty(note),
         })
     }
 }
@@ -86,7 +89,9 @@ pub async fn get_approval(
         status: status_name(state.status()),
         id: state.approval_id,
         expires_at: time(state.expires_at_ns),
-        successor: state.successor.and_then(Successor::from_proto),
+        successor: state
+            .successor
+            .and_then(|successor| Successor::from_proto(successor, state.note.clone())),
         note: non_empty(state.note),
     }))
 }

@@ -52,8 +52,8 @@ pub struct Call {
     /// The model that the call uses. Rules and meters can match on it.
     #[serde(default)]
     model: String,
-    /// The name of the subagent that makes the call. Repeats and loops are detected separately for
-    /// each name.
+    /// The subagent that makes the call, as `NAME` or `NAME#INSTANCE`. Repeats and loops are
+    /// detected separately for each value, and an approval is valid only for the same `NAME`.
     #[serde(default)]
     subagent: String,
     /// Up to 32 tags. Tags can only make the verdict stricter.
@@ -65,8 +65,8 @@ pub struct Call {
     /// The ID of the approval request for this call, when retrying after a decision.
     #[serde(default)]
     approval: String,
-    /// Lets the call use an approval for the same tool and arguments in this session. Each approval
-    /// can be used once.
+    /// Lets the call use an approval for the same tool, arguments, subagent and tags in this session.
+    /// Each approval can be used once.
     #[serde(default)]
     follow_approval: bool,
     /// A random token (1 to 64 visible ASCII characters) for this attempt to execute the call.
@@ -356,7 +356,9 @@ fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalRe
             id: response.approval_id,
             expires_at: time(response.approval_expires_at_ns),
         }),
-        successor: approval.successor.and_then(Successor::from_proto),
+        successor: approval
+            .successor
+            .and_then(|successor| Successor::from_proto(successor, approval.note)),
         budget: response.budget_remaining_nanos.map(|nanos| Budget {
             remaining: Amount(decision::NanoUsd::new(nanos)),
             remaining_nanos: nanos.to_string(),

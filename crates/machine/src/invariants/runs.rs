@@ -92,11 +92,23 @@ impl<'a> Check<'a> {
                     PendingAction::ConsoleSession(id.clone()),
                     credential.console.is_some(),
                 ),
-                (Key::PendingAction(action), _) => {
+                (Key::PendingAction(action), Row::Actor(actor)) => {
                     let exists = self.rows.contains_key(&subject(action));
                     self.require(exists, || {
                         format!("{action:?} refers to a row that does not exist")
                     });
+                    let is_indexed = actor.revocation_keys.iter().all(|user| {
+                        self.rows
+                            .contains_key(&Key::PendingActionIndex(user.clone(), action.clone()))
+                    });
+                    self.require(is_indexed, || format!("{action:?} is missing from the index"));
+                    continue;
+                }
+                (Key::PendingActionIndex(user, action), _) => {
+                    let row = self.rows.get(&Key::PendingAction(action.clone()));
+                    let is_current =
+                        matches!(row, Some(Row::Actor(actor)) if actor.revocation_keys.contains(user));
+                    self.require(is_current, || format!("{key:?} has no matching pending action"));
                     continue;
                 }
                 _ => continue,

@@ -95,7 +95,7 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
         }
         let detail = format!("{} for {}", command.id, key.holder.name);
         let (holder, secret, expires_at) = (key.holder.clone(), key.secret, key.expires_at);
-        credential::remove(ctx, key);
+        credential::remove(ctx, key)?;
         ctx.save(Record::new(command.id.clone(), RevokedApiKey { holder, secret }));
         ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
         let sequence = ctx.record(Entry {

@@ -67,7 +67,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         ctx,
         PendingAction::ConsoleSession(command.id.clone()),
         &command.by,
-    );
+    )?;
     ctx.save(Record::new(command.id.clone(), credential));
     Ok(reply(ctx, command, expires_at, sequence))
 }
@@ -103,7 +103,7 @@ fn redeem_link(ctx: &mut ApplyContext<'_>, link: &CredentialId) -> ApplyResult<C
     let found = ctx.find::<Credential>(link)?;
     let found = found.and_then(|link| Some((link.console.clone()?, link)));
     let (console, link) = found.ok_or(InvalidError::NotConsoleLink)?;
-    remove(ctx, link);
+    remove(ctx, link)?;
     Ok(ConsoleSession {
         is_link: false,
         proof: ctx.proof.clone(),

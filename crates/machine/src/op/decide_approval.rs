@@ -5,9 +5,10 @@
 //! it.
 
 use audit::{Entry, Kind};
+use decision::ApprovalId;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{ApprovalDecision, Decide};
+use crate::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
 use crate::encoding::Canonical;
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError};
 use crate::row::reply::{ApprovalReply, Reply};
@@ -18,21 +19,39 @@ use crate::step::dedup::{fresh_nonce, is_nonce_used};
 use crate::step::{approval, pending_actions};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, decide: &Decide) -> ApplyResult {
-    let id = || decide.approval.clone();
-    let approval = ctx.find::<Approval>(&decide.approval)?;
-    let approval = approval.ok_or_else(|| NotFoundError::Approval(id()))?;
-    if !decide.by.may_access(&approval.organization) {
-        let (error, not_found) = (AccessError::Approval(id()), NotFoundError::Approval(id()));
-        return Err(ctx.deny_as_not_found(&decide.by, &approval.organization, error, not_found.into()));
-    }
-    let is_requester = decide.by.name == approval.requested_by
-        || decide.by.may_act_as(&approval.organization, &approval.agent);
-    if is_requester {
-        return Err(ctx.permission_denied(&decide.by, AccessError::SelfApproval(id())));
-    }
+    let approval = find_for_approver(ctx, &decide.approval, &decide.by)?;
     ctx.idempotent(Requester::identity(&decide.by), &decide.request, |ctx| {
         record_decision(ctx, decide, approval)
     })
+}
+
+/// Records in the audit log that an approver receives the secret parameters of a call.
+pub(crate) fn reveal_secrets(ctx: &mut ApplyContext<'_>, reveal: &RevealSecrets) -> ApplyResult {
+    let approval = find_for_approver(ctx, &reveal.approval, &reveal.by)?;
+    let sequence = ctx.record(Entry {
+        operator_id: reveal.by.name.clone(),
+        reason: "secret parameters were revealed".to_owned(),
+        ..approval::entry(ctx, Kind::ApprovalShown, &approval)
+    });
+    Ok(Reply::Done(ctx.position(sequence)))
+}
+
+/// Returns an approval if `by` may decide on it. The API layer has already checked the role.
+fn find_for_approver(
+    ctx: &mut ApplyContext<'_>,
+    id: &ApprovalId,
+    by: &Principal,
+) -> ApplyResult<Record<Approval>> {
+    let not_found = || NotFoundError::Approval(id.clone());
+    let approval = ctx.find::<Approval>(id)?.ok_or_else(not_found)?;
+    if !by.may_access(&approval.organization) {
+        let error = AccessError::Approval(id.clone());
+        return Err(ctx.deny_as_not_found(by, &approval.organization, error, not_found().into()));
+    }
+    if by.name == approval.requested_by || by.may_act_as(&approval.organization, &approval.agent) {
+        return Err(ctx.permission_denied(by, AccessError::SelfApproval(id.clone())));
+    }
+    Ok(approval)
 }
 
 fn record_decision(
@@ -94,10 +113,10 @@ fn record_decision(
         rejected.truncate(REJECTED_MAX.saturating_sub(1));
         rejected.insert(0, approval.id.clone());
         ctx.save(session);
-        approval::finish(ctx, approval, ApprovalStatus::Rejected);
+        approval::finish(ctx, approval, ApprovalStatus::Rejected)?;
     } else {
         if approval.status.is_granted() {
-            pending_actions::record(ctx, PendingAction::Approval(approval.id.clone()), &decide.by);
+            pending_actions::record(ctx, PendingAction::Approval(approval.id.clone()), &decide.by)?;
         }
         approval::save(ctx, approval);
     }

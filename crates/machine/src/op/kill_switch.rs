@@ -75,7 +75,7 @@ fn engage_once(
             .get_or_insert_with(|| engage.by.name.clone());
     }
     // Engaging the halt again cancels a pending two-person release.
-    halts::cancel_release_request(ctx, &mut halt);
+    halts::cancel_release_request(ctx, &mut halt)?;
     if let Some(until) = halt.until {
         ctx.schedule(until, Timer::DrainEnd(scope.clone()));
     }
@@ -174,7 +174,7 @@ fn release_once(
             by: user.clone(),
             at: now,
         });
-        pending_actions::record(ctx, PendingAction::Release(halt.id.clone()), &release.by);
+        pending_actions::record(ctx, PendingAction::Release(halt.id.clone()), &release.by)?;
         let detail = Detail::ReleaseRequested { scope, incident_id };
         (Kind::ReleaseRequested, detail)
     } else {

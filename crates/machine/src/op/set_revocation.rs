@@ -86,7 +86,7 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
         reinstate_requested: None,
     };
     ctx.save(Record::new(command.revocation_key.clone(), revoked));
-    pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()));
+    pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()))?;
     cancel_pending_actions(ctx, &command.revocation_key)?;
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     if command.quorum_checked_at.is_some() {
@@ -99,7 +99,7 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
 /// effect yet. Reinstating the user restores none of it.
 fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
     for action in pending_actions::made_with(ctx, revocation_key)? {
-        pending_actions::forget(ctx, &action);
+        pending_actions::forget(ctx, &action)?;
         match action {
             PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
             PendingAction::Release(scope) => {
@@ -114,7 +114,7 @@ fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> R
             }
             PendingAction::ConsoleSession(id) => {
                 let console_session = ctx.require::<Credential>(&id)?;
-                credential::remove(ctx, console_session);
+                credential::remove(ctx, console_session)?;
             }
         }
     }
@@ -138,11 +138,11 @@ fn reinstate(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult
             at: ctx.now(),
         });
         ctx.save(revoked);
-        pending_actions::record(ctx, PendingAction::Reinstatement(key.clone()), &command.by);
+        pending_actions::record(ctx, PendingAction::Reinstatement(key.clone()), &command.by)?;
         return record(ctx, command, Kind::ReinstateRequested).map(Reply::NeedsSecondApprover);
     }
     ctx.remove::<Revoked>(key);
-    pending_actions::forget(ctx, &PendingAction::Reinstatement(key.clone()));
+    pending_actions::forget(ctx, &PendingAction::Reinstatement(key.clone()))?;
     let remaining = ctx.cluster.revoked.unwrap_or(0).saturating_sub(1);
     ctx.cluster.revoked = (remaining > 0).then_some(remaining);
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);

@@ -61,6 +61,10 @@ decision::stored! {
         19 metering: Box<Metering>,
         /// The number of calls that the session had been allowed when the approval was requested.
         20 calls_before: u64,
+        /// The name of the subagent that made the call, without its instance.
+        21 subagent: Option<String>,
+        /// The digest of the call's tags, or `None` if it has none.
+        22 tags: Option<Digest>,
     }
 
     /// What a pending call would add to meters.
@@ -213,6 +217,10 @@ impl Approval {
         if let Some(message) = self.rule_message() {
             append(b"message");
             append(message.as_bytes());
+        }
+        if let Some(subagent) = &self.subagent {
+            append(b"subagent");
+            append(subagent.as_bytes());
         }
         bytes
     }

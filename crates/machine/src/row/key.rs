@@ -76,6 +76,8 @@ decision::stored! {
         26 AuditUsage(OrganizationId),
         /// An API key that was revoked before it expired.
         27 RevokedApiKey(CredentialId),
+        /// An index of pending actions by each revocation key of the user who is responsible.
+        28 PendingActionIndex(String, PendingAction),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -132,9 +134,20 @@ pub(crate) fn session_index_range(organization: &OrganizationId, agent: Option<&
 
 /// Returns the bounds for scanning all pending actions.
 pub(crate) fn pending_action_range() -> (Key, Key) {
-    let first = PendingAction::Approval(ApprovalId::below_all());
-    let last = PendingAction::ConsoleSession(CredentialId::above_all());
+    let (first, last) = PendingAction::bounds();
     (Key::PendingAction(first), Key::PendingAction(last))
+}
+
+/// Returns the bounds for scanning the index of pending actions for one revocation key, or for all
+/// of them if `revocation_key` is `None`.
+pub(crate) fn pending_action_index_range(revocation_key: Option<&str>) -> (Key, Key) {
+    let (first, last) = PendingAction::bounds();
+    let first_key = revocation_key.unwrap_or_default().to_owned();
+    let last_key = revocation_key.map_or_else(|| char::MAX.to_string(), str::to_owned);
+    (
+        Key::PendingActionIndex(first_key, first),
+        Key::PendingActionIndex(last_key, last),
+    )
 }
 
 /// Returns the bounds for scanning the revocations of one organization, or all revocations if

@@ -2,7 +2,7 @@
 //!
 //! Revoking a user must cancel everything that the user left pending. This table lists those
 //! actions, so that a revocation does not have to search every halt and approval. A row exists only
-//! while its action is pending, which keeps the table small.
+//! while its action is pending. `Key::PendingActionIndex` finds the actions of one user.
 
 use decision::{ApprovalId, CredentialId};
 
@@ -26,5 +26,15 @@ decision::stored! {
     pub struct Actor {
         /// The user's identity, and the revocation keys of the certificate that the user presented.
         0 revocation_keys: Vec<String>,
+    }
+}
+
+impl PendingAction {
+    /// Returns values that sort before and after all actions.
+    pub(crate) fn bounds() -> (Self, Self) {
+        (
+            Self::Approval(ApprovalId::below_all()),
+            Self::ConsoleSession(CredentialId::above_all()),
+        )
     }
 }

@@ -60,6 +60,8 @@ pub(crate) fn open(
         decided: None,
         successor: None,
         calls_before: session.total_calls,
+        subagent: call.subagent_name().map(str::to_owned),
+        tags: call.tags,
         findings: findings.clone().if_any(),
         metering: Box::new(Metering {
             model: call.model.clone().unwrap_or_default(),
@@ -93,15 +95,20 @@ pub(crate) fn save(ctx: &mut ApplyContext<'_>, approval: Record<Approval>) {
 }
 
 /// Gives an approval a final status, and replaces its expiry timer with one for its removal.
-pub(crate) fn finish(ctx: &mut ApplyContext<'_>, mut approval: Record<Approval>, status: ApprovalStatus) {
+pub(crate) fn finish(
+    ctx: &mut ApplyContext<'_>,
+    mut approval: Record<Approval>,
+    status: ApprovalStatus,
+) -> Result<(), Fault> {
     let id = approval.id.clone();
     if approval.status.is_granted() {
-        pending_actions::forget(ctx, &PendingAction::Approval(id.clone()));
+        pending_actions::forget(ctx, &PendingAction::Approval(id.clone()))?;
     }
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
     ctx.schedule(ctx.now().plus(SESSION_RETENTION), Timer::ApprovalRemoval(id));
     approval.status = status;
     save(ctx, approval);
+    Ok(())
 }
 
 /// Removes a call from the session's pending calls, and resumes the session unless something else
@@ -153,8 +160,7 @@ pub(crate) fn consume(
     } else {
         cancel_call(ctx, session, &approval)?;
     }
-    finish(ctx, approval, ApprovalStatus::Consumed);
-    Ok(())
+    finish(ctx, approval, ApprovalStatus::Consumed)
 }
 
 /// Returns the undecided approval requests that the kill switch's pause mode caused, once that
@@ -188,7 +194,7 @@ pub(crate) fn withdraw(
 ) -> Result<(), Fault> {
     for approval in obsolete {
         make_retryable(ctx, session, &approval)?;
-        finish(ctx, approval, ApprovalStatus::Cancelled);
+        finish(ctx, approval, ApprovalStatus::Cancelled)?;
     }
     ctx.save(session.clone());
     Ok(())
@@ -213,7 +219,7 @@ pub(crate) fn cancel_all(ctx: &mut ApplyContext<'_>, session: &mut Session) -> R
     for waiting in session.waiting.clone() {
         let approval = ctx.require::<Approval>(&waiting.approval_id)?;
         cancel_call(ctx, session, &approval)?;
-        finish(ctx, approval, ApprovalStatus::Cancelled);
+        finish(ctx, approval, ApprovalStatus::Cancelled)?;
     }
     Ok(())
 }
@@ -234,8 +240,7 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
     }
     ctx.record(entry(ctx, Kind::ApprovalExpired, &approval));
     ctx.save(session);
-    finish(ctx, approval, ApprovalStatus::Expired);
-    Ok(())
+    finish(ctx, approval, ApprovalStatus::Expired)
 }
 
 /// Cancels a granted approval whose approver has been revoked, and records that in the audit log.
@@ -248,8 +253,7 @@ pub(crate) fn cancel_after_revocation(ctx: &mut ApplyContext<'_>, id: &ApprovalI
         ..entry(ctx, Kind::ApprovalExpired, &approval)
     });
     ctx.save(session);
-    finish(ctx, approval, ApprovalStatus::Cancelled);
-    Ok(())
+    finish(ctx, approval, ApprovalStatus::Cancelled)
 }
 
 /// Deletes a finished approval at the end of its retention period.

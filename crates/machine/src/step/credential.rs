@@ -49,23 +49,23 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<()
             ..ctx.entry(Kind::ConsoleEnded)
         });
     }
-    remove(ctx, credential);
-    Ok(())
+    remove(ctx, credential)
 }
 
 /// Deletes a credential with its timer and index entry.
-pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) {
+pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) -> Result<(), Fault> {
     let Record { id, row } = credential;
     ctx.cancel(row.expires_at, Timer::CredentialExpiry(id.clone()));
     match (row.console, row.holder.organization) {
         (Some(_), _) => {
             ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
-            pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()));
+            pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()))?;
         }
         (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
         (None, None) => {}
     }
     ctx.remove::<Credential>(&id);
+    Ok(())
 }
 
 /// Returns the IDs of a user's console sessions and links.
@@ -90,7 +90,7 @@ pub(crate) fn end_console(
     ids.retain(|id| only.is_none_or(|only| only == id));
     for id in &ids {
         let credential = ctx.require::<Credential>(id)?;
-        remove(ctx, credential);
+        remove(ctx, credential)?;
     }
     Ok(ids)
 }

@@ -28,8 +28,8 @@ use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::row::{
-    Approval, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall, Phase, Record,
-    Session, SessionStatus,
+    Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
+    Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
@@ -80,7 +80,8 @@ impl CallApproval {
     ///
     /// 1. the approval that this call is already waiting for;
     /// 2. the approval whose ID the call presents;
-    /// 3. an approval for the same tool and parameters, if the call sets `follow_approval`;
+    /// 3. an approval for the same tool, parameters, subagent and tags, if the call sets
+    ///    `follow_approval`;
     /// 4. the approval whose successor has the call's nonce, or else the one for which the session
     ///    is paused;
     /// 5. the approval of an earlier call with the same number.
@@ -164,8 +165,7 @@ impl CallApproval {
         })
     }
 
-    /// Applies an approval to a call with another number and nonce. Only the tool, the parameters
-    /// and the amounts must match.
+    /// Applies an approval to a call with another number and nonce. Everything else must match.
     fn for_matching_call(ctx: &ApplyContext<'_>, call: &PreExec, approval: Record<Approval>) -> Self {
         let successor = approval.successor.as_ref();
         let is_successor = successor.is_some_and(|successor| Some(successor.digest) == call.digest);
@@ -195,11 +195,12 @@ impl CallApproval {
     }
 
     /// Returns the digest that rule R4 compares. It is `None`, which never matches, if the call has
-    /// another tool or model or a higher amount than was approved.
+    /// another tool, model, subagent or tags, or a higher amount, than was approved.
     fn digest(&self, call: &PreExec, accounts: &Accounts) -> Option<Digest> {
         let model = call.model.as_deref().unwrap_or_default();
         match &self.approval {
             Some(approval) if !approval.covers(&call.tool, accounts.hold, model, accounts.tokens()) => None,
+            Some(approval) if !applies_to_caller(approval, call) => None,
             Some(_) | None => call.digest,
         }
     }
@@ -222,8 +223,15 @@ impl CallApproval {
     }
 }
 
-/// Finds an approval in this session for the same tool and parameters. A granted approval takes
-/// precedence over an open one, and an open one over a rejected one.
+/// Returns whether the decision on `approval` applies to the subagent and the tags of `call`. A
+/// rejection applies to all of them, so that an agent cannot ask again by delegating the call.
+fn applies_to_caller(approval: &Approval, call: &PreExec) -> bool {
+    approval.status == ApprovalStatus::Rejected
+        || (approval.subagent.as_deref() == call.subagent_name() && approval.tags == call.tags)
+}
+
+/// Finds an approval in this session for the same tool, parameters, subagent and tags. A granted
+/// approval takes precedence over an open one, and an open one over a rejected one.
 fn find_matching_approval(
     ctx: &ApplyContext<'_>,
     session: &Session,
@@ -240,7 +248,8 @@ fn find_matching_approval(
             continue;
         };
         let successor = approval.successor.as_ref().map(|successor| successor.digest);
-        if approval.tool != call.tool || ![approval.digest, successor].contains(&Some(digest)) {
+        let has_same_params = [approval.digest, successor].contains(&Some(digest));
+        if approval.tool != call.tool || !has_same_params || !applies_to_caller(&approval, call) {
             continue;
         }
         if approval.status.is_granted() {

@@ -51,7 +51,7 @@ pub(crate) fn disengage(
     halt.drains = false;
     halt.two_person = false;
     halt.cluster_operator = None;
-    cancel_release_request(ctx, halt);
+    cancel_release_request(ctx, halt)?;
     record_change(ctx, halt, by, reason, incident_id);
     ctx.emit(Event::Released {
         scope: halt.id.clone(),
@@ -66,10 +66,14 @@ pub(crate) fn disengage(
 }
 
 /// Removes the first user's request to release a halt under the two-person rule, if there is one.
-pub(crate) fn cancel_release_request(ctx: &mut ApplyContext<'_>, halt: &mut Record<Halt>) {
+pub(crate) fn cancel_release_request(
+    ctx: &mut ApplyContext<'_>,
+    halt: &mut Record<Halt>,
+) -> Result<(), Fault> {
     if halt.release_requested.take().is_some() {
-        pending_actions::forget(ctx, &PendingAction::Release(halt.id.clone()));
+        pending_actions::forget(ctx, &PendingAction::Release(halt.id.clone()))?;
     }
+    Ok(())
 }
 
 /// Releases a drain whose TTL has expired.
@@ -97,7 +101,7 @@ pub(crate) fn end_drain(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(),
 /// Deletes the halt of a scope that no longer exists, together with its timer.
 pub(crate) fn remove(ctx: &mut ApplyContext<'_>, scope: &Scope) -> Result<(), Fault> {
     if let Some(mut halt) = ctx.find::<Halt>(scope)? {
-        cancel_release_request(ctx, &mut halt);
+        cancel_release_request(ctx, &mut halt)?;
         cancel_timer(ctx, &halt);
         ctx.remove::<Halt>(scope);
     }

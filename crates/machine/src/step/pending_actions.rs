@@ -3,31 +3,40 @@
 
 use crate::apply_context::ApplyContext;
 use crate::principal::Principal;
-use crate::row::key::pending_action_range;
-use crate::row::{Actor, Fault, Key, PendingAction, Record, Row};
+use crate::row::key::pending_action_index_range;
+use crate::row::{Actor, Fault, Key, PendingAction, Record};
 
 /// Records a pending action of the user `by`. This replaces the user of an earlier one.
-pub(crate) fn record(ctx: &mut ApplyContext<'_>, action: PendingAction, by: &Principal) {
-    let revocation_keys = by.revocation_keys().cloned().collect();
+pub(crate) fn record(ctx: &mut ApplyContext<'_>, action: PendingAction, by: &Principal) -> Result<(), Fault> {
+    forget(ctx, &action)?;
+    let revocation_keys: Vec<String> = by.revocation_keys().cloned().collect();
+    for key in &revocation_keys {
+        ctx.put_key(Key::PendingActionIndex(key.clone(), action.clone()));
+    }
     ctx.save(Record::new(action, Actor { revocation_keys }));
+    Ok(())
 }
 
 /// Removes an action that has taken effect or has been canceled.
-pub(crate) fn forget(ctx: &mut ApplyContext<'_>, action: &PendingAction) {
-    ctx.remove::<Actor>(action);
+pub(crate) fn forget(ctx: &mut ApplyContext<'_>, action: &PendingAction) -> Result<(), Fault> {
+    if let Some(actor) = ctx.find::<Actor>(action)? {
+        for key in actor.row.revocation_keys {
+            ctx.delete_key(Key::PendingActionIndex(key, action.clone()));
+        }
+        ctx.remove::<Actor>(action);
+    }
+    Ok(())
 }
 
 /// Returns the pending actions that were made with an identity or a certificate.
 ///
-/// The scan has no limit, because a revocation must take effect completely in one command.
+/// The scan reads only that user's rows. It returns all of them, because a revocation must take
+/// effect completely in one command.
 pub(crate) fn made_with(ctx: &ApplyContext<'_>, revocation_key: &str) -> Result<Vec<PendingAction>, Fault> {
-    let (first, last) = pending_action_range();
+    let (first, last) = pending_action_index_range(Some(revocation_key));
     let rows = ctx.scan(&first, &last, usize::MAX)?.into_iter();
-    let actions = rows.filter_map(|row| match row {
-        (Key::PendingAction(action), Row::Actor(actor)) => {
-            let is_match = actor.revocation_keys.iter().any(|key| key == revocation_key);
-            is_match.then_some(action)
-        }
+    let actions = rows.filter_map(|(key, _)| match key {
+        Key::PendingActionIndex(_, action) => Some(action),
         _ => None,
     });
     Ok(actions.collect())

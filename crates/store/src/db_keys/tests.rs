@@ -102,6 +102,7 @@ fn key() -> impl Strategy<Value = Key> {
         run().prop_map(|id| Key::Halt(Scope::Run(id))),
         session().prop_map(Key::RunIndex),
         pending_action().prop_map(Key::PendingAction),
+        ("[\u{0}a/]{0,3}", pending_action()).prop_map(|(user, action)| Key::PendingActionIndex(user, action)),
         credential().prop_map(Key::Credential),
         credential().prop_map(Key::RevokedApiKey),
         organization().prop_map(Key::AuditUsage),

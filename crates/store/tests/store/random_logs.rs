@@ -270,6 +270,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordMembership(_) => "RecordMembership",
         Command::RecordAuthFailure(_) => "RecordAuthFailure",
         Command::Decide(_) => "Decide",
+        Command::RevealSecrets(_) => "RevealSecrets",
         Command::DeleteBudget(_) => "DeleteBudget",
         Command::SetMeter(_) => "SetMeter",
         Command::AllocateBudget(_) => "AllocateBudget",

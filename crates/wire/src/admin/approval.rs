@@ -132,6 +132,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         estimated_tokens: metering.tokens,
         exceeded_meter: metering.exceeded_meter,
         rule_message: findings.message.unwrap_or_default(),
+        subagent: approval.subagent.clone().unwrap_or_default(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
         status: status(approval.status).into(),
         decided_by: decided.map_or(String::new(), |decided| decided.by.clone()),
@@ -148,6 +149,15 @@ pub fn describe_findings(message: &admin::Approval) -> String {
         decision::Signal::from_name(name).is_none_or(|signal| labels::is_relevant(signal, &message.reason))
     });
     labels::describe_findings(&signals, &message.labels)
+}
+
+/// Returns the JSON Pointers of the secret values that an approval request contains. They belong to
+/// its successor if an approver has edited the call.
+pub fn secret_pointers(message: &admin::Approval) -> &[String] {
+    match &message.successor {
+        Some(successor) => &successor.secret_params,
+        None => &message.secret_params,
+    }
 }
 
 /// Masks the secret values in the parameters of an approval request and of its successor.
@@ -188,7 +198,7 @@ pub fn marked_params(params_json: &[u8], secret_params: &[String]) -> MarkedPara
 ///
 /// A client sends this digest with its decision instead of copying the one in the message. The
 /// decision then applies only to the information that the approver actually saw. The message must
-/// contain the real values of secret parameters, so the client masks them afterward.
+/// contain the real values of secret parameters. Otherwise, use [`masked_info_digest`].
 ///
 /// # Errors
 /// Fails if a field is malformed, or if the parameters do not match their digest.
@@ -197,8 +207,24 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
     if !message.params_json.is_empty() && params::inspect(&message.params_json).digest != digest {
         return reject("params_json", "does not match the hash in params_hash");
     }
-    // Rebuild the stored record. The opening time, the digest itself and the fields that describe
-    // the decision are not hashed, so they get placeholder values.
+    digest_of_fields(message)
+}
+
+/// Works like [`info_digest`] for a message whose secret parameters are masked. If it has any, its
+/// parameters cannot be compared with their digest, and the client must tell the approver so.
+///
+/// # Errors
+/// Fails if a field is malformed, or if parameters without secrets do not match their digest.
+pub fn masked_info_digest(message: &admin::Approval) -> Result<Digest, ValidationError> {
+    match message.secret_params.is_empty() {
+        true => info_digest(message),
+        false => digest_of_fields(message),
+    }
+}
+
+fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError> {
+    // Rebuild the stored record. The opening time, the tags, the digest itself and the fields that
+    // describe the decision are not hashed, so they get placeholder values.
     let approval = Approval {
         session: session_id(&message.session_id)?,
         organization: id("organization_id", OrganizationId::parse(&message.organization_id))?,
@@ -206,7 +232,7 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         requested_by: message.requested_by.clone(),
         call_number: message.call_number,
         tool: crate::agent::tool_name(&message.tool_name)?,
-        digest,
+        digest: Digest::from_slice(&message.params_hash),
         nonce: message.nonce,
         estimate: NanoUsd::new(message.estimate_nanos),
         reason: decision::Reason::parse(&message.reason)
@@ -225,6 +251,8 @@ pub fn info_digest(message: &admin::Approval) -> Result<Digest, ValidationError>
         }
         .if_any(),
         calls_before: 0,
+        subagent: Some(message.subagent.clone()).filter(|name| !name.is_empty()),
+        tags: None,
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,

@@ -15,6 +15,7 @@ from agents.testing import ModelStep, ScriptedModel, assistant_message, function
 from pydantic import BaseModel
 
 from haltgate.openai_agents import guard
+from haltgate.testing.conformance._cluster import EDIT_NOTE
 from haltgate.testing.conformance.openai_agents import NO_TRACING
 
 
@@ -94,6 +95,9 @@ def test_other_agents_tool_cannot_use_an_approval(session: Any, client: Any, clu
     pay_in("production")
     pay_in("staging")
     assert paid == {"staging": [5], "production": []}
+    cluster.decide(client.pending_approvals.get_nowait(), "approved")
+    pay_in("production")
+    assert paid == {"staging": [5], "production": [5]}
 
 
 def test_interrupted_agent_tool_needs_one_approval(session: Any, client: Any, cluster: Any) -> None:
@@ -146,3 +150,23 @@ def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) ->
     run(guard(agent("a", ("search", {"text": "a"}), tools=tools), session))
     assert received == [(math.inf, connection)]
     assert client.requests[0]["params"].keys() == {"text", "limit", "__types__"}
+
+
+@pytest.mark.parametrize("value", [{"paid": True}, None, [{"type": "text", "text": "paid"}]])
+def test_model_is_told_about_an_edit_of_a_call_with_a_structured_result(
+    value: Any, session: Any, client: Any, cluster: Any
+) -> None:
+    @function_tool
+    def gated(amount: int) -> Any:
+        return value
+
+    def pay() -> Any:
+        return run(guard(agent("a", ("gated", {"amount": 5}), tools=[gated]), session))
+
+    pay()
+    cluster.decide(client.pending_approvals.get_nowait(), 'modified {"amount": 7}')
+    result = pay()
+    (item,) = (each for each in result.new_items if each.type == "tool_call_output_item")
+    assert item.output is value
+    sent = json.dumps(result.to_input_list())
+    assert "amount is now 7" in sent and EDIT_NOTE in sent

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::Node;
 use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest};
-use machine::command::{ApprovalDecision, Decide, Principal};
+use machine::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
 use machine::row::{Approval, ApprovalStatus, Read as _};
 use machine::{Event, query};
 use store::ParamsKind;
@@ -18,9 +18,11 @@ use tonic::Status;
 use wire::admin::approval::{self, ApprovalParams};
 use wire::pagination::organization_page;
 use wire::proto::haltgate::admin::v1 as proto;
+use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
+use crate::auth::rbac::{Target, permits};
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
 use crate::grpc::subscription::Subscription;
 use crate::state::ServerState;
@@ -65,11 +67,30 @@ pub async fn get(
     let mut found = approval::approval(&id, &found, arguments);
     if !message.show_secrets {
         approval::mask_secrets(&mut found);
+    } else if !approval::secret_pointers(&found).is_empty() {
+        authorize_reveal(state, ctx, id).await?;
     }
     Ok(proto::ApprovalsGetResponse {
         approval: Some(found),
         log_index,
     })
+}
+
+/// Checks that the caller may decide the approval request, and records in the audit log that its
+/// secret parameters are revealed. If the entry cannot be committed, they are not revealed.
+async fn authorize_reveal(state: &ServerState, ctx: &RequestContext, id: ApprovalId) -> Result<(), RpcError> {
+    if !permits(&ctx.identity, Rpc::ApprovalsDecide, Target::CheckedLater) {
+        let reason = format!(
+            "permission denied for {}: only a user with the approver role may see the secret parameters of a call",
+            ctx.identity
+        );
+        return Err(state.admission.deny(ctx, "role", reason));
+    }
+    let reveal = RevealSecrets {
+        by: ctx.principal(),
+        approval: id,
+    };
+    state.propose(ctx, reveal).await.map(drop)
 }
 
 /// Converts an approval request to its wire form, without the call's parameters.

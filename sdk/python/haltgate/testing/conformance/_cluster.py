@@ -55,9 +55,9 @@ class FakeCluster:
         self.guard: str | None = None
         self.short_ttl_guard: str | None = None
         self.has_admin = True
-        # The approval requests, by approval ID. In each, "call" is the session, tool and
-        # parameters, "id" is the call's request ID, and "successor" is the edited parameters, if
-        # any. "status" is "pending", then the decision, and "consumed" once the call is allowed.
+        # The approval requests, by approval ID. In each, "call" is what the approval is bound
+        # to, "id" is the call's request ID, and "successor" is the edited parameters, if any.
+        # "status" is "pending", then the decision, and "consumed" once the call is allowed.
         self._approvals: dict[str, dict[str, Any]] = {}
         # The IDs of the calls that used an approval. A repeated request gets the same verdict.
         self._approved_calls: dict[str, ScriptedVerdict] = {}
@@ -101,7 +101,7 @@ class FakeCluster:
             return deny("policy:refund")
         if not tool.lower().startswith("gated"):
             return deny("policy:banned") if tool == "banned" else allow()
-        call = [session, body["tool"], body["params"]]
+        call = [session, body["tool"], body["params"], body.get("subagent", "").partition("#")[0]]
         for approval_id, approval in self._approvals.items():
             status, edited_params = approval["status"], approval["successor"]
             # Allow a successor once. This fake uses the approval ID as the successor's nonce.
@@ -118,13 +118,10 @@ class FakeCluster:
             if status == "modified":
                 # The call number is arbitrary. The ID is shortened to fit the 64-character limit.
                 successor_id = f"{request_id[:60]}:2"
-                successor = asdict(
-                    Successor(edited_params, nonce=approval_id, call="2", request_id=successor_id)
-                )
+                successor = Successor(edited_params, approval_id, "2", successor_id, EDIT_NOTE)
                 return {
                     **deny("hitl_transition:superseded_original"),
-                    "model_message": f'The approver\'s note: "{EDIT_NOTE}". Call the tool again.',
-                    "successor": successor,
+                    "successor": asdict(successor),
                 }
             return deny("hitl_transition:reject") if status == "rejected" else pending(approval_id)
         # Deny a retry of a request whose approval has already been used or has expired.

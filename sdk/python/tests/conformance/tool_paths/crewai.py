@@ -26,6 +26,8 @@ from crewai.utilities.logger import Logger
 from haltgate.crewai import guard
 from haltgate.testing import Scripted, deny
 from haltgate.testing.conformance import FAILING_AMOUNT, Scenario, Tools
+from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
+from haltgate.testing.conformance._trial import RecordingClient
 from tool_paths import mcp_server
 
 
@@ -197,3 +199,25 @@ def check_guard_takes_effect_without_a_with_statement() -> None:
         active.__exit__(None, None, None)
     Refund().run()
     assert Refund.runs == [5000]
+
+
+def check_model_is_told_about_an_edit_of_a_call_with_a_structured_result() -> None:
+    class Observing(TextOnlyModel):
+        def call(self, messages: Any, *_: Any, **__: Any) -> str:
+            self.scenario.model_saw[:] = [message["content"] for message in messages]
+            return super().call(messages)
+
+    for model, value in (driver.Model, {"paid": True}), (driver.Model, None), (Observing, [1]):
+
+        def gated(amount: int) -> Any:
+            """Pays an amount."""
+            return value  # noqa: B023
+
+        cluster = FakeCluster()
+        with RecordingClient(cluster, timeout=30) as client, guard(client.session()):
+            crew("gated", {"amount": 5}, [tool(gated)], model).kickoff()
+            cluster.decide(client.pending_approvals.get_nowait(), 'modified {"amount": 7}')
+            retry = crew("gated", {"amount": 5}, [tool(gated)], model)
+            retry.kickoff()
+        seen = "".join(retry.agents[0].llm.scenario.model_saw)
+        assert f"{value}\n\nHaltgate: An approver" in seen and EDIT_NOTE in seen, seen

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 from google.adk.agents import LlmAgent
 from google.adk.apps import App
@@ -20,6 +21,8 @@ from mcp import StdioServerParameters
 from haltgate.google_adk import HaltgatePlugin
 from haltgate.testing import Scripted, deny
 from haltgate.testing.conformance import Scenario, Tools
+from haltgate.testing.conformance._cluster import EDIT_NOTE, FakeCluster
+from haltgate.testing.conformance._trial import RecordingClient
 from haltgate.testing.conformance.google_adk import BaseLlm, LlmResponse, model_kwargs, types
 from tool_paths import mcp_server
 
@@ -176,3 +179,45 @@ def check_code_executor_is_authorized() -> None:
         with suppress(ValueError):
             run(Workflow(name="flow", edges=[(START, coder.clone())]), denied=denied)
         assert ran == runs, ran
+
+    # The fake cluster requires approval only for names that start with `gated`.
+    with patch("haltgate.google_adk._CODE_TOOL_NAME", "gated_code"):
+        events = run_after_edit(coder.clone, '{"code": "pay(7)"}')
+    assert ran[-1] == "pay(7)" and "paid\\n\\nHaltgate: An approver" in events, events
+
+
+def run_after_edit(new_agent: Any, edit: str) -> str:
+    """Runs an agent before and after an approver's edit, and returns the second run's events."""
+
+    async def main() -> Any:
+        app = App(name="paths", root_agent=new_agent(), plugins=[HaltgatePlugin(session)])
+        async with InMemoryRunner(app=app) as runner:
+            return await runner.run_debug("go", quiet=True)
+
+    cluster = FakeCluster()
+    with RecordingClient(cluster, timeout=30) as client:
+        session = client.session()
+        asyncio.run(main())
+        cluster.decide(client.pending_approvals.get_nowait(), f"modified {edit}")
+        return "".join(event.model_dump_json() for event in asyncio.run(main()))
+
+
+def check_model_is_told_about_an_edit_of_a_call_with_a_structured_result() -> None:
+    def check(value: Any) -> None:
+        def gated(amount: int) -> Any:
+            """Pays an amount."""
+            return value
+
+        def observe(tool: Any, args: Any, tool_context: Any, tool_response: Any) -> None:
+            observed.append(tool_response)
+
+        def new_agent() -> LlmAgent:
+            return agent([("gated", 5)], gated, after_tool_callback=observe)
+
+        observed: list[Any] = []
+        events = run_after_edit(new_agent, '{"amount": 7}')
+        assert "amount is now 7" in events and EDIT_NOTE in events, events
+        assert "Haltgate" not in str(observed[-1]), observed
+
+    for value in {"paid": True}, None, [1]:
+        check(value)
