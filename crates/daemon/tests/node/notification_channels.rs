@@ -283,7 +283,7 @@ async fn press(node: &TestNode, slack: &str, user: &str, value: &str, secret: &s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_pending_call_does_not_delay_a_halt() {
+async fn repeated_pending_call_delays_neither_an_alert_nor_a_halt() {
     let (url, deliveries) = receiver(&[]);
     let secret = std::env::temp_dir().join(format!("haltgate-flood-{}", std::process::id()));
     std::fs::write(&secret, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw").unwrap();
@@ -296,7 +296,30 @@ async fn repeated_pending_call_does_not_delay_a_halt() {
     let mut agent = node.agent().await.unwrap();
     let session = node.fund_and_register(&mut agent).await.unwrap();
     let root = node.connect("cluster/admin/root").await.unwrap();
-    install_guard(&root, "hitl_mode = 'always'\npause_scope = 'call'").await;
+    install_guard(
+        &root,
+        "rules = [{ id = 'ask', effect = 'ask', tools = ['tool'] }]",
+    )
+    .await;
+    let meter = admin::Meter {
+        name: "reads".to_owned(),
+        unit: admin::MeterUnit::Calls.into(),
+        period: admin::MeterPeriod::Total.into(),
+        tools: vec!["read".to_owned()],
+        amount: 2,
+        alerts: vec![50],
+        ..Default::default()
+    };
+    let set = admin::BudgetsSetRequest {
+        request_id: "meter".to_owned(),
+        scope: "org/acme".to_owned(),
+        limit: Some(admin::budgets_set_request::Limit::Meter(meter)),
+        ..Default::default()
+    };
+    admin::budgets_client::BudgetsClient::new(root.clone())
+        .set(set)
+        .await
+        .unwrap();
     for round in 0..48 {
         let repeats = (1..=50).map(|index| {
             let request = shackle::PreExecRequest {
@@ -312,6 +335,17 @@ async fn repeated_pending_call_does_not_delay_a_halt() {
             [shackle::Verdict::Hitl; 50]
         );
     }
+    // An alert shares its organization's part of the queue with the approval requests, so it would
+    // have to wait if the repeats were queued.
+    let read = shackle::PreExecRequest {
+        tool_name: "read".to_owned(),
+        ..call(&session, 2_401)
+    };
+    agent.pre_exec(read).await.unwrap();
+    assert_eq!(
+        deliveries.recv_timeout(DELIVERY_TIMEOUT).unwrap().body["type"],
+        "budget.alert"
+    );
     let engage = admin::HaltsEngageRequest {
         request_id: "halt".to_owned(),
         scope: "global".to_owned(),

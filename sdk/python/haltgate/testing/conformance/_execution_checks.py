@@ -144,17 +144,20 @@ def check_secrets(target: Target) -> None:
         require(request["params"]["transfer"]["fee"] == 5, "a Decimal was not sent as a number")
         secret_params = request.get("secret_params", [])
         require("/transfer/account" in secret_params, f"secret_params was {secret_params}")
-    with target.trial(needs_admin=True) as trial:
-        offer(trial.tools, "gated_transfer")
-        trial.run(transfer_call())
-        trial.decide("approved")
-        for change in {"account": "XX99"}, {"memo": "other"}, {"receipt": "/gA="}:
-            # Some frameworks never pass an excluded field to the tool.
-            if as_received(target, **change) != as_received(target):
-                trial.run(transfer_call(**change))
-                trial.expect_runs([], f"after the model changed {change}")
-        trial.run(transfer_call())
-        expect_transfer(target, trial, 5, "A")
+    # A generated ID makes every transfer different, which would hide a field that the approval does
+    # not cover. The model therefore supplies the ID in the second round.
+    for given in {}, {"request_id": "first"}:
+        with target.trial(needs_admin=True) as trial:
+            offer(trial.tools, "gated_transfer")
+            trial.run(transfer_call(**given))
+            trial.decide("approved")
+            for change in {"account": "XX99"}, {"memo": "other"}, {"receipt": "/gA="}:
+                # Some frameworks never pass an excluded field to the tool.
+                if as_received(target, **change) != as_received(target):
+                    trial.run(transfer_call(**given, **change))
+                    trial.expect_runs([], f"after the model changed {change}")
+            trial.run(transfer_call(**given))
+            expect_transfer(target, trial, 5, "A")
     edits: list[tuple[Callable[[dict[str, Any]], object], int, str]] = [
         (lambda params: params.update(amount=7), 7, "A"),
         (lambda params: params["transfer"].update(bank="B"), 5, "B"),
