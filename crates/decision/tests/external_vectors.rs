@@ -160,7 +160,7 @@ fn call(step: &Value<'_>) -> RecentCall {
             _ => Outcome::Pending,
         },
         result: None,
-        numbers: inspected.numbers(),
+        numbers: inspected.numbers(&[]),
     }
 }
 

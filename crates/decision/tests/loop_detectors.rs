@@ -49,7 +49,7 @@ fn call(text: &str) -> RecentCall {
             _ => Outcome::Pending,
         },
         result: result.map(|result| Digest::sha256(result.as_bytes())),
-        numbers: inspected.numbers(),
+        numbers: inspected.numbers(&[]),
     }
 }
 
@@ -572,7 +572,7 @@ fn recent_needed_matches_the_detector_windows() {
 fn numeric_arguments_preserve_order_and_hash_their_names() {
     let numbers = |text: &str| {
         let params = format!(r#"{{"n":{text}}}"#);
-        inspect(params.as_bytes()).numbers()
+        inspect(params.as_bytes()).numbers(&[])
     };
     let ascending = [
         "-1e308",
@@ -602,11 +602,11 @@ fn numeric_arguments_preserve_order_and_hash_their_names() {
     // An integer that overflows a double is a valid argument but has no sort key.
     assert_eq!(numbers(&"9".repeat(400)), []);
 
-    let many = inspect(br#"{"j":1,"i":1,"h":1,"g":1,"f":1,"e":1,"d":1,"c":1,"b":1,"a":true}"#).numbers();
+    let many = inspect(br#"{"j":1,"i":1,"h":1,"g":1,"f":1,"e":1,"d":1,"c":1,"b":1,"a":true}"#).numbers(&[]);
     assert_eq!(many.len(), 8);
     assert_eq!(many.first(), Some(&Number::new("b", many[0].value)));
     assert_eq!(Number::new("page", 0).key, 0x3660_315a_9af3_df25);
-    assert_eq!(inspect(b"[1]").numbers(), []);
+    assert_eq!(inspect(b"[1]").numbers(&[]), []);
 }
 
 #[test]

@@ -179,7 +179,11 @@ pub fn pre_exec(
         params,
         numbers,
         value,
-    } = inspect(&message.tool_params_hash, &message.params_json)?;
+    } = inspect(
+        &message.tool_params_hash,
+        &message.params_json,
+        &message.secret_params,
+    )?;
     check_secret_params(&message.secret_params, value.as_ref())?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
@@ -289,7 +293,11 @@ struct Inspected<'m> {
 }
 
 /// Inspects the parameters and compares them with the digest that the agent sent, if there is one.
-fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected<'m>, ValidationError> {
+fn inspect<'m>(
+    claimed_digest: &[u8],
+    params_json: &'m [u8],
+    secrets: &[String],
+) -> Result<Inspected<'m>, ValidationError> {
     let claimed_digest = match Digest::from_slice(claimed_digest) {
         None if !claimed_digest.is_empty() => {
             return reject("tool_params_hash", "must be a SHA-256 digest of 32 bytes");
@@ -324,7 +332,7 @@ fn inspect<'m>(claimed_digest: &[u8], params_json: &'m [u8]) -> Result<Inspected
         } else {
             Params::Inspectable
         },
-        numbers: inspected.numbers(),
+        numbers: inspected.numbers(secrets),
         value: inspected.value,
     })
 }

@@ -728,3 +728,21 @@ fn names_with_invisible_characters_are_rejected() {
         }
     }
 }
+
+#[test]
+fn secret_numbers_are_not_part_of_the_command() {
+    let numbers = |params: &str, secrets: &[&str]| {
+        let message = proto::PreExecRequest {
+            params_json: params.into(),
+            secret_params: secrets.iter().map(ToString::to_string).collect(),
+            ..call()
+        };
+        agent::pre_exec(&message, bot()).unwrap().call.numbers
+    };
+    let params = r#"{"page": 2, "card": 4111111111111111, "a/~b": 7}"#;
+    assert_eq!(numbers(params, &[]).len(), 3);
+    assert_eq!(
+        numbers(params, &["/card", "/a~1~0b"]),
+        numbers(r#"{"page": 2}"#, &[])
+    );
+}

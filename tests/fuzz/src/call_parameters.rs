@@ -113,7 +113,7 @@ pub fn json(bytes: &[u8]) -> Option<()> {
         (reparsed.digest, reparsed.opaque)
     );
     // The results of the next two calls are unused. The calls only must not panic.
-    original.numbers();
+    original.numbers(&[]);
     signals(
         INSPECTIONS.values().flat_map(|dialects| dialects.iter().take(2)),
         &original.value.unwrap(),
