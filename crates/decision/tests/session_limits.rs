@@ -177,7 +177,7 @@ fn sliding_window_never_exceeds_the_rate() {
         assert_eq!(window.is_full(now, rate), denied, "{at}");
         assert_eq!(window.retry_after(now, rate).nanos(), wait, "{at}");
         if !denied {
-            window.record_call(now, rate);
+            window.record_call(now, &[rate]);
         }
     }
     let zero_rate = Rate { calls: 0, ..rate };
@@ -205,7 +205,7 @@ fn sliding_window_state_is_bounded() {
         for call in 0..5_000 {
             let now = Timestamp::from_nanos(call * gap);
             if !window.is_full(now, rate) {
-                window.record_call(now, rate);
+                window.record_call(now, &[rate]);
                 times.push(call * gap);
             }
             let calls_in_window = times.iter().filter(|time| call * gap - **time < span).count();
@@ -217,4 +217,25 @@ fn sliding_window_state_is_bounded() {
         }
         assert!(times.len() >= 1_000, "{span} {gap}: {}", times.len());
     }
+}
+
+#[test]
+fn rates_with_different_windows_share_a_bounded_state() {
+    let rate = |calls, seconds| Rate {
+        calls,
+        span: DurationNs::from_secs(seconds),
+    };
+    let (burst, hourly) = (rate(5, 1), rate(10_000, 3_600));
+    let (mut window, mut allowed) = (RateWindow::default(), 0);
+    // Ten calls arrive in each second, for just under an hour.
+    for tick in 0..35_000_u64 {
+        let now = Timestamp::from_nanos(tick * 100_000_000);
+        let is_allowed = !window.is_full(now, burst) && !window.is_full(now, hourly);
+        assert_eq!(is_allowed, tick % 10 < 5 && allowed < 10_000, "{tick}");
+        if is_allowed {
+            window.record_call(now, &[burst, hourly]);
+            allowed += 1;
+        }
+    }
+    assert!(minicbor::to_vec(&window).unwrap().len() < 4_096);
 }

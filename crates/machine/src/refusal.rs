@@ -337,8 +337,8 @@ decision::stored! {
         12 UnknownCallRequest(RequestId),
         #[error("cannot report the cost of call {0}, because no call with that number was allowed in this session")]
         13 CallNotAllowed(u64),
-        #[error("call {0} has reached the limit of {1} partial cost reports; send the final report")]
-        15 TooManyPartials(u64, usize),
+        #[error("cannot check whether a guard sets the budget of account {0}, because the organization has more than {1} agent guards; suspend the account with `haltgate budget set` instead")]
+        15 TooManyAgentGuards(AccountId, usize),
         #[error("this operation requires a budget amount, but account {0} is suspended or unlimited; set its budget to an amount first")]
         16 NoLimitAmount(AccountId),
         #[error("cannot change account {0}, because its budget was allocated from another account; return the allocated budget to that account first")]

@@ -44,7 +44,7 @@ use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
 pub use audit_usage::AuditUsage;
 pub use budget_hold::Hold;
-pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, PARTIALS_MAX, Phase};
+pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, LISTED_REPORTS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm};
@@ -67,7 +67,7 @@ pub use run::{Run, RunHalt, RunPause};
 pub use scope_state::{GuardMembership, Latch, ScopeState};
 pub use session::{
     PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
-    Trip, WINDOW_TOOLS_MAX,
+    Trip, WINDOWS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
 

@@ -554,6 +554,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
             at_least: false,
             metered: None,
             allocations: None,
+            taken: 0,
         })
     };
     rows.insert(Key::Hold(id("s1"), 1), hold(3));

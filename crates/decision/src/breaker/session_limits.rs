@@ -56,9 +56,12 @@ crate::stored! {
 
 /// The state of a sliding-window rate limiter.
 ///
-/// To bound its size to 66 slots, calls within 1/64 of the window of each other share a slot. A
-/// slot expires when its last call leaves the window. A burst can therefore count against a session
-/// slightly longer than necessary, but the limit is never exceeded.
+/// To bound its size, calls within 1/64 of the window of each other share a slot. A slot expires
+/// when its last call leaves the window. A burst can therefore count against a session slightly
+/// longer than necessary, but the limit is never exceeded.
+///
+/// One limit needs at most 66 slots. Several limits share the slots, which are merged as they leave
+/// the shorter windows, so that each further window adds at most 130.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, Default)]
 #[cbor(transparent)]
 pub struct RateWindow(#[n(0)] Vec<RateSlot>);
@@ -77,7 +80,7 @@ struct RateSlot {
     calls: u32,
 }
 
-/// The number of slots per window. This keeps the state of even the busiest session below 2 KiB.
+/// The number of slots per window. This keeps the state of one limit below 2 KiB.
 const RATE_SLOTS: u64 = 64;
 
 impl RateWindow {
@@ -91,21 +94,27 @@ impl RateWindow {
         live_slots.map(|slot| slot.calls).fold(0, u32::saturating_add)
     }
 
-    /// Records an allowed call and removes expired slots.
-    pub fn record_call(&mut self, now: Timestamp, rate: Rate) {
-        self.0.retain(|slot| slot.is_live(now, rate));
-        let width = rate.span.nanos().div_ceil(RATE_SLOTS);
-        match self.0.last_mut() {
-            Some(slot) if now.since(slot.first).nanos() < width || now <= slot.last => {
-                slot.last = slot.last.max(now);
-                slot.calls = slot.calls.saturating_add(1);
+    /// Records an allowed call for all of the session's rate limits, and removes the slots that
+    /// have expired for all of them.
+    pub fn record_call(&mut self, now: Timestamp, rates: &[Rate]) {
+        self.0.push(RateSlot {
+            first: now,
+            last: now,
+            calls: 1,
+        });
+        self.0
+            .retain(|slot| rates.iter().any(|rate| slot.is_live(now, *rate)));
+        self.0.dedup_by(|newer, older| {
+            // The shortest window that still contains the calls determines how wide a slot may be.
+            let windows = rates.iter().filter(|rate| newer.is_live(now, **rate));
+            let width = windows.map(|rate| rate.span.nanos().div_ceil(RATE_SLOTS)).min();
+            let is_merged = Some(newer.last.since(older.first).nanos()) < width || newer.last <= older.last;
+            if is_merged {
+                older.last = older.last.max(newer.last);
+                older.calls = older.calls.saturating_add(newer.calls);
             }
-            _ => self.0.push(RateSlot {
-                first: now,
-                last: now,
-                calls: 1,
-            }),
-        }
+            is_merged
+        });
     }
 
     /// Returns the time until the next call is permitted, or zero if one is permitted now.

@@ -8,6 +8,7 @@
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.
 
+use decision::breaker::session_limits::Rate;
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
@@ -15,7 +16,7 @@ use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeat
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::price::Tokens;
 use crate::row::session::SharedBy;
-use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard};
+use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard, Window};
 use crate::scope::{AccountId, GuardScope};
 
 /// The maximum depth of a guard tree.
@@ -185,6 +186,22 @@ impl GuardPath {
     /// Iterates over the guards that are not in observe mode, from the ceiling down.
     pub fn enforced(&self) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
         enforced(&self.guards)
+    }
+
+    /// Iterates over the rate limits, each of which applies as it was written. `Mode::Observe`
+    /// includes those of guards in observe mode.
+    pub(crate) fn rates(&self, mode: Mode) -> impl Iterator<Item = Rate> {
+        self.in_mode(mode).filter_map(|guard| guard.rate)
+    }
+
+    /// Iterates over the call windows of a tool, in the same way as [`rates`](Self::rates).
+    pub(crate) fn windows<'p>(&'p self, tool: &'p ToolName, mode: Mode) -> impl Iterator<Item = Window> + 'p {
+        self.in_mode(mode).flat_map(move |guard| guard.windows_for(tool))
+    }
+
+    fn in_mode(&self, mode: Mode) -> impl Iterator<Item = &Guard> {
+        let all = self.guards.iter().map(|(_, guard)| &**guard);
+        all.filter(move |guard| mode == Mode::Observe || guard.mode == Mode::Enforce)
     }
 
     /// Returns the lowest budget that the guards set for one kind of account, and the mode in which

@@ -22,7 +22,7 @@ use crate::row::account::Allocation;
 use crate::row::reply::Reply;
 use crate::row::{Account, Read as _, Record};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::accounts::{AccountCommand, account_command, audited_balance, covers, fits};
+use crate::step::accounts::{AccountCommand, account_command, audited_balance, covers, fits, new_account};
 
 /// Creates an allocation from part of an account's budget.
 pub(crate) fn allocate(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) -> ApplyResult {
@@ -30,7 +30,10 @@ pub(crate) fn allocate(ctx: &mut ApplyContext<'_>, allocate: &AllocateBudget) ->
     command.run_once(ctx, |ctx, entry| {
         let (id, amount) = (target_account(ctx, allocate)?, allocate.amount);
         let mut source = command.find(ctx)?;
-        let mut allocation = ctx.rows.account(&id)?.unwrap_or(Account::new(Limit::Suspended));
+        let mut allocation = ctx
+            .rows
+            .account(&id)?
+            .unwrap_or(new_account(ctx, Limit::Suspended));
         if amount <= NanoUsd::ZERO {
             return Err(InvalidError::NotPositive("the allocation".to_owned()).into());
         }
@@ -123,7 +126,7 @@ pub(crate) fn return_to_source(ctx: &mut ApplyContext<'_>, request: &ReturnAlloc
         // would continue to spend from the source without their own limit.
         let suspended = Account {
             meters: account.meters,
-            ..Account::new(Limit::Suspended)
+            ..new_account(ctx, Limit::Suspended)
         };
         ctx.save(Record::new(id, suspended));
         ctx.save(source.clone());

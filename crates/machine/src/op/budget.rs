@@ -2,27 +2,29 @@
 
 use audit::{Entry, Kind};
 use decision::facts::Mode;
-use decision::{Limit, NanoUsd};
+use decision::{AgentId, Limit, NanoUsd, OrganizationId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
 use crate::guard::applicable_guards::GuardPath;
+use crate::op::put_guard::SCAN_MAX;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
-use crate::row::{Account, BudgetScope, Fault, Read as _, Rows};
+use crate::row::{Account, BudgetScope, Fault, Key, Read as _, Row, Rows};
 use crate::scope::{AccountId, GuardScope};
-use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits};
+use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits, new_account};
 
 /// Sets an account's limit, and creates the account if necessary.
 pub(crate) fn set(ctx: &mut ApplyContext<'_>, set: &SetBudget) -> ApplyResult {
     let command = account_command!(set, Kind::BudgetSet);
+    let new = new_account(ctx, set.limit);
     command.update(ctx, |account| {
         if matches!(set.limit, Limit::Amount(amount) if amount <= NanoUsd::ZERO) {
             return Err(InvalidError::LimitNotPositive.into());
         }
         Ok(Account {
             limit: set.limit,
-            ..account.unwrap_or(Account::new(set.limit))
+            ..account.unwrap_or(new)
         })
     })
 }
@@ -100,13 +102,44 @@ pub(crate) fn check_deletion(
         PreconditionError::AccountHasHolds(id.clone(), account.held).into()
     } else if let Some(guard) = guard_with_budget(rows, id)? {
         PreconditionError::AccountHasGuard(id.clone(), guard).into()
+    } else if let AccountId::Organization(organization) = id {
+        return Ok(check_agent_guards(rows, organization)?.map_err(Refusal::from));
     } else {
         return Ok(Ok(()));
     };
     Ok(Err(refusal))
 }
 
-/// Returns an enforced guard that sets the budget of an account, if there is one.
+/// Checks that no enforced guard of an agent sets the budget of its organization's account.
+fn check_agent_guards(
+    rows: &(impl Rows + ?Sized),
+    organization: &OrganizationId,
+) -> Result<Result<(), PreconditionError>, Fault> {
+    let account = AccountId::Organization(organization.clone());
+    let key = |agent| Key::Guard(GuardScope::Agent(organization.clone(), agent));
+    let guards = rows.scan(
+        &key(AgentId::below_all()),
+        &key(AgentId::above_all()),
+        SCAN_MAX + 1,
+    )?;
+    if guards.len() > SCAN_MAX {
+        return Ok(Err(PreconditionError::TooManyAgentGuards(account, SCAN_MAX)));
+    }
+    for row in guards {
+        // The organization's account is never selected by inheritance, so the guard must name it.
+        if let (Key::Guard(scope), Row::SharedGuard(guard)) = row
+            && guard.budget_scope == BudgetScope::Organization
+            && guard.budget.is_some()
+            && guard.mode == Mode::Enforce
+        {
+            return Ok(Err(PreconditionError::AccountHasGuard(account, scope)));
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Returns an enforced guard on the path of an account's scope that sets its budget, if there is
+/// one.
 fn guard_with_budget(rows: &(impl Rows + ?Sized), id: &AccountId) -> Result<Option<GuardScope>, Fault> {
     let (path, kind) = match id {
         AccountId::Guard(organization, guard) => {

@@ -31,7 +31,7 @@ use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionErr
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
 use crate::row::reply::{Reply, ReportWarning, Settled};
 use crate::row::{
-    Call, Fault, Hold, IdempotencyRecord, PARTIALS_MAX, Phase, Record, Requester, Session, price,
+    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, price,
 };
 use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
@@ -153,9 +153,6 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
             }))
         }
         Phase::Settled { charged, .. } => Err(ConflictError::AlreadySettled(number, charged).into()),
-        Phase::Allowed | Phase::Expired(_) if report.partial && call.reports.len() >= PARTIALS_MAX => {
-            Err(PreconditionError::TooManyPartials(number, PARTIALS_MAX).into())
-        }
         Phase::Allowed | Phase::Expired(_) => Ok(None),
     }
 }
@@ -307,8 +304,10 @@ fn save_call_and_hold(
     mut call: Record<Call>,
     hold: Record<Hold>,
 ) {
-    call.reports
-        .extend(report.request.iter().map(|request| request.id.clone()));
+    if call.reports.len() < LISTED_REPORTS_MAX {
+        call.reports
+            .extend(report.request.iter().map(|request| request.id.clone()));
+    }
     if report.partial {
         ctx.save(hold);
         ctx.save(call);

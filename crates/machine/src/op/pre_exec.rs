@@ -324,7 +324,7 @@ impl UnappliedDecision<'_> {
         accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
-        count_allowed_call(session, self.call, guard, observed, ctx.now());
+        count_allowed_call(session, self.call, self.path, ctx.now());
         let history = session.histories.get_mut(subagent(self.path, self.call));
         remember_call(
             history,
@@ -444,7 +444,7 @@ impl UnappliedDecision<'_> {
         let meter = accounts.denying_meter(&decision.reason);
         let retry_delay = || match meter {
             Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
-            None => retry_after(guard, session, call, &decision.reason, now),
+            None => retry_after(self.path, session, call, &decision.reason, now),
         };
         VerdictReply {
             session: call.session.clone(),

@@ -29,6 +29,9 @@ decision::stored! {
         6 allocation: Option<Box<Allocation>>,
         /// Set if the limit comes from a guard in observe mode, so that it is not enforced.
         7 observed: Option<bool>,
+        /// The position in the audit log at which the account was opened. It distinguishes the
+        /// account from an earlier one with the same ID that has been deleted.
+        8 opened: u64,
     }
 
     /// A sub-budget of a named guard. Its whole amount is held on the source account, so calls are
@@ -56,6 +59,7 @@ impl Account {
             allocated: None,
             allocation: None,
             observed: None,
+            opened: 0,
         }
     }
 

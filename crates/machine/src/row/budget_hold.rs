@@ -35,6 +35,9 @@ decision::stored! {
         7 metered: Option<Box<Metered>>,
         /// The accounts that were allocations when the call was allowed.
         8 allocations: Option<Vec<(AccountId, Allocation)>>,
+        /// The position in the audit log at which the hold was taken. It does not apply to an
+        /// account that was [opened](Account::opened) later.
+        9 taken: u64,
     }
 
     /// A call's use of meters.

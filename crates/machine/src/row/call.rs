@@ -17,8 +17,10 @@ use crate::row::ticket::Ticket;
 pub const CALL_WINDOW: u64 = 4_096;
 /// The furthest that a call number may be above the session's highest one.
 pub const CALL_JUMP_MAX: u64 = 1_000_000;
-/// The maximum number of partial reports per call. Each one adds to the call's row and rewrites it.
-pub const PARTIALS_MAX: usize = 256;
+/// The maximum number of request IDs of reports that a call lists, because every report rewrites
+/// the call's row. Further reports are accepted, and their idempotency records are deleted with the
+/// session instead of the call.
+pub const LISTED_REPORTS_MAX: usize = 256;
 
 decision::stored! {
     /// A call that has received a verdict.
@@ -35,8 +37,8 @@ decision::stored! {
         4 tool: ToolName,
         /// The digest of the call's parameters.
         5 digest: Option<Digest>,
-        /// The request IDs of its reports, whose idempotency records are deleted with the call. At
-        /// most [`PARTIALS_MAX`] are partial.
+        /// The request IDs of its first [`LISTED_REPORTS_MAX`] reports, whose idempotency records
+        /// are deleted with the call.
         6 reports: Vec<RequestId>,
         /// The approval that was requested or used for the call.
         7 approval: Option<ApprovalId>,

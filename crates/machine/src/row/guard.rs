@@ -183,8 +183,9 @@ guard! {
     4 error_amplification: bool = true, either;
     /// The maximum log time since the session's first call.
     5 timeout: Option<DurationNs> = None, min_limit;
-    /// The limit on calls per tool in a fixed time window.
-    6 window: Option<Window> = None, stricter_window;
+    /// The limit on calls per tool in a fixed time window. Every guard's limit is enforced, and
+    /// the merged value is only for messages that have room for one.
+    6 window: Option<Window> = None, slower_window;
     /// The maximum number of calls in a session.
     7 max_total_calls: Option<u32> = None, min_limit;
     /// Enables probabilistic denial, which randomly denies some calls. The value is SP/1.0's jitter
@@ -218,8 +219,9 @@ guard! {
     20 mode: Mode = Mode::Enforce, not_merged;
     /// The tools that may be called. `None` allows every tool, and an empty list allows none.
     21 allowed_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
-    /// The limit on calls in a sliding time window.
-    22 rate: Option<Rate> = None, stricter_rate, positive_rate;
+    /// The limit on calls in a sliding time window. Every guard's limit is enforced, and the merged
+    /// value is only for messages that have room for one.
+    22 rate: Option<Rate> = None, slower_rate, positive_rate;
     /// The maximum input and output tokens of a session.
     24 max_tokens: Option<u64> = None, min_limit;
     /// The maximum total cost of a session.
@@ -552,6 +554,16 @@ decision::stored! {
     }
 }
 
+impl Window {
+    /// Returns the number of calls and the length of the window as a rate, for comparisons.
+    pub const fn rate(self) -> Rate {
+        Rate {
+            calls: self.max_calls,
+            span: self.duration,
+        }
+    }
+}
+
 impl Guard {
     /// Returns the SHA-256 digest of the guard's settings. The audit entry of every verdict under
     /// the guard refers to it.
@@ -726,12 +738,10 @@ impl Guard {
         max
     }
 
-    /// Returns the call window for a tool, including its tool limits.
-    pub fn window_for(&self, tool: &ToolName) -> Option<Window> {
-        let mut window = self.window;
-        self.limits_for(tool)
-            .for_each(|limit| stricter_window(&mut window, &limit.window));
-        window
+    /// Iterates over the call windows that apply to a tool, including those of its tool limits.
+    pub fn windows_for<'g>(&'g self, tool: &'g ToolName) -> impl Iterator<Item = Window> + 'g {
+        let of_tool = self.limits_for(tool).filter_map(|limit| limit.window);
+        self.window.into_iter().chain(of_tool)
     }
 
     /// Returns when calls to a tool require approval, including its tool limits.
@@ -783,20 +793,31 @@ fn larger<T: Ord + Copy>(value: &mut T, other: &T) {
     *value = (*value).max(*other);
 }
 
-/// Takes fewer calls in a longer time, which is at least as strict as both windows.
-fn stricter_window(value: &mut Option<Window>, other: &Option<Window>) {
-    merge_limits(value, other, |value, other| Window {
-        duration: value.duration.max(other.duration),
-        max_calls: value.max_calls.min(other.max_calls),
+/// Takes the window that permits fewer calls in the long run. Both are enforced.
+fn slower_window(value: &mut Option<Window>, other: &Option<Window>) {
+    merge_limits(value, other, |value, other| {
+        if is_slower(other.rate(), value.rate()) {
+            other
+        } else {
+            value
+        }
     });
 }
 
-/// Takes fewer calls in a longer time, which is at least as strict as both rates.
-fn stricter_rate(value: &mut Option<Rate>, other: &Option<Rate>) {
-    merge_limits(value, other, |value, other| Rate {
-        calls: value.calls.min(other.calls),
-        span: value.span.max(other.span),
-    });
+/// Takes the rate that permits fewer calls in the long run. Both are enforced.
+fn slower_rate(value: &mut Option<Rate>, other: &Option<Rate>) {
+    merge_limits(
+        value,
+        other,
+        |value, other| if is_slower(other, value) { other } else { value },
+    );
+}
+
+/// Compares calls per time by cross-multiplying. Of two equal rates, the one that permits the
+/// smaller burst is slower.
+fn is_slower(one: Rate, other: Rate) -> bool {
+    let scaled = |rate: Rate, by: Rate| u128::from(rate.calls).saturating_mul(by.span.nanos().into());
+    (scaled(one, other), one.calls) < (scaled(other, one), other.calls)
 }
 
 /// `Always` is stricter than a threshold, which is stricter than `Never`. `OnDeny` is more

@@ -205,7 +205,7 @@ decision::stored! {
         2 RequestIdReused,
         #[error("cost: {0} USD was not charged, because it exceeds the guard's max_overdraft or the largest amount that an account can store")]
         3 Uncharged(NanoUsd),
-        #[error("cost: {0} USD was not refunded, because an account has since been adjusted or replaced")]
+        #[error("cost: {0} USD was not refunded, because an account has since been adjusted")]
         4 NotRefunded(NanoUsd),
     }
 

@@ -39,9 +39,10 @@ pub const KEYED_SESSION_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600)
 /// The number of rejected approvals that a session remembers, so that repeating a rejected call
 /// does not create a new approval request.
 pub const REJECTED_MAX: usize = 16;
-/// The maximum number of tools for which a session counts calls in a time window at once. A call to
-/// any further tool is denied, so inventing tool names does not evade the limit.
-pub const WINDOW_TOOLS_MAX: usize = 256;
+/// The maximum number of enforced call windows that a session has open at once. A call that needs a
+/// further one is denied, so inventing tool names does not evade the limit. Guards in observe mode
+/// can add at most as many again.
+pub const WINDOWS_MAX: usize = 256;
 /// The number of consecutive paused or unstarted calls that do not count as repeats. Further ones
 /// do count, so that an agent cannot hide a loop by reporting every call as paused.
 pub const INCOMPLETE_CALLS_MAX: u32 = 100;
@@ -76,8 +77,8 @@ decision::stored! {
         8 first_call_at: Option<Timestamp>,
         /// The recent allowed calls of the agent and of its subagents.
         9 histories: CallHistories,
-        /// The calls in the current window of each tool, for at most [`WINDOW_TOOLS_MAX`] tools.
-        10 windows: BTreeMap<ToolName, session_limits::Window>,
+        /// The current call windows by tool and length. [`WINDOWS_MAX`] limits their number.
+        10 windows: BTreeMap<(ToolName, DurationNs), session_limits::Window>,
         /// Set while the circuit breaker is tripped.
         11 trip: Option<Trip>,
         /// The highest call number so far, or 0 before the first call.
@@ -93,7 +94,7 @@ decision::stored! {
         15 paused_by_operator: bool,
         /// The named guard that the session registered under.
         16 guard: Option<GuardId>,
-        /// The allowed calls within the sliding rate window.
+        /// The allowed calls within the longest sliding rate window.
         18 rate: RateWindow,
         /// The outcomes of the latest calls, for the error rate.
         19 outcomes: Outcomes,

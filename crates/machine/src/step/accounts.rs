@@ -322,6 +322,7 @@ impl Accounts {
             at_least: guard.settle_at_least_hold,
             metered: (!self.metered.charges.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
             allocations: (!allocations.is_empty()).then_some(allocations),
+            taken: audit_position(ctx),
         };
         let id = (call.session.clone(), call.call_number);
         ctx.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
@@ -478,7 +479,7 @@ pub(crate) enum Settle {
 /// A settlement never fails, because the report would be lost. Instead, a charge is limited to what
 /// every account can store, and a refund to the estimated spend of every account. The second limit
 /// matters if a late report refunds the charge made at expiry after an adjustment has removed that
-/// charge, or after the account has been deleted and created again.
+/// charge.
 pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
@@ -528,8 +529,11 @@ fn settled_accounts(ctx: &ApplyContext<'_>, hold: &Hold) -> Result<Vec<Record<Ac
         if let Some(source) = hold.returned_to(id, account.as_deref()) {
             account = ctx.find(source)?;
         }
-        // The account has been deleted, which is possible only while nothing is held on it.
-        let Some(account) = account else { continue };
+        // The account has been deleted, which is possible only while nothing is held on it. A new
+        // account with the same ID never paid for this call, so it must not get a refund.
+        let Some(account) = account.filter(|account| account.opened <= hold.taken) else {
+            continue;
+        };
         // If the account became an allocation after this hold was taken, its source is charged
         // directly, and would be charged again when the allocation is returned.
         let allocation = account.allocation.as_ref();
@@ -568,7 +572,7 @@ pub(crate) fn open(
     };
     let limit = Limit::Amount(budget);
     let account = match ctx.rows.account(&id)? {
-        None => Account::new(limit),
+        None => new_account(ctx, limit),
         Some(account) if account.observed.is_some() && mode == Mode::Enforce => account,
         Some(_) => return Ok(()),
     };
@@ -582,6 +586,19 @@ pub(crate) fn open(
         },
     ));
     Ok(())
+}
+
+/// Returns an account that is opened by the current command.
+pub(crate) fn new_account(ctx: &ApplyContext<'_>, limit: Limit) -> Account {
+    Account {
+        opened: audit_position(ctx),
+        ..Account::new(limit)
+    }
+}
+
+/// Returns the position of the next audit entry, which keeps increasing after a restore.
+fn audit_position(ctx: &ApplyContext<'_>) -> u64 {
+    ctx.cluster.unique_id(ctx.next_sequence())
 }
 
 /// Returns whether a change makes more money available. A missing account counts as empty, or as

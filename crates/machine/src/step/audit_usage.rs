@@ -79,12 +79,16 @@ impl UsageCounter {
 /// Returns whether a command came from a halted agent. For the most frequent replies, this reads no
 /// rows.
 fn was_halted(ctx: &ApplyContext<'_>, command: &Command, reply: &Reply) -> Result<bool, Fault> {
+    let is_partial = matches!(command, Command::PostExec(report) if report.partial);
     match reply {
         Reply::Verdict(reply) if !reply.replayed => {
             Ok(reply.verdict == Verdict::Deny && matches!(reply.reason, Reason::RunHalted(_)))
         }
-        // This report is for a call that was allowed before any halt.
-        Reply::Settled(settled) if !settled.replayed && settled.position.sequence > 0 => Ok(false),
+        // A call that was allowed before any halt has only one final report. It can have any number
+        // of partial ones, with which a halted agent must not use up the quota of other agents.
+        Reply::Settled(settled) if !is_partial && !settled.replayed && settled.position.sequence > 0 => {
+            Ok(false)
+        }
         _ => is_from_halted_agent(&*ctx.rows, command),
     }
 }

@@ -12,9 +12,12 @@
 //! the detectors. A report is the PostExec request in which an agent states the cost and outcome of
 //! a call.
 
+use std::collections::BTreeSet;
+
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
 use decision::breaker::settings_and_detectors::{Candidate, Outcome};
+use decision::facts::Mode;
 use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp, ToolName};
 
 use crate::apply_context::ApplyContext;
@@ -25,7 +28,7 @@ use crate::row::reply::Warning;
 use crate::row::session::{INCOMPLETE_CALLS_MAX, INCOMPLETE_CALLS_WITH_LIMIT_MAX};
 use crate::row::{
     Account, Call, CallHistory, Fault, Guard, LastCall, Record, ScopeState, Session, SessionStatus, Trip,
-    WINDOW_TOOLS_MAX, Window,
+    WINDOWS_MAX, Window,
 };
 use crate::scope::AccountId;
 use crate::step::runs;
@@ -65,25 +68,16 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
     last.filter(|last| last.tool == call.tool && last.digest == call.digest)
 }
 
-/// Updates the counters that all subagents share for an allowed call.
-///
-/// `observed` has the limits of guards in observe mode. A session has one counter of each kind, so
-/// those limits select how calls are counted only where `guard` sets no limit.
-pub(crate) fn count_allowed_call(
-    session: &mut Session,
-    call: &PreExec,
-    guard: &Guard,
-    observed: Option<&Guard>,
-    now: Timestamp,
-) {
-    let observed = observed.unwrap_or(guard);
+/// Updates the counters that all subagents share for an allowed call. The call is also counted for
+/// the limits of guards in observe mode.
+pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
     session.denials = 0;
-    let window_for = |tool: &ToolName| guard.window_for(tool).or_else(|| observed.window_for(tool));
-    count_in_window(session, call, window_for, now);
-    if let Some(rate) = guard.rate.or(observed.rate) {
-        session.rate.record_call(now, rate);
+    count_in_windows(session, call, path, now);
+    let rates = Vec::from_iter(path.rates(Mode::Observe));
+    if !rates.is_empty() {
+        session.rate.record_call(now, &rates);
     }
 }
 
@@ -119,24 +113,46 @@ pub(crate) fn remember_call(
     );
 }
 
-/// Counts the call in its tool's time window. If too many tools have windows, the windows that have
-/// ended are dropped first.
-fn count_in_window(
-    session: &mut Session,
-    call: &PreExec,
-    window_for: impl Fn(&ToolName) -> Option<Window>,
-    now: Timestamp,
-) {
-    let Some(window) = window_for(&call.tool) else {
+/// Counts the call in each of its tool's time windows. Limits with the same length share a window.
+/// If the session has too many windows, those that are no longer needed are dropped first.
+fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
+    let lengths = window_lengths(path, &call.tool, Mode::Observe);
+    if lengths.is_empty() {
         return;
-    };
-    if session.windows.len() >= WINDOW_TOOLS_MAX {
-        session.windows.retain(|tool, tool_window| {
-            window_for(tool).is_some_and(|window| now.since(tool_window.start) < window.duration)
-        });
     }
-    let tool_window = session.windows.entry(call.lowercase_tool()).or_default();
-    *tool_window = tool_window.at(now, window.duration).with_call();
+    if session.windows.len().saturating_add(lengths.len()) > WINDOWS_MAX {
+        session
+            .windows
+            .retain(|key, window| is_open(path, Mode::Observe, key, window.start, now));
+    }
+    for length in lengths {
+        let key = (call.lowercase_tool(), length);
+        // `window_exceeded` limits the number of enforced windows. It denies nothing for a guard in
+        // observe mode, so such a guard's windows are limited here.
+        if session.windows.len() < WINDOWS_MAX
+            || session.windows.contains_key(&key)
+            || is_open(path, Mode::Enforce, &key, now, now)
+        {
+            let window = session.windows.entry(key).or_default();
+            *window = window.at(now, length).with_call();
+        }
+    }
+}
+
+fn window_lengths(path: &GuardPath, tool: &ToolName, mode: Mode) -> BTreeSet<DurationNs> {
+    path.windows(tool, mode).map(|limit| limit.duration).collect()
+}
+
+/// Returns whether a window that began at `start` has not ended, and a guard still has a limit for
+/// it.
+fn is_open(
+    path: &GuardPath,
+    mode: Mode,
+    (tool, length): &(ToolName, DurationNs),
+    start: Timestamp,
+    now: Timestamp,
+) -> bool {
+    now.since(start) < *length && path.windows(tool, mode).any(|limit| limit.duration == *length)
 }
 
 /// Appends a call to the recent calls, and retains only the last `needed`.
@@ -154,33 +170,56 @@ fn remember_recent(history: &mut CallHistory, call: &PreExec, needed: usize) {
     history.recent_numbers.drain(..excess);
 }
 
-/// Returns whether the tool's window is full, or too many tools already have open windows.
-pub(crate) fn window_exceeded(session: &Session, call: &PreExec, guard: &Guard, now: Timestamp) -> bool {
-    let Some(window) = guard.window_for(&call.tool) else {
-        return false;
+/// Returns whether one of the tool's windows is full, or the call would open too many windows.
+pub(crate) fn window_exceeded(
+    session: &Session,
+    call: &PreExec,
+    path: &GuardPath,
+    mode: Mode,
+    now: Timestamp,
+) -> bool {
+    let current = |length| {
+        let stored = session.windows.get(&(call.lowercase_tool(), length));
+        stored.copied().unwrap_or_default().at(now, length)
     };
-    if let Some(tool_window) = session.windows.get(&call.lowercase_tool()) {
-        return tool_window.at(now, window.duration).is_full(window.max_calls);
+    if path
+        .windows(&call.tool, mode)
+        .any(|limit| current(limit.duration).is_full(limit.max_calls))
+    {
+        return true;
     }
-    let windows = session.windows.values();
-    let open = windows.filter(|other| now.since(other.start) < window.duration);
-    window.max_calls == 0 || open.count() >= WINDOW_TOOLS_MAX
+    let lengths = window_lengths(path, &call.tool, mode).into_iter();
+    let new = lengths.filter(|length| current(*length).calls == 0).count();
+    let is_too_many = |existing: usize| new > 0 && existing.saturating_add(new) > WINDOWS_MAX;
+    let open = session
+        .windows
+        .iter()
+        .filter(|(key, window)| is_open(path, mode, key, window.start, now));
+    is_too_many(session.windows.len()) && is_too_many(open.count())
 }
 
-/// Returns the time until a full rate or window accepts another call.
+/// Returns the time until all full rates, or all full windows, accept another call.
 pub(crate) fn retry_after(
-    guard: &Guard,
+    path: &GuardPath,
     session: &Session,
     call: &PreExec,
     reason: &Reason,
     now: Timestamp,
 ) -> Option<DurationNs> {
+    let until_window_ends = |limit: Window| {
+        let window = session.windows.get(&(call.lowercase_tool(), limit.duration))?;
+        let is_full = window.at(now, limit.duration).is_full(limit.max_calls);
+        is_full.then(|| window.retry_after(now, limit.duration))
+    };
     match reason {
-        Reason::RateExceeded => guard.rate.map(|rate| session.rate.retry_after(now, rate)),
-        Reason::WindowExceeded => {
-            let tool_window = session.windows.get(&call.lowercase_tool())?;
-            Some(tool_window.retry_after(now, guard.window_for(&call.tool)?.duration))
-        }
+        Reason::RateExceeded => path
+            .rates(Mode::Enforce)
+            .map(|rate| session.rate.retry_after(now, rate))
+            .max(),
+        Reason::WindowExceeded => path
+            .windows(&call.tool, Mode::Enforce)
+            .filter_map(until_window_ends)
+            .max(),
         _ => None,
     }
 }

@@ -423,10 +423,11 @@ impl CallFacts<'_> {
             timed_out: guard
                 .timeout
                 .is_some_and(|limit| timed_out(session.first_call_at, self.now, limit)),
-            rate_exceeded: guard
-                .rate
-                .is_some_and(|rate| session.rate.is_full(self.now, rate)),
-            window_exceeded: window_exceeded(session, call, guard, self.now),
+            rate_exceeded: self
+                .path
+                .rates(mode)
+                .any(|rate| session.rate.is_full(self.now, rate)),
+            window_exceeded: window_exceeded(session, call, self.path, mode, self.now),
             total_calls_reached: guard
                 .max_total_calls
                 .is_some_and(|max| total_calls_reached(calls, max)),

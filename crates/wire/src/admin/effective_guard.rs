@@ -6,10 +6,11 @@
 //!
 //! Keys and values are rendered through the guard file format, so a new setting needs no code here.
 
+use decision::breaker::session_limits::Rate;
 use decision::facts::Mode;
 use decision::{Signal, Signals, ToolName};
 use machine::query::GuardPreview;
-use machine::row::SharedGuard;
+use machine::row::{SharedGuard, Window};
 use machine::{BudgetScope, Guard, GuardPath, GuardScope, Setting, SettingSet};
 use serde_json::Value;
 
@@ -29,6 +30,13 @@ const ACCOUNTS: [(BudgetScope, &str); 3] = [
 
 /// The settings that are reported for each guard, although they are merged.
 const PER_GUARD: SettingSet = SettingSet::of(&[Setting::tool_limits]);
+
+/// The limits on calls per time, with the key of their number of calls. The limit of every guard is
+/// enforced, although the effective guard has only the slowest one.
+const CALL_RATES: [(&Setting, &str); 2] = [
+    (&Setting::rate, "rate_max_calls"),
+    (&Setting::window, "window_max_calls"),
+];
 
 /// The settings that are not reported, because they describe a guard and are not inherited.
 const NOT_REPORTED: SettingSet = SettingSet::of(&[Setting::version, Setting::mode, Setting::deleted]);
@@ -104,7 +112,9 @@ pub fn ineffective_settings(scope: &GuardScope, path: &GuardPath) -> Vec<String>
             path.budget(*account).map(|(budget, _)| budget) == guard.budget
         };
         let is_budget = [Setting::budget, Setting::budget_scope].contains(setting) && guard.budget.is_some();
+        let has_own_effect = call_rate(guard, setting).is_some_and(|own| !is_implied(own, combined, setting));
         if setting.is_equal(guard, combined)
+            || has_own_effect
             || is_budget && (scope.named().is_some() || ACCOUNTS.iter().any(has_account))
         {
             continue;
@@ -226,6 +236,19 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
             );
         }
     }
+    for (setting, key) in CALL_RATES {
+        for (scope, guard) in path.enforced() {
+            if let Some(rate) =
+                call_rate(guard, setting).filter(|rate| !is_implied(*rate, effective, setting))
+            {
+                let pair = (
+                    format!("{key} (per {} s)", rate.span.secs()),
+                    Value::from(rate.calls),
+                );
+                add(setting, vec![pair], vec![scope.clone()], false);
+            }
+        }
+    }
     for (scope, guard) in path.guards() {
         let is_observed = guard.mode == Mode::Observe;
         for setting in guard.explicit_settings().without(NOT_REPORTED).iter() {
@@ -241,6 +264,20 @@ fn entries(path: &GuardPath) -> Vec<Entry> {
         }
     }
     entries
+}
+
+/// Returns the guard's limit if the setting is one of [`CALL_RATES`].
+fn call_rate(guard: &Guard, setting: &Setting) -> Option<Rate> {
+    let window = guard.window.filter(|_| *setting == Setting::window);
+    guard
+        .rate
+        .filter(|_| *setting == Setting::rate)
+        .or(window.map(Window::rate))
+}
+
+/// Returns whether the limit of `guard` is at least as strict as `rate` in calls and in time.
+fn is_implied(rate: Rate, guard: &Guard, setting: &Setting) -> bool {
+    call_rate(guard, setting).is_some_and(|other| other.calls <= rate.calls && other.span >= rate.span)
 }
 
 /// Returns the effective guard of a path, with the value of `ignore_subagents` that its limits imply.
@@ -333,6 +370,12 @@ fn is_less_strict(
         return false;
     };
     let setting = entry.setting;
+    if CALL_RATES.iter().any(|(rate, _)| *rate == setting) {
+        let mut old_rates = before
+            .enforced()
+            .filter_map(|(_, guard)| call_rate(guard, setting));
+        return old_rates.any(|old| !after.enforced().any(|(_, guard)| is_implied(old, guard, setting)));
+    }
     if entry.is_merged() && *setting != Setting::budget {
         let (before, after) = (effective_guard(before), effective_guard(after));
         // The new value is stricter if merging the two values, in either order, produces it.

@@ -95,11 +95,16 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
     state
 }
 
-/// Returns the tools whose call window is open at `now`, with their windows.
+/// Returns the tools whose call window is open at `now`, with their windows. The message has room
+/// for only one window length, which is that of the effective guard.
 fn open_windows<'s>(session: &'s Session, guard: &Guard, now: Timestamp) -> Vec<(&'s ToolName, &'s Window)> {
     let Some(window) = guard.window else {
         return Vec::new();
     };
     let open = |usage: &Window| usage.at(now, window.duration).calls > 0;
-    session.windows.iter().filter(|(_, usage)| open(usage)).collect()
+    let windows = session.windows.iter();
+    windows
+        .filter(|((_, length), usage)| *length == window.duration && open(usage))
+        .map(|((tool, _), usage)| (tool, usage))
+        .collect()
 }
