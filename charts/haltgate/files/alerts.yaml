@@ -220,6 +220,25 @@ groups:
             Node {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space and
             will soon reject agent calls.
           runbook_url: docs/runbooks/disk.md
+      # Both alerts exclude the quota of halted agents, which would not be allowed to run anyway.
+      - alert: HaltgateAuditQuotaNearlyUsed
+        expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) > 0.8 < 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            The {{ $labels.quota }} of an organization have used {{ $value | humanizePercentage }}
+            of their daily audit log quota.
+          runbook_url: docs/runbooks/disk.md
+      - alert: HaltgateAuditQuotaUsedUp
+        expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) >= 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: >-
+            The {{ $labels.quota }} of an organization have used up their daily audit log quota, and
+            their requests are rejected until 00:00 UTC.
+          runbook_url: docs/runbooks/disk.md
       - alert: HaltgateWritesStall
         expr: avg_over_time(haltgate_storage_stalled[10m]) > 0.25
         for: 5m

@@ -10,6 +10,7 @@ pub(crate) mod cluster_access;
 pub mod emergency_stop;
 pub(crate) mod health;
 pub(crate) mod rate_limits;
+mod tightening;
 pub(crate) mod typed_proposal;
 
 use std::sync::Arc;
@@ -180,7 +181,14 @@ impl ServerState {
             rpc => rbac::priority(rpc),
         };
         let command = sign_for_browser(&self.node, ctx, proposal.command());
-        if self.audit_quota.check(ctx.rpc, &command)? == Allowance::ProposeIfRecorded {
+        let allowance = self.audit_quota.check(ctx.rpc, &command)?;
+        if allowance == Allowance::ProposeIfTighter
+            && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())
+            && !tightening::only_tightens(&self.cluster, ctx, &command).await?
+        {
+            return Err(self.audit_quota.reject_user(organization));
+        }
+        if allowance == Allowance::ProposeIfRecorded {
             let simulate =
                 |view: &StateView<'_>| simulate(&mut Overlay::over(view), log_index(view), command.clone());
             let simulated = self.cluster.read(ctx, simulate).await?;

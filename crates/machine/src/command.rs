@@ -705,6 +705,18 @@ decision::stored! {
 pub const BUNDLE_GUARDS_MAX: usize = 16;
 
 impl PutBundle {
+    /// Returns a separate command for each guard of the bundle.
+    pub fn puts(&self) -> Vec<PutGuard> {
+        let put = |(scope, guard)| PutGuard {
+            by: self.by.clone(),
+            scope,
+            guard,
+            request: self.request.clone(),
+            justification: self.justification.clone(),
+        };
+        self.guards.iter().cloned().map(put).collect()
+    }
+
     /// Returns the data that a policy key signs for these guards.
     pub fn signed_data(guards: &[(GuardScope, Guard)]) -> Bundle {
         Bundle::new(

@@ -24,7 +24,7 @@ use std::str::FromStr;
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
 pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
-pub use previews::{GuardPreview, preview_budget_deletion, preview_guard};
+pub use previews::{GuardPreview, PathChange, preview_budget_deletion, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};
 
 use crate::active_halts::{ActiveHalts, full_scope, stored_scope};

@@ -393,21 +393,24 @@ pub fn put_guard(message: &proto::GuardsPutRequest, caller: Principal) -> Result
 
 /// Parses a `Guards.Preview` request into the command that it previews. The request ID of that
 /// command is a placeholder.
-pub fn preview_guard(
+pub fn preview_guards(
     message: &proto::GuardsPreviewRequest,
     caller: Principal,
-) -> Result<PutGuard, ValidationError> {
-    let (scope, guard) = match &message.config {
-        Some(config) => scoped_guard(&message.scope, Some(config))?,
-        None => (parse_scope(&message.scope)?, Guard::deletion(0)),
+) -> Result<Vec<PutGuard>, ValidationError> {
+    let guards = match (&message.config, message.guards.as_slice()) {
+        (Some(config), []) => vec![scoped_guard(&message.scope, Some(config))?],
+        (None, []) => vec![(parse_scope(&message.scope)?, Guard::deletion(0))],
+        (None, guards) if message.scope.is_empty() => guard_bundle::guards(guards)?,
+        _ => return reject("guards", "must be empty if `scope` or `config` is set"),
     };
-    Ok(PutGuard {
+    let bundle = machine::command::PutBundle {
         by: caller,
-        scope,
-        guard,
+        guards,
         request: Fingerprint::new("put_guard").finish("preview")?,
         justification: String::new(),
-    })
+        signature: Vec::new(),
+    };
+    Ok(bundle.puts())
 }
 
 /// Parses the scope of a `Guards.Get` request, and the named guard that it selects.

@@ -209,6 +209,25 @@ tests:
       - {series: 'haltgate_disk_min_free_bytes{cluster="good"}', values: 2000x20}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskNearlyFull",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateAuditQuotaNearlyUsed
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="bad"}', values: 0.85x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="bad"}', values: 0.99x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="good"}', values: 0.75x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="halted_agents",cluster="good"}', values: 0.9x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="exhausted"}', values: 1.2x20}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditQuotaNearlyUsed",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 2}]}
+  - name: HaltgateAuditQuotaUsedUp
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="bad"}', values: 1x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="users",cluster="bad"}', values: 1.2x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="agents",cluster="good"}', values: 0.99x20}
+      - {series: 'haltgate_audit_quota_used_ratio{quota="halted_agents",cluster="good"}', values: 1.2x20}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditQuotaUsedUp",alertstate="firing"})', eval_time: 10m, exp_samples: [{labels: '{cluster="bad"}', value: 2}]}
   - name: HaltgateWritesStall
     interval: 1m
     input_series:

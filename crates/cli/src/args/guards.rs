@@ -175,6 +175,10 @@ pub struct PutBundle {
     /// Scopes and their guard files. List parents before their children.
     #[arg(value_name = "SCOPE=FILE", value_parser = parse_pair, required = true)]
     pub guards: Vec<(String, String)>,
+    /// Print how the effective settings would change, and mark those that become less strict,
+    /// without changing anything.
+    #[arg(long)]
+    pub dry_run: bool,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
     #[arg(default_value = "", hide_default_value = true)]

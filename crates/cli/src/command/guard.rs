@@ -8,13 +8,16 @@
 mod bundle;
 pub mod files;
 mod import_tools;
+mod preview;
 
 use client::request_id;
+use machine::GuardScope;
 use serde_json::{Value, json};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::GuardConfig;
 
+use self::preview::{print_lint_warnings, print_preview, setting_json, warn_if_less_strict};
 use crate::args::{ChangeGuard, Guard, Output, PutGuard, Tools};
 use crate::connection::Remote;
 use crate::error::CliError;
@@ -90,6 +93,11 @@ async fn put(PutGuard { change, file }: PutGuard, output: Output) -> Result<(), 
     let config = files::read(&file)?;
     let (remote, scope) = (change.remote.connect()?, change.scope);
     let preview = preview(&remote, &scope, Some(config.clone())).await;
+    if preview.is_ok() && is_unknown_agent(&remote, &scope).await {
+        output::note(&format!(
+            "{scope} has no recent sessions and no earlier guard; check that the name is correct"
+        ));
+    }
     if change.dry_run {
         print_preview(&preview?, output);
         return Ok(());
@@ -110,13 +118,32 @@ async fn put(PutGuard { change, file }: PutGuard, output: Output) -> Result<(), 
         ));
     }
     warn_if_less_strict(preview);
-    bundle::print_lint_warnings(&response.lint_warnings);
+    print_lint_warnings(&response.lint_warnings);
     let guard = response.guard.unwrap_or_default();
     let saved = guard.config.clone().unwrap_or_default();
     let (version, rules, tools) = (saved.version, saved.rules.len(), saved.tools.len());
     let message = format!("guard {scope} saved as version {version} (rules: {rules}, tools: {tools})");
     output.summary(guard_json(guard)?, message);
     Ok(())
+}
+
+/// Returns whether the scope is an agent that has neither a guard nor a stored session. The cluster
+/// keeps no list of all agents, so this is also true for an agent that has not run recently.
+async fn is_unknown_agent(remote: &Remote, scope: &str) -> bool {
+    if !matches!(scope.parse::<GuardScope>(), Ok(GuardScope::Agent(..)))
+        || !matches!(fetch(remote, scope).await, Ok(None))
+    {
+        return false;
+    }
+    let request = admin::SessionsListRequest {
+        scope: scope.to_owned(),
+        page_size: 1,
+        ..Default::default()
+    };
+    remote
+        .call(request)
+        .await
+        .is_ok_and(|listed| listed.sessions.is_empty())
 }
 
 /// Deletes the guard of a scope, and warns about each setting that becomes less strict.
@@ -167,61 +194,13 @@ async fn preview(
     config: Option<GuardConfig>,
 ) -> Result<admin::GuardsPreviewResponse, CliError> {
     let scope = scope.to_owned();
-    remote.call(admin::GuardsPreviewRequest { scope, config }).await
-}
-
-fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
-    bundle::print_lint_warnings(&preview.lint_warnings);
-    if preview.truncated {
-        output::warning("too many guards inherit from this one to show all of their changes");
-    }
-    let change_json = |change: &admin::SettingChange| {
-        json!({
-            "scope": change.scope, "key": change.key(), "less_strict": change.less_strict,
-            "before": change.before.as_ref().map(setting_json), "after": change.after.as_ref().map(setting_json),
+    remote
+        .call(admin::GuardsPreviewRequest {
+            scope,
+            config,
+            guards: Vec::new(),
         })
-    };
-    if output == Output::Json {
-        let changes = Value::from_iter(preview.changes.iter().map(change_json));
-        return output::outln!(
-            "{}",
-            json!({ "dry_run": true, "changes": changes, "truncated": preview.truncated })
-        );
-    }
-    for change in &preview.changes {
-        let mark = if change.less_strict { "LESS STRICT" } else { "" };
-        output::outln!("{mark:11}  {}", describe(change));
-    }
-    let less_strict = preview.changes.iter().filter(|change| change.less_strict).count();
-    output::outln!(
-        "dry run: nothing was changed (differences: {}, less strict: {less_strict})",
-        preview.changes.len()
-    );
-}
-
-/// Prints the settings that a change has made less strict, according to the preview that preceded
-/// it.
-fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliError>) {
-    let Ok(preview) = preview else {
-        return output::warning("could not determine whether the change is less strict");
-    };
-    for change in preview.changes.iter().filter(|change| change.less_strict) {
-        output::warning(&format!("less strict: {}", describe(change)));
-    }
-}
-
-fn describe(change: &admin::SettingChange) -> String {
-    output::one_line(&format!(
-        "{}: {}: {}",
-        change.scope,
-        change.key(),
-        change.description()
-    ))
-}
-
-fn setting_json(setting: &admin::EffectiveSetting) -> Value {
-    let value = serde_json::from_str::<Value>(&setting.value).unwrap_or_default();
-    json!({ "key": setting.key, "value": value, "source": setting.source(), "observed": setting.observed })
+        .await
 }
 
 /// Formats a guard as TOML.

@@ -92,6 +92,7 @@ async fn preview_changes(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, R
     let request = admin::GuardsPreviewRequest {
         scope: scope.clone(),
         config: Some(parse_config(fields)?),
+        guards: Vec::new(),
     };
     let preview = ctx.call(request).await?;
     let change = |change: &admin::SettingChange| {

@@ -6,7 +6,8 @@
 //! command is proposed, so a rejected request writes nothing. The requests that are already in
 //! flight when the quota is reached exceed it slightly.
 //!
-//! A command that stops something or reports the final outcome of a call is never rejected.
+//! A command that stops something, only tightens a limit or reports the final outcome of a call is
+//! never rejected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +46,9 @@ pub enum Allowance {
     /// Propose the command only if it would add an audit entry. The quota is used up, so a command
     /// that changes nothing, such as a repeated outcome report, is answered without being written.
     ProposeIfRecorded,
+    /// Propose the command only if it tightens a limit, because the users' quota is used up.
+    /// Otherwise, fail with [`AuditQuota::reject_user`].
+    ProposeIfTighter,
 }
 
 /// The audit quotas that this node enforces.
@@ -92,7 +96,7 @@ impl AuditQuota {
         if !command.is_agent_request() {
             return match usage.users < quota {
                 true => Ok(Allowance::Propose),
-                false => Err(exhausted("users", quota)),
+                false => Ok(Allowance::ProposeIfTighter),
             };
         }
         let is_halted_and_exhausted = usage.halted_agents >= halted_quota
@@ -103,12 +107,20 @@ impl AuditQuota {
         let has_grace = usage.agents.saturating_add(usage.halted_agents) < quota.saturating_mul(GRACE_FACTOR);
         match command {
             // There is at most one final report for each allowed call and one end for each session.
-            // However, a call can have hundreds of partial reports.
+            // However, a call can have any number of partial reports.
             Command::EndSession(_) => Ok(Allowance::ProposeIfRecorded),
             Command::PostExec(report) if !report.partial || has_grace => Ok(Allowance::ProposeIfRecorded),
             _ if usage.agents >= quota => Err(exhausted("agents", quota)),
             _ => Err(exhausted(HALTED_AGENTS, halted_quota).retry_after_ms(HALTED_RETRY_AFTER_MS)),
         }
+    }
+
+    /// Returns the error for a command that the users' quota of an organization does not permit.
+    pub fn reject_user(&self, organization: &OrganizationId) -> RpcError {
+        let (now, (quota, _)) = (self.now(), self.quotas(organization));
+        let today = AuditUsage::default().on_day_of(now);
+        let error = self.exhausted(organization, today.day, "users", quota);
+        error.retry_after_ms(today.resets_in(now).millis_rounded_up())
     }
 
     /// Sets the gauge of the largest fraction of a quota that any organization has used today.

@@ -13,6 +13,8 @@ use tonic::Status;
 use tonic::transport::Channel;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::budgets_client::BudgetsClient;
+use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
+use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as shackle;
 use wire::proto::shackle::v1::shackle_daemon_client::ShackleDaemonClient;
@@ -192,6 +194,105 @@ async fn commands_without_an_audit_entry_count_toward_the_quota() {
         agent.post_exec(unknown.clone()).await.unwrap_err();
     }
     let (verdicts, _) = until_limited(async |_| agent.pre_exec(call(&session, 1)).await).await;
+    assert_eq!(verdicts, 0);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_can_tighten_limits_after_their_quota_is_used_up() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let operator = node.connect("org/acme/operator/olga").await.unwrap();
+    let set = async |id: &str, limit| {
+        let request = admin::BudgetsSetRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme/agent/bot-1".to_owned(),
+            limit: Some(limit),
+            justification: "j".repeat(1_000),
+        };
+        BudgetsClient::new(operator.clone()).set(request).await.map(drop)
+    };
+    let put = async |id: &str, file: &str| {
+        let request = admin::GuardsPutRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme".to_owned(),
+            config: Some(toml::from_str(file).unwrap()),
+            ..Default::default()
+        };
+        GuardsClient::new(operator.clone()).put(request).await.map(drop)
+    };
+    let adjust = async |id: &str, amount_nanos| {
+        let request = admin::BudgetsAdjustRequest {
+            request_id: id.to_owned(),
+            scope: "org/acme/agent/bot-1".to_owned(),
+            amount_nanos,
+            justification: "test".to_owned(),
+        };
+        BudgetsClient::new(operator.clone())
+            .adjust(request)
+            .await
+            .map(drop)
+    };
+    put("first", "max_total_calls = 9").await.unwrap();
+    let mut sent = 0;
+    while is_accepted(async || set(&format!("fill-{sent}"), Limit::AmountNanos(100)).await).await {
+        sent += 1;
+        assert!(sent < 2_000, "the quota was never reached");
+    }
+
+    // The second round retries the requests of the first.
+    for _ in 0..2 {
+        assert!(is_accepted(async || set("lower", Limit::AmountNanos(50)).await).await);
+        assert!(is_accepted(async || put("tighten", "max_total_calls = 5").await).await);
+    }
+    assert!(
+        is_accepted(async || put(
+            "rule",
+            "max_total_calls = 5\nrules = [{ id = 'no', tools = ['pay'] }]"
+        )
+        .await)
+        .await
+    );
+    assert!(is_accepted(async || adjust("charge", 10).await).await);
+    assert!(!is_accepted(async || adjust("refund", -10).await).await);
+    assert!(!is_accepted(async || set("raise", Limit::AmountNanos(60)).await).await);
+    assert!(!is_accepted(async || put("mixed", "max_total_calls = 4").await).await);
+    assert!(is_accepted(async || set("suspend", Limit::Suspended(())).await).await);
+    assert!(!is_accepted(async || set("resume", Limit::AmountNanos(1)).await).await);
+    engage(&node, "org/acme").await;
+    node.stop().await;
+}
+
+/// Returns whether a request succeeds, or `false` if the audit quota rejects it. It is repeated if
+/// it exceeds the separate rate limit of admin commands.
+async fn is_accepted(request: impl AsyncFn() -> Result<(), Status>) -> bool {
+    loop {
+        let Err(status) = request().await else {
+            return true;
+        };
+        let error = RpcError::from_status(&status);
+        assert_eq!(error.code, Code::RateLimited, "{error}");
+        if error.message.contains("audit log quota") {
+            return false;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_reports_of_a_halted_agent_count_toward_its_own_quota() {
+    let node = TestNode::start(LIMITS).await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    agent.pre_exec(call(&session, 1)).await.unwrap();
+    engage(&node, "org/acme/agent/bot-1").await;
+    for part in 0..400 {
+        let partial = shackle::PostExecNotification {
+            partial: true,
+            request_id: format!("part-{part}"),
+            ..report(&session, 1)
+        };
+        agent.post_exec(partial).await.unwrap();
+    }
+    let (verdicts, _) = until_limited(async |_| agent.pre_exec(call(&session, 2)).await).await;
     assert_eq!(verdicts, 0);
     node.stop().await;
 }

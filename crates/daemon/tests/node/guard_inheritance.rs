@@ -505,6 +505,7 @@ async fn preview_marks_what_becomes_less_strict() {
         let preview = admin::GuardsPreviewRequest {
             scope: ORG.to_owned(),
             config: after.map(|file| toml::from_str(file).unwrap()),
+            guards: Vec::new(),
         };
         let changes = fixture
             .guards()
@@ -527,6 +528,70 @@ async fn preview_marks_what_becomes_less_strict() {
             "{before} to {after:?}"
         );
     }
+    fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rates_with_different_windows_are_reported_separately() {
+    let mut fixture = Fixture::start().await;
+    let rate = |calls, seconds| format!("rate_max_calls = {calls}\nrate_window_seconds = {seconds}");
+    fixture.put(ORG, &rate(100, 3_600)).await;
+    assert_eq!(fixture.put(BOT, &rate(200, 60)).await.len(), 1);
+    assert_eq!(fixture.put(BOT, &rate(5, 1)).await, [""; 0]);
+    for (calls, is_less_strict) in [(4, false), (6, true)] {
+        let preview = admin::GuardsPreviewRequest {
+            scope: BOT.to_owned(),
+            config: Some(toml::from_str(&rate(calls, 1)).unwrap()),
+            guards: Vec::new(),
+        };
+        let changes = fixture
+            .guards()
+            .preview(preview)
+            .await
+            .unwrap()
+            .into_inner()
+            .changes;
+        assert_eq!(
+            Vec::from_iter(changes.iter().map(|change| (change.key(), change.less_strict))),
+            [("rate_max_calls (per 1 s)", is_less_strict)]
+        );
+    }
+    fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preview_of_a_bundle_shows_the_combined_effect() {
+    let mut fixture = Fixture::start().await;
+    fixture.put(BOT, "max_total_calls = 9").await;
+    let guard = |scope: &str, file| admin::Guard {
+        scope: scope.to_owned(),
+        config: Some(toml::from_str(file).unwrap()),
+    };
+    // The agent's limit moves to a parent that only the bundle creates.
+    let mut preview = admin::GuardsPreviewRequest {
+        guards: vec![
+            guard(TEAM, "max_total_calls = 20"),
+            guard(BOT, "parent_guard_id = 'team'"),
+        ],
+        ..Default::default()
+    };
+    let changes = fixture
+        .guards()
+        .preview(preview.clone())
+        .await
+        .unwrap()
+        .into_inner()
+        .changes;
+    let limits = changes.iter().filter(|change| change.key() == "max_total_calls");
+    assert_eq!(
+        Vec::from_iter(limits.map(|change| (change.scope.as_str(), change.less_strict))),
+        [(TEAM, false), (BOT, true)]
+    );
+    // The caller needs access to every scope of the bundle.
+    let operator = fixture.node.connect("org/acme/operator/olga").await.unwrap();
+    preview.guards.push(guard("org/globex", ""));
+    let refused = GuardsClient::new(operator).preview(preview).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::PermissionDenied);
     fixture.node.stop().await;
 }
 

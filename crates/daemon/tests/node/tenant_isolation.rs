@@ -409,7 +409,10 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             .await
             .map(drop),
         "Guards.Preview" => guards
-            .preview(admin::GuardsPreviewRequest { scope, config: None })
+            .preview(admin::GuardsPreviewRequest {
+                scope,
+                ..Default::default()
+            })
             .await
             .map(drop),
         "Guards.Delete" => {

@@ -48,18 +48,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
 }
 
 pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> ApplyResult {
-    let mut puts = Vec::new();
-    for (scope, guard) in bundle.guards.iter().cloned() {
+    let puts = bundle.puts();
+    for PutGuard { scope, .. } in &puts {
         ctx.check_access(&bundle.by, scope.organization(), || {
             AccessError::Guard(scope.clone())
         })?;
-        puts.push(PutGuard {
-            by: bundle.by.clone(),
-            scope,
-            guard,
-            request: bundle.request.clone(),
-            justification: bundle.justification.clone(),
-        });
     }
     ctx.idempotent(Requester::identity(&bundle.by), &bundle.request, |ctx| {
         let signed = Some(bundle).filter(|bundle| !bundle.signature.is_empty());

@@ -4,6 +4,8 @@
 //! apply to a session. A dry run performs the same checks as its command, except those of
 //! signatures, and writes nothing.
 
+use std::collections::BTreeSet;
+
 use decision::{AgentId, GuardId, OrganizationId};
 
 use crate::apply_context::ApplyError;
@@ -19,42 +21,63 @@ use crate::scope::{AccountId, GuardScope};
 /// The most guards of each kind (organization, agent or named) that a preview examines.
 const LOWER_GUARDS_MAX: usize = 256;
 
-/// The effect of writing or deleting a guard.
-#[derive(Debug, Clone)]
+/// The most lower guards that a preview examines in total, if it changes several guards.
+const LOWER_SCOPES_MAX: usize = 3 * (LOWER_GUARDS_MAX + 1);
+
+/// The effect of writing or deleting guards.
+#[derive(Debug, Clone, Default)]
 pub struct GuardPreview {
-    /// Each affected scope with its guard path before and after the change. The changed scope is
-    /// first, and the guards that inherit from it follow.
-    pub paths: Vec<(GuardScope, GuardPath, GuardPath)>,
-    /// The warnings about the new guard's rules.
-    pub lint_warnings: Vec<String>,
+    /// Each changed scope, with the warnings about its new guard's rules.
+    pub changed: Vec<(PathChange, Vec<String>)>,
+    /// The other guards that inherit from a changed one.
+    pub lower: Vec<PathChange>,
     /// Whether there are too many lower guards to examine them all.
     pub is_truncated: bool,
 }
 
-/// Returns the effect that `put` would have, or the reason why it would be refused.
-pub fn preview_guard<R: Rows>(rows: &R, put: &PutGuard) -> Result<Result<GuardPreview, Refusal>, Fault> {
-    match put_guard::check(rows, put, false) {
-        Ok(()) => {}
-        Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
-        Err(ApplyError::Fault(fault)) => return Err(fault),
-    }
-    let guard = put_guard::stored_form(put, rows.guard_or_deletion(&put.scope)?.as_deref());
+/// A scope with its guard path before and after a change.
+pub type PathChange = (GuardScope, GuardPath, GuardPath);
+
+/// Returns the effect that applying `puts` together would have, or the reason why that would be
+/// refused.
+pub fn preview_guards<R: Rows>(rows: &R, puts: &[PutGuard]) -> Result<Result<GuardPreview, Refusal>, Fault> {
     let mut changed = Overlay::over(rows);
-    changed.put(Key::Guard(put.scope.clone()), Row::SharedGuard(guard.into()));
-    let (lower, is_truncated) = candidates(rows, &put.scope)?;
-    let mut paths = Vec::new();
-    for scope in std::iter::once(put.scope.clone()).chain(lower) {
-        let before = GuardPath::for_scope(rows, &scope, None)?;
-        let after = GuardPath::for_scope(&changed, &scope, None)?;
-        if paths.is_empty() || before.digest() != after.digest() {
-            paths.push((scope, before, after));
+    let (mut preview, mut lower) = (GuardPreview::default(), BTreeSet::new());
+    for put in puts {
+        let scope = &put.scope;
+        match put_guard::check(&changed, put, false) {
+            Ok(()) => {}
+            Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
+            Err(ApplyError::Fault(fault)) => return Err(fault),
+        }
+        let stored = put_guard::stored_form(put, rows.guard_or_deletion(scope)?.as_deref());
+        changed.put(Key::Guard(scope.clone()), Row::SharedGuard(stored.into()));
+        let (scopes, is_truncated) = candidates(rows, scope)?;
+        lower.extend(scopes);
+        preview.is_truncated |= is_truncated;
+    }
+    let path_change = |scope: &GuardScope| -> Result<PathChange, Fault> {
+        let before = GuardPath::for_scope(rows, scope, None)?;
+        Ok((
+            scope.clone(),
+            before,
+            GuardPath::for_scope(&changed, scope, None)?,
+        ))
+    };
+    for PutGuard { scope, guard, .. } in puts {
+        lower.remove(scope);
+        preview
+            .changed
+            .push((path_change(scope)?, lint_warnings(&changed, scope, guard)?));
+    }
+    preview.is_truncated |= lower.len() > LOWER_SCOPES_MAX;
+    for scope in lower.iter().take(LOWER_SCOPES_MAX) {
+        let (scope, before, after) = path_change(scope)?;
+        if before.digest() != after.digest() {
+            preview.lower.push((scope, before, after));
         }
     }
-    Ok(Ok(GuardPreview {
-        paths,
-        lint_warnings: lint_warnings(&changed, &put.scope, &put.guard)?,
-        is_truncated,
-    }))
+    Ok(Ok(preview))
 }
 
 /// Returns the scopes of the other guards that might inherit from `scope`, and whether some were

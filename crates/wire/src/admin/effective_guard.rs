@@ -57,23 +57,33 @@ pub fn settings(path: &GuardPath) -> Vec<proto::EffectiveSetting> {
 }
 
 /// Builds the response to a `Guards.Preview` request. A difference that a lower guard shares with
-/// the changed scope is reported only once.
+/// a changed scope is reported only once.
 pub fn preview_response(preview: &GuardPreview, log_index: u64) -> proto::GuardsPreviewResponse {
     let mut response = proto::GuardsPreviewResponse {
         truncated: preview.is_truncated,
         log_index,
         ..proto::GuardsPreviewResponse::default()
     };
-    let Some(((scope, before, after), lower)) = preview.paths.split_first() else {
-        return response;
-    };
-    let own = changes(scope, before, after);
+    let mut own = Vec::new();
+    for ((scope, before, after), lint_warnings) in &preview.changed {
+        own.extend(changes(scope, before, after));
+        let warnings = ineffective_settings(scope, after)
+            .into_iter()
+            .chain(lint_warnings.iter().cloned());
+        response
+            .lint_warnings
+            .extend(warnings.map(|warning| match preview.changed.len() {
+                1 => warning,
+                _ => format!("{scope}: {warning}"),
+            }));
+    }
     let values = |change: &proto::SettingChange| {
         [&change.before, &change.after]
             .map(|side| side.as_ref().map(|side| (side.key.clone(), side.value.clone())))
     };
     let own_values = Vec::from_iter(own.iter().map(values));
-    let lower = lower
+    let lower = preview
+        .lower
         .iter()
         .flat_map(|(scope, before, after)| changes(scope, before, after));
     let mut lower = lower.filter(|change| !own_values.contains(&values(change)));
@@ -82,8 +92,6 @@ pub fn preview_response(preview: &GuardPreview, log_index: u64) -> proto::Guards
         .chain(lower.by_ref().take(LOWER_CHANGES_MAX))
         .collect();
     response.truncated |= lower.next().is_some();
-    response.lint_warnings = ineffective_settings(scope, after);
-    response.lint_warnings.extend_from_slice(&preview.lint_warnings);
     response
 }
 

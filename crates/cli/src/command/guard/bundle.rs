@@ -14,9 +14,9 @@ use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use super::files;
+use super::preview::{print_lint_warnings, print_preview};
 use crate::args::{self, Bundle, Output};
 use crate::error::{CliError, file_error};
-use crate::output;
 
 pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
     match command {
@@ -24,9 +24,18 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
             let args::PutBundle {
                 remote,
                 guards,
+                dry_run,
                 justification,
                 signature,
             } = args;
+            if dry_run {
+                let request = admin::GuardsPreviewRequest {
+                    guards: read(guards)?,
+                    ..Default::default()
+                };
+                print_preview(&remote.connect()?.call(request).await?, output);
+                return Ok(());
+            }
             let request = admin::GuardsPutBundleRequest {
                 request_id: request_id(),
                 guards: read(guards)?,
@@ -93,10 +102,4 @@ fn signer(path: &Path) -> Result<Signer, CliError> {
 /// Decodes `--signature`. An empty string gives an empty signature, which means unsigned.
 pub fn parse_signature(digits: &str) -> Result<Vec<u8>, CliError> {
     unhex(digits).ok_or_else(|| CliError::usage("invalid --signature: expected 128 hexadecimal digits"))
-}
-
-pub fn print_lint_warnings(warnings: &[String]) {
-    for warning in warnings {
-        output::warning(&format!("ineffective setting: {warning}"));
-    }
 }

@@ -98,15 +98,17 @@ pub async fn preview(
     ctx: &RequestContext,
     message: proto::GuardsPreviewRequest,
 ) -> Result<proto::GuardsPreviewResponse, RpcError> {
-    let put = admin::preview_guard(&message, ctx.principal())?;
+    let puts = admin::preview_guards(&message, ctx.principal())?;
     // A preview of the default guard or the ceiling covers every organization, so it needs a
     // cluster-wide role.
-    state
-        .admission
-        .check_role(ctx, rbac::guard_write_target(&put.scope))?;
+    for put in &puts {
+        state
+            .admission
+            .check_role(ctx, rbac::guard_write_target(&put.scope))?;
+    }
     let (preview, log_index) = state
         .cluster
-        .read_at(ctx, |view, _| query::preview_guard(view, &put))
+        .read_at(ctx, |view, _| query::preview_guards(view, &puts))
         .await?;
     let preview = preview?;
     // Comparing hundreds of guard paths takes too long for a thread that serves other requests.

@@ -1,0 +1,68 @@
+//! Prints the effect of a change to guards, which are sets of limits and policy rules.
+
+use serde_json::{Value, json};
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::Output;
+use crate::error::CliError;
+use crate::output;
+
+pub fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
+    print_lint_warnings(&preview.lint_warnings);
+    if preview.truncated {
+        output::warning("too many guards inherit from this one to show all of their changes");
+    }
+    let change_json = |change: &admin::SettingChange| {
+        json!({
+            "scope": change.scope, "key": change.key(), "less_strict": change.less_strict,
+            "before": change.before.as_ref().map(setting_json), "after": change.after.as_ref().map(setting_json),
+        })
+    };
+    if output == Output::Json {
+        let changes = Value::from_iter(preview.changes.iter().map(change_json));
+        return output::outln!(
+            "{}",
+            json!({ "dry_run": true, "changes": changes, "truncated": preview.truncated })
+        );
+    }
+    for change in &preview.changes {
+        let mark = if change.less_strict { "LESS STRICT" } else { "" };
+        output::outln!("{mark:11}  {}", describe(change));
+    }
+    let less_strict = preview.changes.iter().filter(|change| change.less_strict).count();
+    output::outln!(
+        "dry run: nothing was changed (differences: {}, less strict: {less_strict})",
+        preview.changes.len()
+    );
+}
+
+/// Prints the settings that a change has made less strict, according to the preview that preceded
+/// it.
+pub fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliError>) {
+    let Ok(preview) = preview else {
+        return output::warning("could not determine whether the change is less strict");
+    };
+    for change in preview.changes.iter().filter(|change| change.less_strict) {
+        output::warning(&format!("less strict: {}", describe(change)));
+    }
+}
+
+fn describe(change: &admin::SettingChange) -> String {
+    output::one_line(&format!(
+        "{}: {}: {}",
+        change.scope,
+        change.key(),
+        change.description()
+    ))
+}
+
+pub fn setting_json(setting: &admin::EffectiveSetting) -> Value {
+    let value = serde_json::from_str::<Value>(&setting.value).unwrap_or_default();
+    json!({ "key": setting.key, "value": value, "source": setting.source(), "observed": setting.observed })
+}
+
+pub fn print_lint_warnings(warnings: &[String]) {
+    for warning in warnings {
+        output::warning(&format!("ineffective setting: {warning}"));
+    }
+}
