@@ -255,6 +255,7 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
             .expect("the call should receive a verdict");
         assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
         let heartbeat = sp::Heartbeat {
+            renew_holds: Vec::new(),
             session_id: session.clone(),
             last_call_number: number,
             local_budget_remaining: verdict.budget_remaining_usd,
