@@ -9,8 +9,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from haltgate._model_call import ModelCall
+from haltgate._usage import Usage, estimate_input_tokens
 from haltgate.client import Call, Haltgate, Session
-from haltgate.verdict import Approval, ApprovalPending, Denied, Successor, Unavailable, Verdict
+from haltgate.verdict import (
+    Approval,
+    ApprovalPending,
+    Denied,
+    RunStopped,
+    Successor,
+    Unavailable,
+    Verdict,
+)
 
 if TYPE_CHECKING:
     from haltgate.aio import AsyncCall, AsyncHaltgate, AsyncSession
@@ -24,10 +34,14 @@ __all__ = [
     "Call",
     "Denied",
     "Haltgate",
+    "ModelCall",
+    "RunStopped",
     "Session",
     "Successor",
     "Unavailable",
+    "Usage",
     "Verdict",
+    "estimate_input_tokens",
 ]
 
 

@@ -279,7 +279,8 @@ def parse_response(response: Response) -> Any:
     except Exception:  # noqa: BLE001 (a proxy's error page can contain anything)
         code, detail, retry_after_ms = "daemon_unavailable", f"HTTP status {response.status}", 0
     # Request Timeout (408) and Too Many Requests (429) are the only retryable client errors.
-    if 400 <= response.status < 500 and response.status not in (408, 429):
+    # BUDGET_HELD also has status 429, but a model call waits for it with its own schedule.
+    if code == "BUDGET_HELD" or 400 <= response.status < 500 and response.status not in (408, 429):
         raise unavailable(code, detail)
     raise RetryableError(detail, retry_after_ms / 1000, code)
 
@@ -334,6 +335,8 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
         ticket=body["ticket"],
         audit_sequence=body["audit_sequence"],
         replayed=bool(body["replayed"]),
+        max_output_tokens=int(body.get("max_output_tokens") or 0),
+        hold_ttl_ms=int(body.get("hold_ttl_ms") or 0),
     )
 
 

@@ -99,6 +99,11 @@ class Outbox:
         if self._journal:
             self._journal.record(_journal_key(request), request.body.decode())
 
+    def forget(self, request: Request) -> None:
+        """Removes a request from the journal, because the caller has delivered it."""
+        if self._journal:
+            self._journal.record(_journal_key(request), None)
+
     def put(self, request: Request, delay: float = 0.0, repeat: bool = False) -> Report:
         """Queues a request for delivery after `delay` seconds, or when its session ends.
 

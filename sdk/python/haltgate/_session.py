@@ -26,10 +26,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
-from urllib.parse import quote
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from haltgate._client_logic import (
     Money,
@@ -46,13 +44,22 @@ from haltgate._client_logic import (
 )
 from haltgate._edits import apply_edit
 from haltgate._http import Request, log
+from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall
 from haltgate._outbox import Report
 from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
+from haltgate._requests import (
+    CallRequest,
+    already_allowed_error,
+    denial_error,
+    end_request,
+    outcome_request,
+    session_path,
+)
 from haltgate._trace import Span
 from haltgate._transport import Transport
 from haltgate._watcher import Watcher
-from haltgate.verdict import ApprovalPending, Denied, Unavailable, Verdict
+from haltgate.verdict import Denied, Unavailable, Verdict
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -68,24 +75,6 @@ _recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
 
 T = TypeVar("T")
 CallType = TypeVar("CallType", bound="BaseCall")
-
-
-@dataclass(slots=True)
-class CallRequest:
-    """One attempt to get a call allowed."""
-
-    id: str
-    attempt: str
-    """The attempt token."""
-    body: bytes = field(repr=False)
-    session_id: str = ""
-    """The session to which the request was last sent."""
-    is_retryable: bool = False
-    """Whether the application chose the ID, so that it can ask again with the same one."""
-    may_be_allowed: bool = False
-    """Whether the cluster may have allowed this attempt without the verdict arriving."""
-    is_resubmitting: bool = False
-    """Whether a request is unanswered that the cluster may treat as the retry of a waiting call."""
 
 
 class BaseSession(Generic[CallType]):
@@ -116,6 +105,7 @@ class BaseSession(Generic[CallType]):
         self._pending_ids: set[str] = set()
         # Reports with labels that the cluster may not have accepted yet, by session and call ID.
         self._label_reports: dict[tuple[str, str], Request] = {}
+        self._renewer = HoldRenewer(transport)
 
     def __del__(self) -> None:
         self._watcher.stopped = True
@@ -184,6 +174,77 @@ class BaseSession(Generic[CallType]):
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         return self._call_type(self, params, id, estimate, wait, fields)
+
+    def model_call(
+        self,
+        model: str,
+        *,
+        input_tokens: int,
+        max_output_tokens: int | None = None,
+        min_output_tokens: int | None = None,
+        provider: str | None = None,
+        subagent: str | None = None,
+        candidates: int = 1,
+        cache_write: Literal["none", "default", "long"] = "none",
+        price_context: Mapping[str, str] | None = None,
+        hosted_tools: Collection[str] = (),
+        usage_details: Mapping[str, int] | None = None,
+        tags: Mapping[str, str] | None = None,
+        wait: Wait | None = None,
+    ) -> ModelCall:
+        """Returns a context manager that runs its block only if the cluster allows a model call.
+
+        Entering the block reserves the highest cost that the request can have. If other running
+        calls have reserved the money, it waits for them for up to a minute. Inside the block, send
+        the request with `call.max_output_tokens` as its output limit, and pass the usage to
+        `call.done`. Leaving the block reports the usage. In async code, use `async with`.
+
+        Args:
+            model: The name of the model.
+            input_tokens: An upper estimate of the input. See `estimate_input_tokens`.
+            max_output_tokens: The output limit that the caller wants, or 0 for a request without
+                output, such as one for embeddings. The default is 16,384.
+            min_output_tokens: The lowest output limit that is useful. If `max_output_tokens` is not
+                affordable, the cluster grants the highest limit that is, down to this value. By
+                default, the limit is not lowered.
+            provider: The provider's ID in the price table, such as `openai`. By default, the name
+                of the model selects the provider.
+            subagent: The name of the subagent that makes the call.
+            candidates: The number of responses, each of which can reach the output limit.
+            cache_write: Whether the request may write to the provider's prompt cache, with the
+                `default` lifetime or with a `long` one of an hour or more.
+            price_context: Options of the request that select a price, such as `service_tier`.
+            hosted_tools: The tools that the provider may run, such as `web_search`. The guard's
+                `allowed_tools` must allow each one.
+            usage_details: Upper estimates of other billed units, such as `web_searches`.
+            tags: Up to 32 key-value pairs that policy rules can match.
+            wait: How long to wait for an approver if the call needs approval.
+
+        Raises:
+            RunStopped: The session is halted or has ended, its circuit breaker is open, or its
+                budget does not pay for the call.
+            Denied: The cluster denied the call for another reason, such as `allowed_models`.
+            ApprovalPending: The call needs approval, and no approver decided within `wait`.
+            Unavailable: No valid verdict arrived in time, the request was invalid, or other calls
+                still held the budget after a minute (`BUDGET_HELD`).
+        """
+        limit = DEFAULT_OUTPUT_TOKENS if max_output_tokens is None else max_output_tokens
+        optional = {
+            "min_output_tokens": min(token_count(min_output_tokens), token_count(limit)),
+            "candidates": candidates > 1 and token_count(candidates),
+            "cache_write": cache_write != "none" and cache_write,
+            "provider": provider,
+            "price_context": dict(price_context or {}),
+            "hosted_tools": list(hosted_tools),
+            "usage_details": dict(usage_details or {}),
+        }
+        request = {
+            "input_tokens": token_count(input_tokens),
+            "max_output_tokens": token_count(limit),
+            **{name: value for name, value in optional.items() if value},
+        }
+        fields = {"model": model, "subagent": subagent or None, "tags": dict(tags or {}) or None}
+        return ModelCall(self, fields, request, parse_wait(wait))
 
     def report(
         self,
@@ -525,7 +586,7 @@ class BaseCall:
     def _entering(self) -> Iterator[None]:
         """Surrounds authorization, and releases an ALLOW if anything then prevents the start."""
         if not self._in_use.acquire(blocking=False):
-            raise _already_allowed_error(self.id)
+            raise already_allowed_error(self.id)
         try:
             yield
         except BaseException:
@@ -563,7 +624,7 @@ class BaseCall:
             verdict = yield from self._request_verdict(0)
         self._span.record_verdict(self.id, verdict)
         if not verdict.allowed:
-            raise _denial_error(verdict)
+            raise denial_error(verdict)
         self._check_unchanged()
         self._write_ahead()
 
@@ -578,10 +639,10 @@ class BaseCall:
     def _replay(self) -> Steps[None]:
         """Repeats the allowed request, which the cluster checks against the current halts."""
         if not self._allowed:
-            raise _already_allowed_error(self.id)
+            raise already_allowed_error(self.id)
         verdict = yield from self._session._request(self._allowed, 0)
         if not verdict.allowed:
-            raise _denial_error(verdict)
+            raise denial_error(verdict)
         self._check_unchanged()
 
     def _check_unchanged(self) -> None:
@@ -675,19 +736,6 @@ def call_fields(
     }
 
 
-def session_path(session_id: str) -> str:
-    return f"/v1/sessions/{quote(session_id, safe='')}"
-
-
-def end_request(session_id: str) -> Request:
-    return Request("POST", f"{session_path(session_id)}/end")
-
-
-def outcome_request(session_id: str, call_id: str, outcome: Mapping[str, Any]) -> Request:
-    path = f"{session_path(session_id)}/calls/{quote(call_id, safe='')}/outcome"
-    return Request("POST", path, body=encode_json(outcome))
-
-
 def _deep_copy(params: Mapping[str, Any]) -> dict[str, Any] | None:
     """Returns a deep copy of `params`, or `None` if they cannot be copied."""
     try:
@@ -698,28 +746,3 @@ def _deep_copy(params: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def _parse_session_id(body: Any) -> str:
     return str(body["session"])
-
-
-def _denial_error(verdict: Verdict) -> Denied:
-    if verdict.verdict == "ALLOW":
-        return _already_allowed_error(verdict.request_id)
-    message = verdict.message or verdict.reason
-    if verdict.verdict == "HITL" and verdict.approval and verdict.approval.id not in message:
-        message = f"{message.rstrip('.')}; the call is waiting for approval {verdict.approval.id}"
-    error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
-    return error_type(
-        f"{message} ({verdict.reason})",
-        reason=verdict.reason,
-        model_message=verdict.model_message,
-        verdict=verdict,
-    )
-
-
-def _already_allowed_error(id: str) -> Denied:
-    return Denied(
-        f"call {id} was already allowed, so the tool may have run; check whether it did, and if "
-        "not, retry with a new id (already_allowed)",
-        reason="already_allowed",
-        model_message="This call may have run already, so it was not run again. "
-        "Do not repeat it until you know whether it ran; tell the user.",
-    )

@@ -9,6 +9,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
+_STOP_REASONS = (
+    "run_halted",
+    "circuit_open",
+    "session_terminated",
+    "budget_exhausted",
+    "global_limit",
+    "timeout",
+)
+_UNAFFORDABLE_REASONS = ("budget_overrun", "parent_guard_denied", "organization_quota_exceeded")
+
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
@@ -48,6 +58,10 @@ class Verdict:
     """The sequence number of the audit log entry that records this verdict."""
     replayed: bool = False
     """Whether an earlier attempt with this ID got the same verdict, so the tool may have run."""
+    max_output_tokens: int = 0
+    """For an allowed model call, the output limit that the reserved budget covers."""
+    hold_ttl_ms: int = 0
+    """For an allowed call, the time in milliseconds after which its reservation expires."""
 
     @property
     def allowed(self) -> bool:
@@ -88,9 +102,10 @@ class Successor:
 
 
 class Denied(Exception):
-    """Raised when a tool must not run.
+    """Raised when a tool must not run, or a request must not be sent to a model.
 
-    `ApprovalPending` and `Unavailable` are subclasses, so `except Denied` handles every case.
+    `RunStopped`, `ApprovalPending` and `Unavailable` are subclasses, so `except Denied` handles
+    every case.
     """
 
     # The keyword arguments need defaults, because pickle recreates an exception from its message
@@ -112,6 +127,25 @@ class Denied(Exception):
         """The cluster's verdict, or `None` if the exception was not caused by a verdict."""
 
 
+class RunStopped(Denied):
+    """Raised when the whole run must end, and not only one call.
+
+    The kill switch is engaged, the session's circuit breaker is open, the session has ended, or its
+    budget is exhausted. Let this exception end the agent's loop, because further calls would also
+    be denied.
+    """
+
+    @classmethod
+    def from_denial(cls, denial: Denied) -> RunStopped:
+        """Returns a `RunStopped` with the message, reason and verdict of `denial`."""
+        return cls(
+            str(denial),
+            reason=denial.reason,
+            model_message=denial.model_message,
+            verdict=denial.verdict,
+        )
+
+
 class ApprovalPending(Denied):
     """Raised when a call needs human approval and no approver has decided yet.
 
@@ -126,3 +160,13 @@ class Unavailable(Denied):
     error in the client, or an API error code such as `AUTHENTICATION_FAILED`, `INVALID_REQUEST` or
     `RATE_LIMITED` if the request was rejected.
     """
+
+
+def stops_run(reason: str, *, is_model_call: bool = False) -> bool:
+    """Returns whether a DENY with this reason means that the run cannot continue.
+
+    An agent can replace a tool call that is too expensive with a cheaper one, but it cannot
+    continue without its model.
+    """
+    name = reason.partition(":")[0]
+    return name in _STOP_REASONS or is_model_call and name in _UNAFFORDABLE_REASONS

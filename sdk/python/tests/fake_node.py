@@ -48,6 +48,7 @@ def http_response(
 
 def verdict_body(request: ReceivedRequest, verdict: str = "ALLOW", **fields: Any) -> dict[str, Any]:
     """Returns the body of a verdict for `request`, with `fields` overriding the defaults."""
+    model_call = (request.body or {}).get("model_call") if verdict == "ALLOW" else None
     return {
         "verdict": verdict,
         "reason": "within_thresholds" if verdict == "ALLOW" else "policy:no",
@@ -67,6 +68,8 @@ def verdict_body(request: ReceivedRequest, verdict: str = "ALLOW", **fields: Any
         "log_index": "1",
         "halt_epoch": "0",
         "audit_sequence": "1",
+        "max_output_tokens": model_call and model_call["max_output_tokens"],
+        "hold_ttl_ms": 600_000 if verdict == "ALLOW" else None,
         **fields,
     }
 
@@ -118,6 +121,8 @@ class FakeNode:
         self.calls: list[ReceivedRequest] = []
         self.other_requests: list[ReceivedRequest] = []
         self.events = [b"event: ready\ndata: {}\n\n"]
+        self._events_changed = threading.Condition()
+        self._is_stopped = False
         self.state: dict[str, Any] = {"status": "ACTIVE", "halted_by": None, "circuit": None}
         self.other_handler: Handler = lambda request: None
         self.ca = directory / "ca.pem"
@@ -131,7 +136,27 @@ class FakeNode:
         self.url = f"https://127.0.0.1:{self.port}"
         threading.Thread(target=self._accept, daemon=True).start()
 
+    @property
+    def model_calls(self) -> list[Any]:
+        """The bodies of the verdict requests for model calls."""
+        return [call.body for call in self.calls if "model_call" in (call.body or {})]
+
+    @property
+    def outcomes(self) -> list[Any]:
+        """The bodies of the outcome reports."""
+        return [report.body for report in self.other_requests if report.path.endswith("/outcome")]
+
+    def send_event(self, event: str, reason: str = "") -> None:
+        """Sends an event such as `halt` on all open event streams, and on those that open later."""
+        data = f"event: {event}\ndata: {json.dumps({'reason': reason})}\n\n".encode()
+        with self._events_changed:
+            self.events.append(data)
+            self._events_changed.notify_all()
+
     def stop(self) -> None:
+        with self._events_changed:
+            self._is_stopped = True
+            self._events_changed.notify_all()
         self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
@@ -158,6 +183,9 @@ class FakeNode:
                     body = file.read(int(headers.get("content-length", 0)))
                     fields = json.loads(body or b"null")
                     attempt = fields.pop("attempt", None) if fields else None
+                    if path.endswith("/events"):
+                        self._stream_events(connection)
+                        return
                     response = self._respond(
                         ReceivedRequest(method, path, headers, fields, attempt)
                     )
@@ -172,14 +200,20 @@ class FakeNode:
         except OSError:
             pass
 
+    def _stream_events(self, connection: socket.socket) -> None:
+        data, sent = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n", 0
+        while not self._is_stopped:
+            events = self.events[sent:]
+            connection.sendall(data + b"".join(events))
+            data, sent = b"", sent + len(events)
+            with self._events_changed:
+                while len(self.events) <= sent and not self._is_stopped:
+                    self._events_changed.wait()
+
     def _respond(self, request: ReceivedRequest) -> bytes | None:
         if request.path.endswith("/calls") or request.path.startswith("/v1/approvals"):
             self.calls.append(request)
             return self.handler(request)
-        if request.path.endswith("/events"):
-            return b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n" + b"".join(
-                self.events
-            )
         if request.method == "GET":
             return http_response(json.dumps(self.state).encode())
         self.other_requests.append(request)

@@ -45,6 +45,8 @@ uses the following terms:
 SECTIONS = [
     ("Synchronous client", "haltgate", "client"),
     ("Asyncio client", "haltgate", "aio"),
+    ("Model calls", "haltgate", "_model_call"),
+    ("Token usage", "haltgate", "_usage"),
     ("Verdicts and exceptions", "haltgate", "verdict"),
     ("Testing", "haltgate.testing", "testing/__init__"),
     ("pytest fixtures", "", "testing/pytest_plugin"),
@@ -57,7 +59,7 @@ SECTIONS = [
     ("Microsoft Agent Framework", "haltgate.agent_framework", "agent_framework"),
 ]
 # Public functions and classes that only the package itself uses.
-INTERNAL = {"options_from_env"}
+INTERNAL = {"HoldRenewer", "estimate_text_tokens", "options_from_env", "stops_run"}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -1,0 +1,311 @@
+"""One request to a language model, from its authorization to the report of its usage.
+
+Before the request is sent, the cluster reserves its highest possible cost, which is called a hold.
+The report replaces the hold with the actual cost. The cluster computes both amounts from token
+counts, so this package has no price table, and the cluster never receives the prompt.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Protocol
+
+from haltgate._client_logic import Steps, encode_json, new_attempt_token, new_id
+from haltgate._http import Request, log
+from haltgate._outcome import build_outcome, token_count
+from haltgate._requests import CallRequest, denial_error, outcome_request, session_path
+from haltgate._transport import Transport
+from haltgate._usage import Usage
+from haltgate.verdict import Denied, RunStopped, Unavailable, Verdict, stops_run
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+DEFAULT_OUTPUT_TOKENS = 16_384
+"""The output limit that is reserved if the caller has none."""
+# While other calls hold the budget, a call waits for this output limit for `_PREFER_SECONDS`. It
+# then accepts any useful limit, and it gives up after `_GIVE_UP_SECONDS`.
+_PREFERRED_OUTPUT_TOKENS = 32_000
+_PREFER_SECONDS = 10.0
+_GIVE_UP_SECONDS = 60.0
+_MIN_BACKOFF = 0.025
+_MAX_BACKOFF = 0.5
+# The session learns that a halt was released within this many seconds.
+_RELEASE_DELAY = 1.0
+# These are the limits of the HTTP API.
+_MAX_RENEWALS = 256
+_MAX_DETAILS = 32
+_MAX_PRICE_CONTEXT = 8
+_MAX_NAME_BYTES = 64
+
+
+class _Session(Protocol):
+    _transport: Transport
+    _renewer: HoldRenewer
+    _pending_ids: set[str]
+
+    @property
+    def halted(self) -> str | None: ...
+
+    def _ask(self, call: CallRequest, wait: float) -> Steps[Verdict]: ...
+
+    async def _run_async(self, steps: Steps[Any]) -> Any: ...
+
+
+class ModelCall:
+    """One request to a model, as a context manager. Create it with `Session.model_call`.
+
+    It works with both `with` and `async with`. A framework's callbacks can enter and exit it on
+    different threads or tasks, and exiting it again has no effect.
+    """
+
+    def __init__(
+        self, session: _Session, fields: Mapping[str, Any], request: Mapping[str, Any], wait: float
+    ) -> None:
+        # The request that the cluster allowed, until its outcome has been reported.
+        self._allowed: CallRequest | None = None
+        self.id = ""
+        """The call's ID. Empty until the call has been entered."""
+        self.max_output_tokens: int = request["max_output_tokens"]
+        """The output limit that the hold covers. Do not request more from the provider."""
+        self.verdict: Verdict | None = None
+        """The cluster's verdict, or `None` until one has been received."""
+        self._session, self._fields, self._request, self._wait = session, fields, request, wait
+        self._outcome: dict[str, Any] | None = None
+        self._pid = os.getpid()
+        self._ignore_halts_until = 0.0
+        self._entered, self._exited = threading.Lock(), threading.Lock()
+
+    def __repr__(self) -> str:
+        return f"<ModelCall {self.id or 'not entered'} of {self._fields['model']}>"
+
+    def done(self, usage: Usage) -> None:
+        """Sets the usage that is reported when the `with` block exits.
+
+        A later call replaces an earlier one. If the block calls neither this method nor
+        `not_started`, the call is charged for its estimated input and its whole output limit.
+        """
+        self._outcome = self._usage_outcome(usage)
+
+    def not_started(self) -> None:
+        """Records that the request was not sent or was rejected, so that it is not charged."""
+        self._outcome = {"execution": "not_started"}
+
+    def raise_if_stopped(self) -> None:
+        """Raises `RunStopped` if the session has been halted since the call was allowed.
+
+        This method does not contact the cluster, so it can be called for each chunk of a stream.
+        """
+        if (reason := self._session.halted) and monotonic() >= self._ignore_halts_until:
+            raise RunStopped(
+                f"Haltgate stopped the run during a request to {self._fields['model']} ({reason})",
+                reason=reason,
+                model_message=f"Haltgate stopped this run ({reason}).",
+            )
+
+    def __enter__(self) -> Self:
+        self._claim()
+        self._session._transport._run(self._authorize())
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._session._transport._run(self._settle(error))
+
+    async def __aenter__(self) -> Self:
+        self._claim()
+        await self._session._run_async(self._authorize())
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._session._run_async(self._settle(error))
+
+    def __del__(self) -> None:
+        # A forked child must not report a call that is still running in its parent.
+        if self._allowed and self._pid == os.getpid():
+            self._abandon()
+
+    def _abandon(self, error: BaseException | None = None) -> None:
+        """Reports the call in the background, for callers that cannot wait."""
+        if report := self._take_report(error):
+            self._session._transport._outbox.put(report)
+
+    def _claim(self) -> None:
+        if not self._entered.acquire(blocking=False):
+            raise RuntimeError("a ModelCall can be entered only once; call model_call again")
+
+    def _authorize(self) -> Steps[None]:
+        """Returns if the request may be sent, and raises `Denied` otherwise."""
+        start, backoff = monotonic(), _MIN_BACKOFF
+        request = None
+        while True:
+            # An approval belongs to the ID of its request, so a call that has one keeps its ID.
+            if not request or request.id not in self._session._pending_ids:
+                request = self._new_request(monotonic() - start < _PREFER_SECONDS)
+            was_halted = self._session.halted
+            try:
+                self.verdict = verdict = yield from self._session._ask(request, self._wait)
+                break
+            except Unavailable as error:
+                if error.reason != "BUDGET_HELD" or monotonic() - start >= _GIVE_UP_SECONDS:
+                    raise
+            yield random.uniform(_MIN_BACKOFF, backoff)
+            backoff = min(_MAX_BACKOFF, backoff * 2)
+        if not verdict.allowed:
+            raise _model_denial_error(verdict)
+        self._allowed = request
+        if was_halted:
+            # The ALLOW proves that the halt was released, although the session still shows it.
+            self._ignore_halts_until = monotonic() + _RELEASE_DELAY
+        if verdict.max_output_tokens:
+            self.max_output_tokens = min(self.max_output_tokens, verdict.max_output_tokens)
+        if self._session._transport._journal:
+            self._session._transport._outbox.write_ahead(self._report(request, None))
+        if verdict.hold_ttl_ms:
+            self._session._renewer.add(self, request.session_id, verdict.hold_ttl_ms / 1000)
+
+    def _new_request(self, is_patient: bool) -> CallRequest:
+        preferred = min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS) if is_patient else 0
+        self.id, attempt = new_id(), new_attempt_token()
+        model_call = {**self._request, "preferred_output_tokens": preferred}
+        body = encode_json({**self._fields, "model_call": model_call, "attempt": attempt})
+        return CallRequest(self.id, attempt, body)
+
+    def _settle(self, error: BaseException | None) -> Steps[None]:
+        """Sends the report, so that the next call sees the new balance. It does not fail."""
+        if not (report := self._take_report(error)):
+            return
+        transport = self._session._transport
+        try:
+            with suppress(Unavailable):
+                yield from transport._report_steps(report)
+        finally:
+            if not report.is_accepted:
+                transport._outbox.put(report)
+            elif transport._journal:
+                transport._outbox.forget(report)
+
+    def _take_report(self, error: BaseException | None) -> Request | None:
+        """Returns the report to the first caller, and `None` to any other."""
+        if not (allowed := self._allowed) or not self._exited.acquire(blocking=False):
+            return None
+        self._allowed = None
+        self._session._renewer.discard(self)
+        return self._report(allowed, error)
+
+    def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
+        outcome = self._outcome or self._usage_outcome(
+            Usage(
+                self._request["input_tokens"],
+                self.max_output_tokens * self._request.get("candidates", 1),
+                estimated=True,
+            )
+        )
+        if isinstance(error, Exception) and "execution" not in outcome:
+            # Only the type is reported, because a provider's message can quote the prompt.
+            outcome = {**outcome, "ok": False, "error": type(error).__name__}
+        return outcome_request(allowed.session_id, self.id, {**outcome, "attempt": allowed.attempt})
+
+    def _usage_outcome(self, usage: Usage) -> dict[str, Any]:
+        """Returns the fields of a report. Unusable values are corrected, so that it is accepted."""
+        reads, writes = token_count(usage.cache_read_tokens), token_count(usage.cache_write_tokens)
+        tokens_in = max(token_count(usage.input_tokens), reads + writes)
+        model = usage.model or self._fields["model"]
+        details = {name: token_count(count) for name, count in usage.details.items()}
+        context = {**self._request.get("price_context", {}), **usage.price_context}
+        return {
+            **build_outcome(True, "", None, tokens_in, usage.output_tokens, reads, model, None, ()),
+            "tokens_cache_write": writes or None,
+            "usage_details": _bounded(details, _MAX_DETAILS),
+            "provider": self._request.get("provider"),
+            "price_context": _bounded(context, _MAX_PRICE_CONTEXT),
+            "usage_estimated": bool(usage.estimated) or None,
+        }
+
+
+class HoldRenewer:
+    """Renews the holds of a session's model calls, because a response can outlast its hold.
+
+    A thread runs while there are open calls. It keeps only their IDs, so that a call that the
+    application has dropped is collected and reported instead of being renewed forever.
+    """
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
+        # The lock is reentrant, because garbage collection can discard a call at any time.
+        self._condition = threading.Condition()
+        # The session ID of each open call, by call ID.
+        self._calls: dict[str, str] = {}
+        self._interval = self._due = float("inf")
+        self._is_running = False
+
+    def add(self, call: ModelCall, session_id: str, ttl: float) -> None:
+        """Renews a hold that lasts `ttl` seconds, until `discard` is called."""
+        if self._pid != os.getpid():
+            self._reset()
+        with self._condition:
+            self._calls[call.id] = session_id
+            # Two renewals in a row can fail before the hold expires.
+            self._interval = min(self._interval, ttl / 4)
+            self._due = min(self._due, monotonic() + self._interval)
+            self._condition.notify()
+            if not self._is_running:
+                try:
+                    threading.Thread(target=self._run, name="haltgate-holds", daemon=True).start()
+                    self._is_running = True
+                except RuntimeError as error:
+                    log.warning("cannot start a thread to renew holds: %s", error)
+
+    def discard(self, call: ModelCall) -> None:
+        if self._pid == os.getpid():
+            with self._condition:
+                self._calls.pop(call.id, None)
+                self._condition.notify()
+
+    def _run(self) -> None:
+        while True:
+            with self._condition:
+                while self._calls and (delay := self._due - monotonic()) > 0:
+                    self._condition.wait(delay)
+                if not (calls := self._calls.copy()):
+                    self._interval = self._due = float("inf")
+                    self._is_running = False
+                    return
+                self._due = monotonic() + self._interval
+            for session_id in set(calls.values()):
+                self._renew(session_id, [id for id in calls if calls[id] == session_id])
+
+    def _renew(self, session_id: str, ids: list[str]) -> None:
+        for start in range(0, len(ids), _MAX_RENEWALS):
+            body = encode_json({"renew_holds": ids[start : start + _MAX_RENEWALS]})
+            try:
+                self._transport._send(
+                    Request("POST", f"{session_path(session_id)}/heartbeat", body=body)
+                )
+            except Unavailable as error:
+                log.debug("cannot renew the holds of session %s: %s", session_id, error)
+
+
+def _model_denial_error(verdict: Verdict) -> Denied:
+    error = denial_error(verdict)
+    if verdict.verdict == "DENY" and stops_run(verdict.reason, is_model_call=True):
+        return RunStopped.from_denial(error)
+    return error
+
+
+def _bounded(pairs: Mapping[str, Any], limit: int) -> dict[str, Any] | None:
+    """Returns the first `limit` pairs that have a value and are short enough for the API."""
+    valid = [
+        (name, value)
+        for name, value in pairs.items()
+        if value and all(len(str(text).encode()) <= _MAX_NAME_BYTES for text in (name, value))
+    ]
+    return dict(valid[:limit]) or None

@@ -1,0 +1,68 @@
+"""The requests and errors that tool calls and model calls share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import quote
+
+from haltgate._client_logic import encode_json
+from haltgate._http import Request
+from haltgate.verdict import ApprovalPending, Denied, Verdict
+
+
+@dataclass(slots=True)
+class CallRequest:
+    """One attempt to get a call allowed."""
+
+    id: str
+    attempt: str
+    """The attempt token."""
+    body: bytes = field(repr=False)
+    session_id: str = ""
+    """The session to which the request was last sent."""
+    is_retryable: bool = False
+    """Whether the application chose the ID, so that it can ask again with the same one."""
+    may_be_allowed: bool = False
+    """Whether the cluster may have allowed this attempt without the verdict arriving."""
+    is_resubmitting: bool = False
+    """Whether a request is unanswered that the cluster may treat as the retry of a waiting call."""
+
+
+def session_path(session_id: str) -> str:
+    return f"/v1/sessions/{quote(session_id, safe='')}"
+
+
+def end_request(session_id: str) -> Request:
+    return Request("POST", f"{session_path(session_id)}/end")
+
+
+def outcome_request(session_id: str, call_id: str, outcome: Mapping[str, Any]) -> Request:
+    path = f"{session_path(session_id)}/calls/{quote(call_id, safe='')}/outcome"
+    return Request("POST", path, body=encode_json(outcome))
+
+
+def denial_error(verdict: Verdict) -> Denied:
+    if verdict.verdict == "ALLOW":
+        return already_allowed_error(verdict.request_id)
+    message = verdict.message or verdict.reason
+    if verdict.verdict == "HITL" and verdict.approval and verdict.approval.id not in message:
+        message = f"{message.rstrip('.')}; the call is waiting for approval {verdict.approval.id}"
+    error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
+    return error_type(
+        f"{message} ({verdict.reason})",
+        reason=verdict.reason,
+        model_message=verdict.model_message,
+        verdict=verdict,
+    )
+
+
+def already_allowed_error(id: str) -> Denied:
+    return Denied(
+        f"call {id} was already allowed, so the tool may have run; check whether it did, and if "
+        "not, retry with a new id (already_allowed)",
+        reason="already_allowed",
+        model_message="This call may have run already, so it was not run again. "
+        "Do not repeat it until you know whether it ran; tell the user.",
+    )

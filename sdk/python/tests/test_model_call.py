@@ -1,0 +1,190 @@
+"""Tests `Session.model_call` and the token estimate against a fake node."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import queue
+import threading
+from typing import Any
+
+import pydantic
+import pytest
+from fake_node import FakeNode, ReceivedRequest, problem_response, verdict_response
+
+from haltgate import (
+    AsyncHaltgate,
+    Denied,
+    Haltgate,
+    RunStopped,
+    Session,
+    Unavailable,
+    Usage,
+    _model_call,
+    estimate_input_tokens,
+)
+
+
+def test_usage_is_reported_before_the_block_exits(node: FakeNode, session: Session) -> None:
+    node.handler = lambda request: verdict_response(request, max_output_tokens=700)
+    with session.model_call(
+        "gpt-5", input_tokens=90, max_output_tokens=50_000, min_output_tokens=256, provider="openai"
+    ) as call:
+        assert call.max_output_tokens == 700
+        call.done(Usage(80, 20, 30, 10, {"web_searches": 1}, "gpt-5-1", {"service_tier": "flex"}))
+    assert node.model_calls == [
+        {
+            "model": "gpt-5",
+            "model_call": {
+                "input_tokens": 90,
+                "max_output_tokens": 50_000,
+                "min_output_tokens": 256,
+                "preferred_output_tokens": 32_000,
+                "provider": "openai",
+            },
+        }
+    ]
+    assert node.outcomes == [
+        {
+            "ok": True,
+            "error": "",
+            "model": "gpt-5-1",
+            "tokens_in": 80,
+            "tokens_out": 20,
+            "tokens_cached": 30,
+            "tokens_cache_write": 10,
+            "usage_details": {"web_searches": 1},
+            "provider": "openai",
+            "price_context": {"service_tier": "flex"},
+        }
+    ]
+
+
+def test_call_without_usage_is_charged_its_hold(node: FakeNode, session: Session) -> None:
+    call = session.model_call("m", input_tokens=90, max_output_tokens=500, candidates=2)
+    with pytest.raises(OSError), call:
+        raise OSError("the secret prompt")
+    call.__exit__(None, None, None)
+    (outcome,) = node.outcomes
+    assert (outcome["tokens_in"], outcome["tokens_out"]) == (90, 1000)
+    assert outcome["usage_estimated"]
+    assert (outcome["ok"], outcome["error"]) == (False, "OSError")
+
+
+def test_dropped_call_is_reported(node: FakeNode, client: Haltgate, session: Session) -> None:
+    session.model_call("m", input_tokens=90).__enter__()
+    client.close(8)
+    assert [outcome["usage_estimated"] for outcome in node.outcomes] == [True]
+
+
+def test_async_call_that_did_not_start_is_not_charged(node: FakeNode) -> None:
+    async def main() -> None:
+        async with (
+            AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=8) as client,
+            client.session() as session,
+        ):
+            async with session.model_call("m", input_tokens=1) as call:
+                call.not_started()
+            assert node.outcomes == [{"execution": "not_started"}]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("reason", "error_type"),
+    [
+        ("run_halted:global", RunStopped),
+        ("circuit_open", RunStopped),
+        ("session_terminated", RunStopped),
+        ("budget_exhausted", RunStopped),
+        ("budget_overrun", RunStopped),
+        ("parent_guard_denied:team", RunStopped),
+        ("organization_quota_exceeded", RunStopped),
+        ("escalation:model_not_allowed", Denied),
+        ("rate_exceeded", Denied),
+    ],
+)
+def test_denial_raises(node: FakeNode, session: Session, reason: str, error_type: type) -> None:
+    node.handler = lambda request: verdict_response(request, "DENY", reason=reason)
+    with pytest.raises(Denied) as raised, session.model_call("m", input_tokens=1):
+        pytest.fail("the block ran")
+    assert (type(raised.value), raised.value.reason) == (error_type, reason)
+    assert node.outcomes == []
+
+
+def test_call_waits_for_held_budget_and_then_accepts_less(
+    node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def handler(request: ReceivedRequest) -> bytes:
+        if len(node.calls) == 2:
+            monkeypatch.setattr(_model_call, "_PREFER_SECONDS", 0)
+        if request.body["model_call"]["preferred_output_tokens"]:
+            return problem_response("BUDGET_HELD", 429)
+        return verdict_response(request)
+
+    node.handler = handler
+    with session.model_call("m", input_tokens=1, max_output_tokens=900):
+        pass
+    preferred = [body["model_call"]["preferred_output_tokens"] for body in node.model_calls]
+    assert preferred == [900, 900, 0]
+
+
+def test_call_gives_up_on_held_budget(
+    node: FakeNode, session: Session, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_model_call, "_GIVE_UP_SECONDS", 0)
+    node.handler = lambda request: problem_response("BUDGET_HELD", 429)
+    with pytest.raises(Unavailable, match="BUDGET_HELD"), session.model_call("m", input_tokens=1):
+        pytest.fail("the block ran")
+
+
+def test_hold_is_renewed_while_the_call_runs(node: FakeNode, session: Session) -> None:
+    renewals: queue.Queue[Any] = queue.Queue()
+    node.handler = lambda request: verdict_response(request, hold_ttl_ms=40)
+    node.other_handler = lambda request: renewals.put(request.body)
+    with session.model_call("m", input_tokens=1) as call:
+        assert [renewals.get(timeout=20) for _ in range(2)] == [{"renew_holds": [call.id]}] * 2
+
+
+def test_failed_report_is_sent_again(node: FakeNode) -> None:
+    accepted = threading.Event()
+    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=2) as client:
+        with client.session().model_call("m", input_tokens=1):
+            node.other_handler = lambda request: problem_response("UNAVAILABLE", 503, 5000)
+        node.other_handler = lambda request: accepted.set()
+        assert accepted.wait(20)
+
+
+def test_running_call_sees_a_halt(node: FakeNode, session: Session) -> None:
+    halted = threading.Event()
+    session.on_halt(lambda reason: halted.set())
+    with session.model_call("m", input_tokens=1) as call:
+        call.raise_if_stopped()
+        node.send_event("halt", "run_halted:global")
+        assert halted.wait(20)
+        with pytest.raises(RunStopped, match="run_halted:global"):
+            call.raise_if_stopped()
+
+
+class Message(pydantic.BaseModel):
+    content: str
+
+
+def test_estimate_counts_text_in_any_container() -> None:
+    text = "The quick brown fox jumps over the lazy dog. " * 100
+    for prompt in text, [{"content": text}], (Message(content=text),):
+        # The text has 1,000 tokens.
+        assert 1000 < estimate_input_tokens(prompt) < 2000
+    assert estimate_input_tokens("漢字" * 500) >= 1000
+
+
+def test_estimate_counts_images_by_type() -> None:
+    data = base64.b64encode(bytes(range(256)) * 4000).decode()
+    for part in (
+        {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{data}"}},
+        {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": data}},
+        {"inlineData": {"mimeType": "image/png", "data": data}},
+        {"type": "input_image", "file_id": "file-1"},
+    ):
+        assert 1000 < estimate_input_tokens([part]) < 10_000, json.dumps(part)[:40]
