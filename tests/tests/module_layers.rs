@@ -48,6 +48,7 @@ const LAYERS: &[&str] = &[
     "row_overlay",
     "guard::inheritance",
     "guard::applicable_guards",
+    "guard::model_price",
     "guard::ancestors",
     "guard::evaluate",
     "guard",

@@ -145,6 +145,10 @@ section! { "node" NodeSection
     /// accepted. The default is one fifth of the disk, up to 2,048.
     #[serde(default)]
     min_free_disk_mib: Option<u32>;
+    /// A file with a price table in the format of `genai-prices`, which replaces the built-in one.
+    /// It is read when the node starts.
+    #[serde(default)]
+    price_table: Option<PathBuf>;
 }
 
 section! { "listen" ListenSection
@@ -476,6 +480,7 @@ impl Config {
         let tls = &mut self.tls;
         let mut paths = vec![&mut self.node.data_dir, &mut tls.ca, &mut tls.cert, &mut tls.key];
         paths.extend(&mut tls.crl);
+        paths.extend(&mut self.node.price_table);
         paths.extend(&mut self.listen.socket);
         paths.extend(&mut self.audit.signing_key);
         if let Some(oidc) = &mut self.console.oidc {

@@ -28,6 +28,7 @@ mod http;
 pub mod identity;
 mod limits;
 mod net;
+pub mod prices;
 mod restore;
 mod server;
 mod state;

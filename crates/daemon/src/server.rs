@@ -37,6 +37,7 @@ use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{STREAMS_MAX, http1, http2, serve, supervise};
 use crate::net::listener::{incoming, listen, split_agent_connections};
 use crate::net::unix;
+use crate::prices::{PriceTable, PriceTableError};
 use crate::state::ServerState;
 use crate::tasks::audit_signing_key::{self, KeyError};
 use crate::tasks::{metrics_collector, readiness};
@@ -78,6 +79,9 @@ pub enum RunError {
     /// The audit signing key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The file in `node.price_table` cannot be used.
+    #[error(transparent)]
+    Prices(#[from] PriceTableError),
     /// The data directory cannot be opened or restored.
     #[error(transparent)]
     Store(#[from] store::StoreError),
@@ -165,10 +169,11 @@ pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunE
 /// node.
 ///
 /// # Errors
-/// Fails if `log.level` is invalid, or if a certificate, key or secret file cannot be used.
+/// Fails if `log.level` is invalid, or if a certificate, key, secret or price file cannot be used.
 pub fn check(config: &Config) -> Result<(), RunError> {
     logging::init(&config.log)?;
     Tls::load(&config.tls, config.node.id)?;
+    PriceTable::load(config.node.price_table.as_deref())?;
     config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
     config.channel.iter().try_for_each(slack_buttons::check)?;
     Ok(())
@@ -189,6 +194,7 @@ impl Running {
         let metrics = Arc::new(Metrics::new().map_err(internal)?);
         let tls = Arc::new(Tls::load(&config.tls, config.node.id)?);
         metrics.certificate_expiry_seconds.set(tls.not_after());
+        let prices = PriceTable::load(config.node.price_table.as_deref())?;
         create_private_dir(&config.node.data_dir);
         // Open the store before creating the signing key, because the store detects a new directory
         // by its contents.
@@ -227,7 +233,14 @@ impl Running {
         })
         .await?;
         let (draining, draining_rx) = watch::channel(false);
-        let state = Arc::new(ServerState::new(node.clone(), config, metrics, draining_rx, tls));
+        let state = Arc::new(ServerState::new(
+            node.clone(),
+            config,
+            metrics,
+            draining_rx,
+            tls,
+            prices,
+        ));
         let mut running = Self {
             node,
             state,

@@ -36,6 +36,7 @@ use crate::config::Config;
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::limits::request_body::STREAM_BUFFER_BYTES_MAX;
 use crate::limits::token_bucket::BoundedSet;
+use crate::prices::PriceTable;
 use crate::state::audit_quota::{Allowance, AuditQuota};
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
@@ -51,6 +52,7 @@ pub struct ServerState {
     pub config: Config,
     pub metrics: Arc<Metrics>,
     pub tls: Arc<Tls>,
+    pub prices: PriceTable,
     pub admission: Admission,
     pub limits: RateLimits,
     pub audit_quota: AuditQuota,
@@ -74,6 +76,7 @@ impl ServerState {
         metrics: Arc<Metrics>,
         draining: watch::Receiver<bool>,
         tls: Arc<Tls>,
+        prices: PriceTable,
     ) -> Self {
         Self {
             admission: Admission {
@@ -105,6 +108,7 @@ impl ServerState {
             config,
             metrics,
             tls,
+            prices,
         }
     }
 

@@ -6,3 +6,4 @@ pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod evaluate;
 mod inheritance;
+pub mod model_price;

@@ -98,6 +98,8 @@ fn fully_configured_guard() -> Guard {
         input: usd(cents),
         output: usd(cents * 5),
         cached_input: Some(usd(1)),
+        cache_write: Some(usd(2)),
+        cache_write_long: Some(usd(3)),
     };
     Guard {
         version: 7,
@@ -278,7 +280,8 @@ fn guard_keeps_exactly_the_keys_that_were_set() {
         "on_deny_rules = []\n",
         "[breakers]\nloop_repeats = 5\n",
         "[breakers]\nstorm_calls = 5\npolling_tools = []\n",
-        "[other_models]\ninput_usd = 15.0\noutput_usd = 75.0\n",
+        "[other_models]\ninput_usd = 15.0\noutput_usd = 75.0\ncached_input_usd = 1.5\n\
+         cache_write_usd = 18.75\ncache_write_1h_usd = 30.0\n",
     ];
     let mut digests = std::collections::BTreeSet::new();
     for file in files {
@@ -392,7 +395,7 @@ fn malformed_guard_reports_invalid_field() {
             config.other_models = Some(proto::TokenPrice {
                 input_usd: 0.0,
                 output_usd: -1.0,
-                cached_input_usd: None,
+                ..Default::default()
             })
         }),
         ("tool_overrides[0].window_duration_s", |config| {
@@ -606,7 +609,7 @@ fn model(model: &str, input_usd: Option<f64>) -> proto::ModelPrice {
         price: input_usd.map(|input_usd| proto::TokenPrice {
             input_usd,
             output_usd: 0.0,
-            cached_input_usd: None,
+            ..Default::default()
         }),
     }
 }

@@ -14,7 +14,6 @@ use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeats, lowest_budget};
 use crate::row::guard::{LatchScope, Setting, SettingSet};
-use crate::row::price::Tokens;
 use crate::row::session::SharedBy;
 use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard, Window};
 use crate::scope::{AccountId, GuardScope};
@@ -287,23 +286,12 @@ impl GuardPath {
         }
     }
 
-    /// Returns the cost of a model's tokens.
-    pub(crate) fn token_cost(&self, model: &str, tokens: Tokens) -> NanoUsd {
-        let unlisted = |guard: &Guard| guard.prices.other_models.cost(tokens);
-        let listed = self.listed_price(
-            |guard| guard.prices.token_cost(model, tokens),
-            &Setting::other_models,
-            unlisted,
-        );
-        listed.unwrap_or_else(|| unlisted(&self.effective))
-    }
-
     /// Returns the highest price that an enforced guard lists for an item, if any does.
     ///
     /// `setting` is the price for unlisted items, and `unlisted` reads it from a guard. That price
     /// is a minimum if a guard sets it and neither that guard nor a higher one lists the item. A
     /// lower guard could otherwise reduce the price by listing the item.
-    fn listed_price(
+    pub(super) fn listed_price(
         &self,
         listed: impl Fn(&Guard) -> Option<NanoUsd>,
         setting: &Setting,

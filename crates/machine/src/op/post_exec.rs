@@ -439,8 +439,9 @@ fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
         input: report.tokens_in,
         cached: cached_tokens(report),
         output: report.tokens_out,
+        ..price::Tokens::default()
     };
-    Some(path.token_cost(model, tokens))
+    Some(path.usage_cost(model, tokens, &price::Quote::default()).0)
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's

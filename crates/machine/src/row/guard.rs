@@ -875,12 +875,18 @@ fn common_patterns(value: &mut Vec<ToolPattern>, other: &[ToolPattern]) {
 }
 
 fn higher_token_price(value: &mut TokenPrice, other: &TokenPrice) {
-    let cached = |price: &TokenPrice| price.cached_input.unwrap_or(price.input);
-    let highest_cached = cached(value).max(cached(other));
+    let higher = |price: fn(TokenPrice) -> NanoUsd| price(*value).max(price(*other));
+    let has_write_price = value.cache_write.or(other.cache_write);
+    let has_long_write_price = value.cache_write_long.or(other.cache_write_long);
     *value = TokenPrice {
         input: value.input.max(other.input),
         output: value.output.max(other.output),
-        cached_input: value.cached_input.or(other.cached_input).map(|_| highest_cached),
+        cached_input: value
+            .cached_input
+            .or(other.cached_input)
+            .map(|_| higher(TokenPrice::read_price)),
+        cache_write: has_write_price.map(|_| higher(TokenPrice::write_price)),
+        cache_write_long: has_long_write_price.map(|_| higher(TokenPrice::long_write_price)),
     };
 }
 
@@ -989,6 +995,8 @@ fn valid_prices(prices: &Prices) -> Result<(), InvalidError> {
         not_negative("model_prices", &price.input)?;
         not_negative("model_prices", &price.output)?;
         not_negative_or_unset("model_prices", &price.cached_input)?;
+        not_negative_or_unset("model_prices", &price.cache_write)?;
+        not_negative_or_unset("model_prices", &price.cache_write_long)?;
     }
     Ok(())
 }

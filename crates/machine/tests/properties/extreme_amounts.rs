@@ -78,6 +78,8 @@ fn replace_in_guard(guard: &mut Guard, source: &mut Source) {
                 input: cost,
                 output: cost,
                 cached_input: None,
+                cache_write: None,
+                cache_write_long: None,
             },
         });
     }

@@ -247,7 +247,7 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 });
             }
             "model" => {
-                // The format is MODEL/INPUT/OUTPUT[/CACHED], with prices per million tokens.
+                // The format is MODEL/INPUT/OUTPUT[/CACHED[/WRITE[/LONG_WRITE]]], per million tokens.
                 let mut parts = value.split('/');
                 let mut part = || parts.next().ok_or("expected MODEL/INPUT/OUTPUT");
                 guard.prices.models.push(ModelPrice {
@@ -256,6 +256,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                         input: part()?.parse()?,
                         output: part()?.parse()?,
                         cached_input: part().ok().map(str::parse).transpose()?,
+                        cache_write: part().ok().map(str::parse).transpose()?,
+                        cache_write_long: part().ok().map(str::parse).transpose()?,
                     },
                 });
             }

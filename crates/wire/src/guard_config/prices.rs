@@ -69,13 +69,13 @@ impl Setting<Tables> for Prices {
 }
 
 fn token_price(price: proto::TokenPrice) -> Result<TokenPrice, ValidationError> {
+    let optional = |field, usd: Option<f64>| usd.map(|usd| money::dollars(field, usd)).transpose();
     Ok(TokenPrice {
         input: money::dollars("input_usd", price.input_usd)?,
         output: money::dollars("output_usd", price.output_usd)?,
-        cached_input: price
-            .cached_input_usd
-            .map(|usd| money::dollars("cached_input_usd", usd))
-            .transpose()?,
+        cached_input: optional("cached_input_usd", price.cached_input_usd)?,
+        cache_write: optional("cache_write_usd", price.cache_write_usd)?,
+        cache_write_long: optional("cache_write_1h_usd", price.cache_write_1h_usd)?,
     })
 }
 
@@ -84,6 +84,8 @@ fn to_token_price(price: TokenPrice) -> proto::TokenPrice {
         input_usd: money::to_dollars(price.input),
         output_usd: money::to_dollars(price.output),
         cached_input_usd: price.cached_input.map(money::to_dollars),
+        cache_write_usd: price.cache_write.map(money::to_dollars),
+        cache_write_1h_usd: price.cache_write_long.map(money::to_dollars),
     }
 }
 

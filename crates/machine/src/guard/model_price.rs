@@ -1,0 +1,127 @@
+//! Chooses the price of a model's tokens from the guards and the price table.
+//!
+//! A guard is a set of limits and policy rules. The price table is not replicated, so a command
+//! carries what the table of the proposing node says, as a [`Quote`].
+//!
+//! The operator's price is the one in the ceiling or the default guard, and otherwise the table's.
+//! A tenant's guard can only raise it, because a tenant could otherwise spend more than the budget
+//! that the operator has given it. A model that nothing lists has the fallback price.
+
+use decision::NanoUsd;
+
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::Guard;
+use crate::row::guard::Setting;
+use crate::row::price::{PRICED_TOKENS, Quote, TokenPrice, Tokens};
+use crate::scope::GuardScope;
+
+/// The highest prices that a model call can have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ModelRate {
+    /// The cost of the input and of units other than tokens.
+    pub input: NanoUsd,
+    /// The price of a million output tokens.
+    pub output_price: NanoUsd,
+    /// Whether the model has no price of its own, so that the fallback price was used.
+    pub is_fallback: bool,
+}
+
+/// Where the price of a model comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PriceSource<'p> {
+    /// The price table.
+    Table,
+    /// The `model_prices` of this guard.
+    Guard(&'p GuardScope),
+    /// The `other_models` setting.
+    Fallback,
+}
+
+impl GuardPath {
+    /// Returns the highest prices that a model call can have. `input` has the input tokens, and
+    /// the most of them that may be written to a cache. Its other counts are ignored.
+    pub fn model_rate(&self, model: &str, input: Tokens, quote: &Quote) -> ModelRate {
+        let cost = |tokens, listed| self.token_cost(model, tokens, listed, quote);
+        let listed = quote.listed.as_ref();
+        // The provider decides whether it writes to its cache, and that can be the cheaper case.
+        let writes = [
+            (0, 0),
+            (input.cache_write, 0),
+            (input.cache_write, input.cache_write_long),
+        ];
+        let costs = writes.map(|(cache_write, cache_write_long)| {
+            let tokens = Tokens {
+                input: input.input,
+                cache_write,
+                cache_write_long,
+                ..Tokens::default()
+            };
+            cost(tokens, listed.map(|listed| listed.tokens)).0
+        });
+        let output = Tokens {
+            output: PRICED_TOKENS,
+            ..Tokens::default()
+        };
+        let (output_price, source) = cost(output, listed.map(|listed| listed.output_price));
+        ModelRate {
+            input: costs
+                .into_iter()
+                .max()
+                .unwrap_or_default()
+                .saturating_add(quote.other_units),
+            output_price,
+            is_fallback: source == PriceSource::Fallback,
+        }
+    }
+
+    /// Returns the cost of reported usage, and where its price comes from.
+    pub fn usage_cost(&self, model: &str, tokens: Tokens, quote: &Quote) -> (NanoUsd, PriceSource<'_>) {
+        let listed = quote.listed.as_ref().map(|listed| listed.tokens);
+        let (cost, source) = self.token_cost(model, tokens, listed, quote);
+        (cost.saturating_add(quote.other_units), source)
+    }
+
+    /// Returns the cost of tokens whose cost in the price table is `in_table`.
+    fn token_cost(
+        &self,
+        model: &str,
+        tokens: Tokens,
+        in_table: Option<NanoUsd>,
+        quote: &Quote,
+    ) -> (NanoUsd, PriceSource<'_>) {
+        let cost = |price: TokenPrice| price.cost(tokens, quote.surcharge_percent);
+        // A response often names a dated version of the model that a guard lists.
+        let id = quote.listed.as_ref().map(|listed| listed.model.as_str());
+        let names = [Some(model), id, quote.requested_model.as_deref()];
+        let in_guard = |guard: &Guard| {
+            let rows = guard.prices.models.iter();
+            rows.filter(|row| {
+                names
+                    .iter()
+                    .flatten()
+                    .any(|name| row.model.matches_ignore_case(name))
+            })
+            .map(|row| cost(row.price))
+            .max()
+        };
+        let listing = self
+            .enforced()
+            .filter_map(|(scope, guard)| Some((in_guard(guard)?, scope)));
+        let has_operator_price = listing.clone().any(|(_, scope)| scope.organization().is_none());
+        let highest = listing.max_by_key(|(cost, _)| *cost);
+        let fallback = |guard: &Guard| cost(guard.prices.other_models);
+        match (highest, in_table) {
+            (Some((cost, scope)), Some(in_table)) if has_operator_price || cost >= in_table => {
+                (cost, PriceSource::Guard(scope))
+            }
+            (_, Some(in_table)) => (in_table, PriceSource::Table),
+            (Some((cost, scope)), None) => {
+                match self.listed_price(in_guard, &Setting::other_models, fallback) {
+                    Some(minimum) if minimum > cost => (minimum, PriceSource::Fallback),
+                    _ => (cost, PriceSource::Guard(scope)),
+                }
+            }
+            (None, None) => (fallback(self.effective()), PriceSource::Fallback),
+        }
+    }
+}
