@@ -5,14 +5,20 @@
 //! with `post_exec`. A guard is a set of limits and policy rules that applies to the session.
 
 use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::Status;
+use decision::NanoUsd;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as sp;
+use wire::rpc::{ServerStreaming, Unary};
 
 use crate::connection_pool::Pool;
 use crate::id_generation::{attempt_token, request_id};
 use crate::tls::{Credentials, OpenError};
+use crate::transport::Transport;
 
 /// The default time that a tool call waits for its verdict before it is denied locally. It is
 /// deliberately shorter than two leader elections, so that the agent learns of an outage quickly
@@ -22,13 +28,18 @@ const VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The timeout of all other RPCs, as a multiple of the verdict timeout.
 const RPC_TIMEOUT_FACTOR: u32 = 10;
 
-/// An agent's connection to a cluster.
+/// The response metadata in which a node states what a report was charged, in nano-USD.
+const CHARGED_KEY: &str = "haltgate-charged-nanos";
+
+/// An agent's connection to a cluster. Clones are cheap and share the connections.
 ///
 /// Requests are retried on other nodes until they time out. A failed request returns the status
 /// that [`Pool::call`] reports.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Client {
-    pub(crate) pool: Pool,
+    pool: Arc<Pool>,
+    /// The header that carries the API key. It is marked as sensitive, so `Debug` omits it.
+    authorization: Option<AsciiMetadataValue>,
     /// The timeout of the RPCs that a tool call waits for.
     deadline: Duration,
     /// The timeout of all other RPCs.
@@ -38,30 +49,78 @@ pub struct Client {
 /// The parameters for opening a session.
 #[derive(Debug, Clone, Default)]
 pub struct Registration {
-    /// The agent's organization, which must match the certificate.
+    /// The agent's organization, which must match the credential. It may be empty.
     pub organization: String,
-    /// The agent's ID, which must match the certificate.
+    /// The agent's ID. It may be empty if the credential names exactly one agent.
     pub agent: String,
     /// A named guard to run under. The guard must list this agent.
     pub guard: Option<String>,
     /// The ID of an existing session to resume.
     pub resume: Option<String>,
+    /// A name for the run, with 1 to 128 visible ASCII characters. Registering again with the same
+    /// key returns the same session. It cannot be combined with `resume`.
+    pub session_key: Option<String>,
+    /// Whether the session represents many runs that the caller cannot distinguish, so that repeats
+    /// and loops are not detected. A guard or the API key must permit this.
+    pub shared_session: bool,
+    /// The idempotency key of the registration. By default, it is a new random ID.
+    pub request_id: Option<String>,
     /// Key-value metadata to attach to the session.
     pub metadata: HashMap<String, String>,
 }
 
+/// The cluster's response to the report of a call's outcome.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Settlement {
+    /// The amount that the report was charged, if the node stated it.
+    pub charged: Option<NanoUsd>,
+    /// One message for each field of the report that the node corrected or ignored.
+    pub warnings: Vec<String>,
+}
+
 impl Client {
-    /// Creates a client for the nodes at these `host:port` addresses. It connects on first use.
+    /// Creates a client with a certificate for the gRPC ports at these `host:port` addresses. It
+    /// connects on first use.
     ///
     /// # Errors
     /// Fails if a credential file is unreadable or malformed, or if the addresses are missing or
     /// invalid.
     pub fn open(endpoints: &[String], credentials: &Credentials) -> Result<Self, OpenError> {
-        Ok(Self {
-            pool: Pool::open(endpoints, credentials)?,
+        Pool::open(endpoints, credentials).map(Self::new)
+    }
+
+    /// Creates a client without a certificate for the nodes at these `https://HOST:PORT` or
+    /// `unix:///PATH` URLs. It connects on first use, and needs a key from [`Client::with_api_key`].
+    /// `ca` is the PEM file that the nodes' certificates must chain to. It is read only for HTTPS.
+    ///
+    /// # Errors
+    /// Fails if the CA file is unreadable or malformed, or if the URLs are missing or invalid.
+    pub fn connect(urls: &[String], ca: &Path) -> Result<Self, OpenError> {
+        Pool::new(urls, Transport::ApiKey { ca: ca.to_owned() }).map(Self::new)
+    }
+
+    fn new(pool: Pool) -> Self {
+        Self {
+            pool: Arc::new(pool),
+            authorization: None,
             deadline: VERDICT_TIMEOUT,
             rpc_timeout: VERDICT_TIMEOUT * RPC_TIMEOUT_FACTOR,
-        })
+        }
+    }
+
+    /// Returns a client that sends `key` with each request, and shares this client's connections.
+    /// Its requests fail with `UNAUTHENTICATED` if the key is not valid, or if this client was
+    /// created with a certificate.
+    #[must_use]
+    pub fn with_api_key(&self, key: &str) -> Self {
+        // A key that is not a valid header value is replaced by one that the node rejects.
+        let value = format!("Bearer {key}").parse();
+        let mut value = value.unwrap_or_else(|_| AsciiMetadataValue::from_static("Bearer malformed"));
+        value.set_sensitive(true);
+        Self {
+            authorization: Some(value),
+            ..self.clone()
+        }
     }
 
     /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. The
@@ -87,7 +146,7 @@ impl Client {
 
     /// Opens or resumes a session.
     pub async fn register(&self, registration: &Registration) -> Result<sp::RegisterResponse, Status> {
-        let request = sp::RegisterRequest {
+        self.register_request(sp::RegisterRequest {
             agent_id: registration.agent.clone(),
             organization_id: registration.organization.clone(),
             session_id: registration.resume.clone().unwrap_or_default(),
@@ -96,11 +155,25 @@ impl Client {
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             runtime: "rust".to_owned(),
             protocol_version: "1.0.0".to_owned(),
-            request_id: request_id(),
+            request_id: registration.request_id.clone().unwrap_or_default(),
+            session_key: registration.session_key.clone().unwrap_or_default(),
+            shared_session: registration.shared_session,
             guard_id: registration.guard.clone().unwrap_or_default(),
             ..sp::RegisterRequest::default()
-        };
-        self.pool.call(&request, self.rpc_timeout).await
+        })
+        .await
+    }
+
+    /// Opens or resumes a session with a complete request. If it has no request ID, one is generated
+    /// so that retries are idempotent.
+    pub async fn register_request(
+        &self,
+        mut request: sp::RegisterRequest,
+    ) -> Result<sp::RegisterResponse, Status> {
+        if request.request_id.is_empty() {
+            request.request_id = request_id();
+        }
+        self.call(&request, self.rpc_timeout).await
     }
 
     /// Requests a verdict for a tool call. If the request has no request ID or attempt token, they
@@ -116,7 +189,7 @@ impl Client {
         if request.attempt.is_empty() {
             request.attempt = attempt_token();
         }
-        self.pool.call(&request, self.deadline).await
+        self.call(&request, self.deadline).await
     }
 
     /// Reports the outcome and cost of a call. The call is charged only once, even if the report is
@@ -125,13 +198,20 @@ impl Client {
     /// # Errors
     /// Fails if the report was not accepted. The amount that was reserved for the call is then
     /// charged when the reservation expires.
-    pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<(), Status> {
-        self.pool.call(report, self.rpc_timeout).await
+    pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<Settlement, Status> {
+        let authorization = self.authorization.as_ref();
+        let response = self.pool.call_as(authorization, report, self.rpc_timeout).await?;
+        let charged = response.metadata().get(CHARGED_KEY);
+        let charged = charged.and_then(|value| value.to_str().ok()?.parse().ok());
+        Ok(Settlement {
+            charged: charged.map(NanoUsd::new),
+            warnings: wire::agent::report::warnings(response.metadata()),
+        })
     }
 
     /// Keeps a session alive. The response indicates whether the session is halted.
     pub async fn heartbeat(&self, heartbeat: &sp::Heartbeat) -> Result<sp::HeartbeatAck, Status> {
-        self.pool.call(heartbeat, self.rpc_timeout).await
+        self.call(heartbeat, self.rpc_timeout).await
     }
 
     /// Reads a session's state.
@@ -140,7 +220,7 @@ impl Client {
             session_id: session.to_owned(),
             allow_stale: false,
         };
-        self.pool.call(&request, self.rpc_timeout).await
+        self.call(&request, self.rpc_timeout).await
     }
 
     /// Ends a session. Budget that is still reserved for unreported calls is charged or released,
@@ -150,7 +230,7 @@ impl Client {
             session_id: session.to_owned(),
             request_id: request_id(),
         };
-        self.pool.call(&request, self.rpc_timeout).await
+        self.call(&request, self.rpc_timeout).await
     }
 
     /// Redeems a ticket, which is a signed, single-use authorization for one call. The call may run
@@ -163,7 +243,7 @@ impl Client {
             authorization: authorization.to_vec(),
             request_id: request_id.to_owned(),
         };
-        self.pool.call(&request, self.deadline).await
+        self.call(&request, self.deadline).await
     }
 
     /// Checks whether a ticket could be redeemed now, without redeeming it. A later redemption can
@@ -175,6 +255,24 @@ impl Client {
         let request = sp::VerifyAuthorizationRequest {
             authorization: authorization.to_vec(),
         };
-        self.pool.call(&request, self.rpc_timeout).await
+        self.call(&request, self.rpc_timeout).await
+    }
+
+    async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
+        let response = self
+            .pool
+            .call_as(self.authorization.as_ref(), message, timeout)
+            .await;
+        response.map(tonic::Response::into_inner)
+    }
+
+    pub(crate) async fn subscribe<M: ServerStreaming>(
+        &self,
+        message: &M,
+    ) -> Result<Streaming<M::Reply>, Status> {
+        let authorization = self.authorization.as_ref();
+        self.pool
+            .subscribe_as(authorization, message, self.rpc_timeout)
+            .await
     }
 }

@@ -23,6 +23,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -32,6 +33,7 @@ use wire::proto::haltgate::error::v1::Error;
 use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
+use crate::transport::Transport;
 
 /// The delay before the first retry. It doubles with each retry, so that retries do not add to an
 /// overload.
@@ -53,6 +55,9 @@ const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for establishing a connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The value of the `authorization` header, if the request has an API key.
+pub(crate) type Authorization<'a> = Option<&'a AsciiMetadataValue>;
+
 /// The signing time and signature of an admin command.
 type CommandSignature = (Timestamp, Vec<u8>);
 
@@ -61,7 +66,7 @@ type CommandSignature = (Timestamp, Vec<u8>);
 #[derive(Debug)]
 pub struct Pool {
     endpoints: Vec<String>,
-    credentials: Arc<Credentials>,
+    transport: Arc<Transport>,
     /// The index of the preferred node, to which requests are sent first.
     preferred: AtomicUsize,
     connections: Mutex<Connections>,
@@ -80,14 +85,11 @@ struct Connections {
 }
 
 impl Connections {
-    fn new(endpoints: &[String], credentials: &Arc<Credentials>) -> Result<Self, OpenError> {
+    fn new(endpoints: &[String], transport: &Arc<Transport>) -> Result<Self, OpenError> {
         // Record the metadata before reading the files, so that a concurrent change causes another
         // reload.
-        let file_versions = credentials.file_versions();
-        // Fail now if the files are unusable. Each connection builds its own TLS configuration
-        // later.
-        credentials.tls()?;
-        let channels = endpoints.iter().map(|endpoint| channel(endpoint, credentials));
+        let file_versions = transport.file_versions();
+        let channels = endpoints.iter().map(|endpoint| channel(endpoint, transport));
         Ok(Self {
             channels: channels.collect::<Result<_, _>>()?,
             file_versions,
@@ -97,11 +99,13 @@ impl Connections {
     }
 }
 
-fn channel(endpoint: &str, credentials: &Arc<Credentials>) -> Result<Channel, OpenError> {
-    let (address, credentials) = (endpoint.to_owned(), Arc::clone(credentials));
+fn channel(endpoint: &str, transport: &Arc<Transport>) -> Result<Channel, OpenError> {
+    // Fail now if the files are unusable. Each connection builds its own TLS configuration later.
+    let authority = transport.check(endpoint)?;
+    let (address, transport) = (endpoint.to_owned(), Arc::clone(transport));
     // The scheme is `http` because the custom connector performs the TLS handshake.
     let builder =
-        Endpoint::from_shared(format!("http://{endpoint}")).map_err(|error| OpenError::Endpoint {
+        Endpoint::from_shared(format!("http://{authority}")).map_err(|error| OpenError::Endpoint {
             endpoint: endpoint.to_owned(),
             reason: causes(&error),
         })?;
@@ -110,8 +114,8 @@ fn channel(endpoint: &str, credentials: &Arc<Credentials>) -> Result<Channel, Op
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(5))
         .connect_with_connector_lazy(service_fn(move |_uri| {
-            let (address, credentials) = (address.clone(), Arc::clone(&credentials));
-            async move { credentials.connect(&address).await.map(TokioIo::new) }
+            let (address, transport) = (address.clone(), Arc::clone(&transport));
+            async move { transport.connect(&address).await.map(TokioIo::new) }
         })))
 }
 
@@ -122,14 +126,18 @@ impl Pool {
     /// Fails if a credential file is unreadable or malformed, or if the addresses are missing or
     /// invalid.
     pub fn open(endpoints: &[String], credentials: &Credentials) -> Result<Self, OpenError> {
+        Self::new(endpoints, Transport::Certificate(credentials.clone()))
+    }
+
+    pub(crate) fn new(endpoints: &[String], transport: Transport) -> Result<Self, OpenError> {
         if endpoints.is_empty() {
             return Err(OpenError::NoEndpoint);
         }
-        let credentials = Arc::new(credentials.clone());
+        let transport = Arc::new(transport);
         Ok(Self {
             endpoints: endpoints.to_vec(),
-            connections: Mutex::new(Connections::new(endpoints, &credentials)?),
-            credentials,
+            connections: Mutex::new(Connections::new(endpoints, &transport)?),
+            transport,
             preferred: AtomicUsize::new(0),
         })
     }
@@ -145,7 +153,7 @@ impl Pool {
         let mut connections = self.connections.lock();
         if connections.checked.elapsed() >= CERTIFICATE_POLL_INTERVAL {
             connections.checked = Instant::now();
-            if connections.file_versions != self.credentials.file_versions() {
+            if connections.file_versions != self.transport.file_versions() {
                 self.renew(&mut connections);
             }
         }
@@ -164,6 +172,10 @@ impl Pool {
     /// Returns whether newer connections are now available. Reconnecting is rate limited, so a
     /// certificate that stays invalid does not cause an endless loop.
     fn try_reconnect(&self, rejected_opened: Instant) -> bool {
+        // A new connection cannot make an API key valid, and other keys share this one.
+        if self.credentials().is_none() {
+            return false;
+        }
         let mut connections = self.connections.lock();
         if connections.opened == rejected_opened && rejected_opened.elapsed() >= CERTIFICATE_POLL_INTERVAL {
             self.renew(&mut connections);
@@ -171,10 +183,17 @@ impl Pool {
         connections.opened != rejected_opened
     }
 
+    fn credentials(&self) -> Option<&Credentials> {
+        match &*self.transport {
+            Transport::Certificate(credentials) => Some(credentials),
+            Transport::ApiKey { .. } => None,
+        }
+    }
+
     /// Replaces the connections. If the files are inconsistent because only one has been renewed so
     /// far, the old connections remain until the next check.
     fn renew(&self, connections: &mut Connections) {
-        if let Ok(renewed) = Connections::new(&self.endpoints, &self.credentials) {
+        if let Ok(renewed) = Connections::new(&self.endpoints, &self.transport) {
             *connections = renewed;
         }
     }
@@ -195,7 +214,18 @@ impl Pool {
             None => None,
         };
         let remaining = timeout.saturating_sub(started.elapsed());
-        self.send(message, signed.as_ref(), remaining).await
+        let response = self.send(None, message, signed.as_ref(), remaining).await;
+        response.map(Response::into_inner)
+    }
+
+    /// Sends an agent's request like [`Pool::call`], and returns the response with its metadata.
+    pub(crate) async fn call_as<M: Unary>(
+        &self,
+        authorization: Authorization<'_>,
+        message: &M,
+        timeout: Duration,
+    ) -> Result<Response<M::Reply>, Status> {
+        self.send(authorization, message, None, timeout).await
     }
 
     /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
@@ -206,13 +236,20 @@ impl Pool {
         timeout: Duration,
     ) -> Result<Option<CommandSignature>, Status> {
         let unusable = |error: OpenError| Status::unauthenticated(error.to_string());
-        let (_, signer_name) = self.credentials.name().map_err(unusable)?;
+        let Some(credentials) = self.credentials() else {
+            return Ok(None);
+        };
+        let (_, signer_name) = credentials.name().map_err(unusable)?;
         if parse_user(&signer_name).is_none() {
             return Ok(None);
         }
         // The signed statement includes the cluster ID, so that it is not valid on another cluster.
         let request = IdentitiesGetAuthoritiesRequest {};
-        let cluster = self.send(&request, None, timeout).await?.cluster_id;
+        let cluster = self
+            .send(None, &request, None, timeout)
+            .await?
+            .into_inner()
+            .cluster_id;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = Timestamp::from_nanos(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         let statement = Statement {
@@ -221,17 +258,18 @@ impl Pool {
             at,
             command,
         };
-        Ok(Some((at, self.credentials.sign(&statement).map_err(unusable)?)))
+        Ok(Some((at, credentials.sign(&statement).map_err(unusable)?)))
     }
 
     /// Sends a unary request with retries. For a stop command, it starts one retry loop per node,
     /// each `HEDGE_DELAY` after the previous one.
     async fn send<M: Unary>(
         &self,
+        authorization: Authorization<'_>,
         message: &M,
         signed: Option<&CommandSignature>,
         timeout: Duration,
-    ) -> Result<M::Reply, Status> {
+    ) -> Result<Response<M::Reply>, Status> {
         let invoke = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
             if let Some((at, signature)) = signed {
                 wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
@@ -241,7 +279,7 @@ impl Pool {
         };
         // Only stop commands are hedged across all nodes.
         if !M::RPC.is_stop() {
-            return self.retry(None, message, timeout, invoke).await;
+            return self.retry(None, authorization, message, timeout, invoke).await;
         }
         let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
@@ -251,7 +289,8 @@ impl Pool {
                 tokio::time::sleep(delay.min(timeout)).await;
                 let remaining = timeout.saturating_sub(delay);
                 let node = first.wrapping_add(offset) % self.endpoints.len().max(1);
-                self.retry(Some(node), message, remaining, invoke).await
+                self.retry(Some(node), authorization, message, remaining, invoke)
+                    .await
             })
             .collect();
         // After `HEDGE_DELAY`, several nodes have the request. One may reject it while another
@@ -285,11 +324,21 @@ impl Pool {
         message: &M,
         timeout: Duration,
     ) -> Result<Streaming<M::Reply>, Status> {
+        self.subscribe_as(None, message, timeout).await
+    }
+
+    pub(crate) async fn subscribe_as<M: ServerStreaming>(
+        &self,
+        authorization: Authorization<'_>,
+        message: &M,
+        timeout: Duration,
+    ) -> Result<Streaming<M::Reply>, Status> {
         let invoke = |mut grpc: Grpc<Channel>, request| async move {
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.server_streaming(request, path(M::RPC), codec).await
         };
-        self.retry(None, message, timeout, invoke).await
+        let response = self.retry(None, authorization, message, timeout, invoke).await;
+        response.map(Response::into_inner)
     }
 
     /// Sends `message` with `invoke` until it succeeds, fails permanently or runs out of time.
@@ -302,15 +351,22 @@ impl Pool {
     async fn retry<M, T, F, Fut>(
         &self,
         assigned: Option<usize>,
+        authorization: Authorization<'_>,
         message: &M,
         timeout: Duration,
         invoke: F,
-    ) -> Result<T, Status>
+    ) -> Result<Response<T>, Status>
     where
         M: Clone,
         F: Fn(Grpc<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        // The gRPC port ignores API keys, so the request would act as the certificate's identity.
+        if authorization.is_some() && self.credentials().is_some() {
+            return Err(Status::unauthenticated(
+                "a client with a certificate cannot use an API key; create it with `Client::connect`",
+            ));
+        }
         let deadline = Instant::now() + timeout;
         // `first` is the node for the first attempt only. `pinned` is the node for all further
         // attempts, and is set once the assigned node has dropped a handshake.
@@ -331,6 +387,9 @@ impl Pool {
             };
             let mut request = Request::new(message.clone());
             request.set_timeout(attempt_timeout);
+            if let Some(value) = authorization {
+                request.metadata_mut().insert("authorization", value.clone());
+            }
             let mut grpc = Grpc::new(channel);
             let in_flight = async {
                 let unreachable =
@@ -344,7 +403,7 @@ impl Pool {
                     if chosen.is_some() {
                         self.preferred.store(node, Ordering::Relaxed);
                     }
-                    return Ok(response.into_inner());
+                    return Ok(response);
                 }
                 // The certificate may have been renewed, so retry immediately on new connections.
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && self.try_reconnect(opened) => {

@@ -71,9 +71,10 @@ mod id_generation;
 mod outcome_report;
 mod session;
 mod tls;
+mod transport;
 mod watch_streams;
 
-pub use client::{Client, Registration};
+pub use client::{Client, Registration, Settlement};
 pub use connection_pool::{Pool, error_detail};
 pub use id_generation::{attempt_token, nonce, request_id};
 pub use session::{ALREADY_ALLOWED, Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};

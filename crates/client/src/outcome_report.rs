@@ -4,10 +4,9 @@
 //! be dropped at any await point, including while its request is in flight. The report is therefore
 //! owned by a value that sends it from a separate task when it is dropped.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use decision::NanoUsd;
+use decision::{Digest, NanoUsd};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -21,10 +20,21 @@ use crate::id_generation::request_id;
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What a tool that succeeded reports about its result.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Outcome {
+    pub cost: Option<NanoUsd>,
+    pub model: String,
+    pub tokens_in: u64,
+    pub tokens_out: u64,
+    pub labels: Vec<String>,
+    pub result_hash: Option<Digest>,
+}
+
 /// The report for a call that may hold budget. Until [`start`](Self::start) is called, it says that
 /// the tool never started.
 pub(crate) struct OutcomeReport {
-    client: Arc<Client>,
+    client: Client,
     /// The report to send, or `None` if it has been sent or discarded.
     report: Option<sp::PostExecNotification>,
     /// Whether the request resubmits a call that was waiting for approval, and has no verdict yet.
@@ -33,7 +43,7 @@ pub(crate) struct OutcomeReport {
 
 impl OutcomeReport {
     /// Prepares the report for a request that is about to be sent.
-    pub fn new(client: &Arc<Client>, request: &sp::PreExecRequest) -> Self {
+    pub fn new(client: &Client, request: &sp::PreExecRequest) -> Self {
         let report = sp::PostExecNotification {
             session_id: request.session_id.clone(),
             call_request_id: request.request_id.clone(),
@@ -43,7 +53,7 @@ impl OutcomeReport {
             ..sp::PostExecNotification::default()
         };
         Self {
-            client: Arc::clone(client),
+            client: client.clone(),
             report: Some(report),
             is_resubmitting: !request.approval_id.is_empty(),
         }
@@ -64,15 +74,23 @@ impl OutcomeReport {
         }
     }
 
-    /// Reports the tool's cost or error, and waits until the report has been delivered or has
+    /// Reports the tool's outcome or error, and waits until the report has been delivered or has
     /// failed. Dropping this future does not cancel the delivery.
-    pub async fn finish(mut self, result: Result<Option<NanoUsd>, String>) {
+    pub async fn finish(mut self, result: Result<Outcome, String>) {
         if let Some(report) = &mut self.report {
             report.success = result.is_ok();
-            (report.actual_cost_nanos, report.error_message) = match result {
-                Ok(cost) => (cost.map(NanoUsd::nanos), String::new()),
-                Err(error) => (None, truncate(error)),
-            };
+            match result {
+                Ok(outcome) => {
+                    report.error_message.clear();
+                    report.actual_cost_nanos = outcome.cost.map(NanoUsd::nanos);
+                    report.model_used = outcome.model;
+                    (report.tokens_in, report.tokens_out) = (outcome.tokens_in, outcome.tokens_out);
+                    report.labels = outcome.labels;
+                    let hash = outcome.result_hash.map(|hash| hash.as_bytes().to_vec());
+                    report.result_hash = hash.unwrap_or_default();
+                }
+                Err(error) => report.error_message = truncate(error),
+            }
         }
         if let Some(delivery) = self.send() {
             let _ = delivery.await;
@@ -80,7 +98,7 @@ impl OutcomeReport {
     }
 
     fn send(&mut self) -> Option<JoinHandle<()>> {
-        let (client, report) = (Arc::clone(&self.client), self.report.take()?);
+        let (client, report) = (self.client.clone(), self.report.take()?);
         // Without a runtime, the program is exiting, and the reservation is left to expire.
         let (runtime, is_resubmitting) = (Handle::try_current().ok()?, self.is_resubmitting);
         Some(runtime.spawn(async move {

@@ -4,11 +4,11 @@
 //! in the loop), which means that an approver must decide. A guard is a set of limits and policy
 //! rules, and a halt is an engaged kill switch, which also cancels running tools.
 
+use std::collections::HashMap;
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
-use decision::NanoUsd;
+use decision::{Digest, NanoUsd};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -16,7 +16,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::client::{Client, Registration};
 use crate::id_generation::{attempt_token, request_id};
-use crate::outcome_report::OutcomeReport;
+use crate::outcome_report::{Outcome, OutcomeReport};
 use crate::watch_streams::{Stop, run_watch_loop};
 
 /// The reason for a local denial when no node could provide a verdict.
@@ -35,7 +35,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// does not end the session in the cluster; use [`Client::end_session`] for that.
 #[derive(Debug)]
 pub struct GuardedSession {
-    client: Arc<Client>,
+    client: Client,
     session_id: String,
     heartbeat_task: JoinHandle<()>,
     watch_task: JoinHandle<()>,
@@ -50,7 +50,7 @@ impl Drop for GuardedSession {
     }
 }
 
-async fn run_heartbeat_loop(client: Arc<Client>, session_id: String) {
+async fn run_heartbeat_loop(client: Client, session_id: String) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let heartbeat = sp::Heartbeat {
@@ -73,6 +73,8 @@ pub struct Call {
     estimate: Option<NanoUsd>,
     approval_timeout: Option<Duration>,
     subagent: String,
+    model: String,
+    tags: HashMap<String, String>,
 }
 
 impl Call {
@@ -86,6 +88,8 @@ impl Call {
             estimate: None,
             approval_timeout: None,
             subagent: String::new(),
+            model: String::new(),
+            tags: HashMap::new(),
         }
     }
 
@@ -124,6 +128,22 @@ impl Call {
     pub fn subagent(self, name: impl Into<String>) -> Self {
         Self {
             subagent: name.into(),
+            ..self
+        }
+    }
+
+    /// Adds an attribute that policy rules can test. A call can have up to 32 tags.
+    #[must_use]
+    pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.tags.insert(key.into(), value.into());
+        self
+    }
+
+    /// Names the model that the tool uses, which policy rules and meters can match.
+    #[must_use]
+    pub fn model(self, model: impl Into<String>) -> Self {
+        Self {
+            model: model.into(),
             ..self
         }
     }
@@ -177,22 +197,48 @@ impl<E> RunError<E> {
 #[derive(Debug, Clone)]
 pub struct ToolOutput<T> {
     value: T,
-    cost: Option<NanoUsd>,
+    outcome: Outcome,
 }
 
 impl<T> ToolOutput<T> {
     /// Wraps a value whose cost is unknown. The call is charged at its estimate.
     pub fn new(value: T) -> Self {
-        Self { value, cost: None }
+        Self {
+            value,
+            outcome: Outcome::default(),
+        }
     }
 
     /// Sets the actual cost of the call.
     #[must_use]
-    pub fn cost(self, cost: NanoUsd) -> Self {
-        Self {
-            cost: Some(cost),
-            ..self
-        }
+    pub fn cost(mut self, cost: NanoUsd) -> Self {
+        self.outcome.cost = Some(cost);
+        self
+    }
+
+    /// Reports the input and output tokens that the tool used with `model`. Unless a
+    /// [cost](Self::cost) is set, the cluster computes it from the model's price.
+    #[must_use]
+    pub fn tokens(mut self, model: impl Into<String>, input: u64, output: u64) -> Self {
+        self.outcome.model = model.into();
+        (self.outcome.tokens_in, self.outcome.tokens_out) = (input, output);
+        self
+    }
+
+    /// Adds a label to the session, such as `untrusted`, which policy rules can test in later
+    /// calls. A label that none of the session's guards names is ignored.
+    #[must_use]
+    pub fn label(mut self, label: impl Into<String>) -> Self {
+        self.outcome.labels.push(label.into());
+        self
+    }
+
+    /// Reports the SHA-256 digest of `result`, which itself is not sent. A call whose result has
+    /// changed does not count as a repeat.
+    #[must_use]
+    pub fn hash_result(mut self, result: impl AsRef<[u8]>) -> Self {
+        self.outcome.result_hash = Some(Digest::sha256(result.as_ref()));
+        self
     }
 }
 
@@ -206,14 +252,9 @@ impl Client {
 
 impl GuardedSession {
     pub(crate) fn new(client: Client, session_id: String) -> Self {
-        let client = Arc::new(client);
-        let heartbeat_task = tokio::spawn(run_heartbeat_loop(Arc::clone(&client), session_id.clone()));
+        let heartbeat_task = tokio::spawn(run_heartbeat_loop(client.clone(), session_id.clone()));
         let (stop_sender, stop) = watch::channel(None);
-        let watch_task = tokio::spawn(run_watch_loop(
-            Arc::clone(&client),
-            session_id.clone(),
-            stop_sender,
-        ));
+        let watch_task = tokio::spawn(run_watch_loop(client.clone(), session_id.clone(), stop_sender));
         Self {
             client,
             session_id,
@@ -258,6 +299,8 @@ impl GuardedSession {
                 session_id: self.session_id.clone(),
                 tool_name: call.tool,
                 subagent: call.subagent,
+                model: call.model,
+                tags: call.tags,
                 params_json: call.params.to_string().into_bytes(),
                 secret_params: call.secret_params,
                 estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
@@ -280,8 +323,8 @@ impl GuardedSession {
             reason = stopped(&mut stop) => Err(RunError::Aborted { reason }),
             outcome = tool(prepared.params) => outcome.map_err(RunError::Tool),
         };
-        let cost = outcome.as_ref().map(|output| output.cost);
-        report.finish(cost.map_err(ToString::to_string)).await;
+        let reported = outcome.as_ref().map(|output| output.outcome.clone());
+        report.finish(reported.map_err(ToString::to_string)).await;
         outcome.map(|output| output.value)
     }
 
@@ -317,8 +360,11 @@ impl GuardedSession {
             let Some(timeout) = approval_timeout else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
-            let waiting = self.client.wait_approval(&self.session_id, &approval_id, timeout);
-            let Ok(decision) = waiting.await else {
+            let approval = sp::WaitApprovalRequest {
+                session_id: self.session_id.clone(),
+                approval_id: approval_id.clone(),
+            };
+            let Ok(decision) = self.client.wait_approval(approval, timeout).await else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
             prepared.request.approval_id = approval_id;

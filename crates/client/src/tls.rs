@@ -1,8 +1,8 @@
-//! Mutual TLS 1.3 for the client.
+//! TLS 1.3 for the client.
 //!
-//! The server must present a node certificate from the client's own SPIFFE trust domain. Checking
-//! only the issuer would not be enough: the same CA issues certificates to tenants, so an agent
-//! could impersonate a node and return ALLOW.
+//! If the client has a certificate, the server must present a node certificate from the client's
+//! own SPIFFE trust domain. Checking only the issuer would not be enough: the same CA issues
+//! certificates to tenants, so an agent could impersonate a node and return ALLOW.
 
 use std::fmt;
 use std::io;
@@ -66,20 +66,15 @@ pub enum OpenError {
 /// because Kubernetes updates secrets by swapping a link.
 pub(crate) type FileVersions = [Option<(SystemTime, u64)>; 3];
 
-impl Credentials {
-    pub(crate) fn file_versions(&self) -> FileVersions {
-        [&self.ca, &self.cert, &self.key].map(|path| {
-            let metadata = std::fs::metadata(path).ok()?;
-            Some((metadata.modified().ok()?, metadata.len()))
-        })
-    }
+pub(crate) fn file_version(path: &Path) -> Option<(SystemTime, u64)> {
+    let metadata = std::fs::metadata(path).ok()?;
+    Some((metadata.modified().ok()?, metadata.len()))
+}
 
+impl Credentials {
     /// Builds a TLS configuration from the current contents of the files.
     pub(crate) fn tls(&self) -> Result<ClientConfig, OpenError> {
-        let mut roots = RootCertStore::empty();
-        for authority in certificates(&self.ca)? {
-            roots.add(authority).map_err(|error| malformed(&self.ca, error))?;
-        }
+        let roots = roots(&self.ca)?;
         let (chain, key) = (certificates(&self.cert)?, self.private_key()?);
         let intermediates = chain.get(1..).unwrap_or_default();
         wire::cert_chain_limit::check(intermediates).map_err(|error| malformed(&self.cert, error))?;
@@ -89,16 +84,13 @@ impl Credentials {
             algorithms: ring::default_provider().signature_verification_algorithms,
             domain,
         };
-        let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_protocol_versions(&[&version::TLS13])
             .map_err(|error| malformed(&self.cert, error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(chain, key)
-            .map_err(|error| malformed(&self.key, error))?;
-        config.alpn_protocols = vec![ALPN.to_vec()];
-        config.resumption = Resumption::disabled();
-        Ok(config)
+            .map_err(|error| malformed(&self.key, error))
     }
 
     /// Returns the trust domain and the identity path from the certificate's SPIFFE ID.
@@ -135,32 +127,41 @@ impl Credentials {
     fn private_key(&self) -> Result<PrivateKeyDer<'static>, OpenError> {
         PrivateKeyDer::from_pem_slice(&read(&self.key)?).map_err(|error| malformed(&self.key, error))
     }
+}
 
-    /// Connects to `host:port`. It reads the files again, so each connection uses the newest
-    /// certificate.
-    pub(crate) async fn connect(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
-        let config = self.tls().map_err(io::Error::other)?;
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        // The host name is only for SNI routing. The verifier identifies nodes by their SPIFFE IDs.
-        let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let tcp = TcpStream::connect(address).await?;
-        tcp.set_nodelay(true)?;
-        let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
-        connected.map_err(
-            |error| match error.get_ref().and_then(|error| error.downcast_ref()) {
-                Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => {
-                    io::Error::other("the server's certificate does not identify a Haltgate node in this trust domain")
-                }
-                None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => io::Error::new(
-                    HANDSHAKE_DROPPED,
-                    "connection closed during the handshake: the node has too many pending handshakes from this \
-                     address, or a proxy could not reach any node",
-                ),
-                _ => error,
-            },
-        )
-    }
+/// Builds a TLS configuration without a client certificate. It verifies the server's host name, as
+/// any HTTPS client does.
+pub(crate) fn without_certificate(ca: &Path) -> Result<ClientConfig, OpenError> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_protocol_versions(&[&version::TLS13])
+        .map_err(|error| malformed(ca, error))?;
+    Ok(builder.with_root_certificates(roots(ca)?).with_no_client_auth())
+}
+
+/// Connects to `host:port` and negotiates HTTP/2.
+pub(crate) async fn connect(mut config: ClientConfig, address: &str) -> io::Result<TlsStream<TcpStream>> {
+    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.resumption = Resumption::disabled();
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+    // `NodeVerifier` ignores the host name, which then serves only for SNI routing.
+    let name = ServerName::try_from(host).map_err(io::Error::other)?;
+    let tcp = TcpStream::connect(address).await?;
+    tcp.set_nodelay(true)?;
+    let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
+    connected.map_err(
+        |error| match error.get_ref().and_then(|error| error.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => io::Error::other(
+                "the server's certificate does not identify a Haltgate node in this trust domain",
+            ),
+            None if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => io::Error::new(
+                HANDSHAKE_DROPPED,
+                "connection closed during the handshake: the node has too many pending handshakes from this \
+                 address, or a proxy could not reach any node",
+            ),
+            _ => error,
+        },
+    )
 }
 
 /// A server certificate verifier that accepts only the nodes of one trust domain.
@@ -247,6 +248,14 @@ fn is_node(domain: &str, name: &str) -> bool {
         return false;
     };
     matches!(id.parse::<u32>(), Ok(number) if number > 0 && number.to_string() == id)
+}
+
+fn roots(ca: &Path) -> Result<RootCertStore, OpenError> {
+    let mut roots = RootCertStore::empty();
+    for authority in certificates(ca)? {
+        roots.add(authority).map_err(|error| malformed(ca, error))?;
+    }
+    Ok(roots)
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, OpenError> {

@@ -3,7 +3,6 @@
 //! A halt is an engaged kill switch. The cluster pushes it to the agent so that tools that are
 //! already running can be canceled.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
@@ -21,12 +20,9 @@ impl Client {
     /// current state and then every change.
     pub async fn watch_control(
         &self,
-        sessions: &[String],
+        request: sp::WatchControlRequest,
     ) -> Result<Streaming<sp::WatchControlResponse>, Status> {
-        let request = sp::WatchControlRequest {
-            session_ids: sessions.to_vec(),
-        };
-        self.pool.subscribe(&request, self.rpc_timeout).await
+        self.subscribe(&request).await
     }
 
     /// Waits until an approval request is decided or ends without a decision. Reconnects after
@@ -37,14 +33,9 @@ impl Client {
     /// permanent errors, such as an unknown approval ID.
     pub async fn wait_approval(
         &self,
-        session: &str,
-        approval: &str,
+        request: sp::WaitApprovalRequest,
         timeout: Duration,
     ) -> Result<sp::WaitApprovalResponse, Status> {
-        let request = sp::WaitApprovalRequest {
-            session_id: session.to_owned(),
-            approval_id: approval.to_owned(),
-        };
         let waiting = async {
             loop {
                 match self.read_approval_stream(&request).await {
@@ -65,7 +56,7 @@ impl Client {
         &self,
         request: &sp::WaitApprovalRequest,
     ) -> Result<Option<sp::WaitApprovalResponse>, Status> {
-        let mut stream = self.pool.subscribe(request, self.rpc_timeout).await?;
+        let mut stream = self.subscribe(request).await?;
         while let Ok(Some(event)) = stream.message().await {
             match event.status() {
                 sp::ApprovalStatus::Pending
@@ -97,10 +88,12 @@ pub(crate) struct Stop {
 
 /// Publishes to `stop` why the session's running tools must stop, or `None` while they may
 /// continue. Runs until the task is aborted.
-pub(crate) async fn run_watch_loop(client: Arc<Client>, session: String, stop: watch::Sender<Option<Stop>>) {
-    let sessions = [session];
+pub(crate) async fn run_watch_loop(client: Client, session: String, stop: watch::Sender<Option<Stop>>) {
+    let request = sp::WatchControlRequest {
+        session_ids: vec![session],
+    };
     loop {
-        if let Ok(stream) = client.watch_control(&sessions).await {
+        if let Ok(stream) = client.watch_control(request.clone()).await {
             publish_stops(stream, &stop).await;
         }
         tokio::time::sleep(RECONNECT_INTERVAL).await;

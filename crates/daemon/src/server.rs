@@ -34,7 +34,7 @@ use crate::http::{oidc, probes, router, slack_buttons};
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::net::agent_runtime::AgentRuntime;
-use crate::net::connection::{STREAMS_MAX, http1, http2, serve, supervise};
+use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
 use crate::net::listener::{incoming, listen, split_agent_connections};
 use crate::net::unix;
 use crate::prices::{PriceTable, PriceTableError};
@@ -60,12 +60,6 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection limit that is sufficient for most deployments. If the default limit must be reduced
 /// but stays at or above this value, the node logs an informational message instead of a warning.
 const CONNECTIONS_SUFFICIENT: usize = 256;
-/// The HTTP/2 flow control window of one request in bytes. Larger messages need several windows.
-const STREAM_WINDOW: u32 = 64 << 10;
-/// The flow control window of one connection. The HTTP/2 library closes a connection once small
-/// unread frames, counted as 256 bytes each, fill half of the window. This size lets the maximum
-/// number of requests start at once.
-const CONNECTION_WINDOW: u32 = STREAMS_MAX * 512;
 
 /// The reason why a node failed to start or had to exit.
 #[derive(Debug, thiserror::Error)]
@@ -340,10 +334,7 @@ impl Running {
         routes.add_service(reflection().build_v1alpha().map_err(internal)?);
         dispatch::add_all(&mut routes, state);
         let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
-        let mut http = http2();
-        http.http2()
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW);
+        let http = grpc();
         let serving = |incoming| {
             let (http, service, draining) = (http.clone(), service.clone(), self.draining.subscribe());
             serve("the gRPC port", admission, incoming, http, service, draining)
@@ -366,13 +357,27 @@ impl Running {
         if let Some(listener) = https {
             let incoming = incoming(listener, Port::Https, admission, max);
             let (routes, draining) = (routes.clone(), self.draining.subscribe());
-            let serving = serve("the HTTPS port", admission, incoming, http1(), routes, draining);
+            let serving = serve(
+                "the HTTPS port",
+                admission,
+                incoming,
+                http1_and_grpc(),
+                routes,
+                draining,
+            );
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
         if let Some(listener) = socket {
             let incoming = unix::incoming(listener, Arc::clone(&self.state.metrics), max);
             let draining = self.draining.subscribe();
-            let serving = serve("the Unix socket", admission, incoming, http1(), routes, draining);
+            let serving = serve(
+                "the Unix socket",
+                admission,
+                incoming,
+                http1_and_grpc(),
+                routes,
+                draining,
+            );
             self.servers.spawn_on(serving, self.agent_runtime.handle());
         }
     }

@@ -316,14 +316,14 @@ impl TlsMaterial {
         {
             verify_own_certificate(&*verifier).map_err(malformed(crl))?;
         }
-        let server_config = |verifier: &Arc<dyn ClientCertVerifier>, alpn: &[u8]| {
+        let server_config = |verifier: &Arc<dyn ClientCertVerifier>, alpn: &[&[u8]]| {
             let mut server = ServerConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&version::TLS13])
                 .map_err(malformed(cert))?
                 .with_client_cert_verifier(Arc::clone(verifier))
                 .with_single_cert(chain.clone(), key.clone_key())
                 .map_err(malformed(key_file))?;
-            server.alpn_protocols = vec![alpn.to_vec()];
+            server.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
             // Session resumption is disabled, because a resumed session could outlive its
             // certificate.
             server.send_tls13_tickets = 0;
@@ -333,8 +333,10 @@ impl TlsMaterial {
         let not_after =
             not_after(leaf).ok_or_else(|| malformed(cert)("the certificate has no expiry time"))?;
         Ok(Self {
-            server: server_config(&verifier, ALPN_HTTP2)?,
-            https: server_config(&optional_verifier, ALPN_HTTP1)?,
+            server: server_config(&verifier, &[ALPN_HTTP2])?,
+            // The server's order decides. Browsers and HTTP libraries offer both protocols and get
+            // HTTP/1.1, while gRPC clients offer only HTTP/2.
+            https: server_config(&optional_verifier, &[ALPN_HTTP1, ALPN_HTTP2])?,
             client_verifier: verifier,
             roots,
             crl_serials: crls.iter().flat_map(|list| serials(list)).collect(),

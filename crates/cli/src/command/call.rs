@@ -123,8 +123,11 @@ async fn submit(
             ));
         }
         // If the wait times out or fails, report the HITL verdict.
-        let waiting = client.wait_approval(&response.session_id, &response.approval_id, remaining);
-        let Ok(decision) = waiting.await else {
+        let approval = sp::WaitApprovalRequest {
+            session_id: response.session_id.clone(),
+            approval_id: response.approval_id.clone(),
+        };
+        let Ok(decision) = client.wait_approval(approval, remaining).await else {
             return Ok((request, response));
         };
         request.approval_id = response.approval_id;

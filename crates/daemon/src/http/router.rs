@@ -3,6 +3,9 @@
 //! The `gateway` crate translates the HTTP API to gRPC calls. Its callers authenticate with a
 //! client certificate or an API key. The console and the Slack endpoint have their own
 //! authentication.
+//!
+//! HTTP/2 requests are gRPC calls. They are authenticated in the same way as the HTTP API, and can
+//! reach only the agent service.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,12 +13,15 @@ use std::time::Instant;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use gateway::{Problem, RpcClient, Rpcs};
 use machine::row::{Read as _, RevokedApiKey};
-use wire::RpcError;
+use tower::ServiceExt as _;
+use wire::rpc::Rpc;
+use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
 use crate::http::console_auth;
@@ -33,18 +39,50 @@ use crate::telemetry::metrics::Metrics;
 /// Fails if a file named in `[console.oidc]` cannot be used.
 pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigError> {
     let http = Arc::new(HttpState::new(Arc::clone(state)));
-    let rpc_client = RpcClient::new(rpcs, state.metrics.clone());
+    let rpc_client = RpcClient::new(rpcs.clone(), state.metrics.clone());
     let console_routes = match state.config.console.enabled {
         true => console_auth::routes(&http, rpc_client.clone())?,
         false => Router::new(),
     };
     let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
     let api_routes = gateway::router(rpc_client)
-        .layer(from_fn_with_state(http, authenticate))
+        .layer(from_fn_with_state(Arc::clone(&http), authenticate))
         .layer(from_fn(gateway::fail_closed));
     let all = api_routes.merge(console_routes).merge(slack_routes);
     let all = all.layer(map_response(disable_proxy_buffering));
-    Ok(all.layer(from_fn_with_state(state.metrics.clone(), record_metrics)))
+    let all = all.layer(from_fn_with_state(state.metrics.clone(), record_metrics));
+    Ok(all.layer(from_fn_with_state((http, rpcs), serve_grpc)))
+}
+
+/// Serves an HTTP/2 request as a call to the agent service, and passes other requests on.
+async fn serve_grpc(
+    State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if request.version() != Version::HTTP_2 {
+        return next.run(request).await;
+    }
+    let (mut parts, body) = request.into_parts();
+    let admitted = async {
+        if !Rpc::from_route(parts.uri.path()).is_some_and(Rpc::is_agent_rpc) {
+            let reason = "over HTTP/2, this port serves only the gRPC service shackle.v1.ShackleDaemon; use \
+                HTTP/1.1 for the HTTP API, or the gRPC port and a client certificate for other services";
+            return Err(RpcError::new(Code::PermissionDenied, reason));
+        }
+        let caller = http.caller(&parts).await?;
+        // Reject the caller before its message is read.
+        http.state.admission.authenticate(&caller)?;
+        Ok(caller)
+    };
+    match admitted.await {
+        Ok(caller) => parts.extensions.insert(caller),
+        Err(error) => return error.to_status().into_http(),
+    };
+    let Ok(response) = rpcs
+        .oneshot(Request::from_parts(parts, tonic::body::Body::new(body)))
+        .await;
+    response.map(axum::body::Body::new)
 }
 
 /// Sets a header that makes a reverse proxy forward each event immediately. By default, nginx
@@ -80,11 +118,9 @@ async fn authenticate(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let connection = request.extensions().get::<Arc<Caller>>().cloned();
-    let mut caller = connection.ok_or_else(|| Problem(RpcError::internal(NO_CALLER)))?;
-    if let Some(key) = api_key(request.headers()) {
-        caller = http.key_holder(&caller, key).await.map_err(Problem)?;
-    }
+    let (parts, body) = request.into_parts();
+    let caller = http.caller(&parts).await.map_err(Problem)?;
+    let request = Request::from_parts(parts, body);
     if !gateway::is_public(request.uri().path()) {
         http.state.admission.authenticate(&caller).map_err(Problem)?;
     }
@@ -104,6 +140,16 @@ fn api_key(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl HttpState {
+    /// Returns the holder of the request's API key or, if it has none, the connection's client.
+    async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
+        let connection = request.extensions.get::<Arc<Caller>>();
+        let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
+        match api_key(&request.headers) {
+            Some(key) => self.key_holder(connection, key).await,
+            None => Ok(Arc::clone(connection)),
+        }
+    }
+
     /// Returns the holder of an API key. Only digests of secrets are compared, so a timing attack
     /// reveals nothing about the secret.
     async fn key_holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {

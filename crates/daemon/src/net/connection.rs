@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::Node;
@@ -28,7 +29,13 @@ use crate::net::listener::Connection;
 /// The interval between HTTP/2 keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent requests on one HTTP/2 connection.
-pub const STREAMS_MAX: u32 = 1_024;
+const STREAMS_MAX: u32 = 1_024;
+/// The HTTP/2 flow control window of one request in bytes. Larger messages need several windows.
+const STREAM_WINDOW: u32 = 64 << 10;
+/// The flow control window of one connection. The HTTP/2 library closes a connection once small
+/// unread frames, counted as 256 bytes each, fill half of the window. This size lets the maximum
+/// number of requests start at once.
+const CONNECTION_WINDOW: u32 = STREAMS_MAX * 512;
 /// The send buffer of one response. A client that never reads occupies this much memory
 /// indefinitely.
 const SEND_BUFFER_BYTES: usize = 32 << 10;
@@ -37,7 +44,8 @@ const SEND_BUFFER_BYTES: usize = 32 << 10;
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
-/// between requests. This defends against slowloris attacks.
+/// between requests. It also limits the time until the first request of any client without a
+/// certificate. This defends against slowloris attacks.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of HTTP/1.1 request headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
@@ -45,9 +53,10 @@ const HEADER_BYTES_MAX: usize = 16 << 10;
 /// The HTTP protocol settings of a port.
 pub type Http = auto::Builder<FairExecutor>;
 
-/// Returns the HTTP/1.1 settings for the HTTP API and the console.
-pub fn http1() -> Http {
-    let mut http = auto::Builder::new(FairExecutor).http1_only();
+/// Returns the settings of the HTTPS port and the Unix socket, which serve the HTTP API and the
+/// console over HTTP/1.1, and the agent RPCs over HTTP/2.
+pub fn http1_and_grpc() -> Http {
+    let mut http = with_windows(with_http2());
     http.http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
@@ -55,9 +64,25 @@ pub fn http1() -> Http {
     http
 }
 
-/// Returns the HTTP/2 settings for gRPC.
+/// Returns the settings of the gRPC port.
+pub fn grpc() -> Http {
+    with_windows(http2())
+}
+
+/// Returns the settings of the peer port.
 pub fn http2() -> Http {
-    let mut http = auto::Builder::new(FairExecutor).http2_only();
+    with_http2().http2_only()
+}
+
+fn with_windows(mut http: Http) -> Http {
+    http.http2()
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    http
+}
+
+fn with_http2() -> Http {
+    let mut http = auto::Builder::new(FairExecutor);
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -136,7 +161,11 @@ async fn serve_connection<I, S, B>(
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
     let caller = connection.caller;
+    // Hyper applies no timeout until it knows the protocol, nor to the HTTP/2 handshake.
+    let is_unused = AtomicBool::new(caller.identity.is_err());
+    let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
     let handle = |mut request: Request<Incoming>| {
+        is_unused.store(false, Ordering::Relaxed);
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))
     };
@@ -153,6 +182,11 @@ async fn serve_connection<I, S, B>(
             _ = draining.wait_for(|draining| *draining), if !is_draining => {
                 is_draining = true;
                 serving.as_mut().graceful_shutdown();
+            }
+            () = &mut first_request_timeout, if is_unused.load(Ordering::Relaxed) => {
+                if is_unused.load(Ordering::Relaxed) {
+                    break;
+                }
             }
             () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
                 let is_valid = revocation.check(&caller).is_ok();

@@ -9,10 +9,16 @@ use std::time::Duration;
 use client::{ALREADY_ALLOWED, Call, Client, Credentials, GuardedSession, Registration, ToolOutput};
 use decision::NanoUsd;
 use serde_json::{Value, json};
+use tonic::Code;
 use tonic::transport::Channel;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
+use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
+use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
+use wire::proto::shackle::v1 as sp;
 
 use crate::fixture::TestNode;
-use crate::http_api::start_with_api_key;
+use crate::http_api::{issue, start_with_api_key};
 use crate::outcome_reports::{CENT, spent_and_held};
 
 /// The time after which a test gives up. Nothing is expected to take this long.
@@ -34,6 +40,18 @@ async fn open(node: &TestNode, resume: Option<&str>) -> GuardedSession {
         ..Registration::default()
     };
     client.timeout(TIMEOUT).guarded(&registration).await.unwrap()
+}
+
+fn https_port(node: &TestNode) -> u16 {
+    node.server.as_ref().unwrap().addresses().https.unwrap().port()
+}
+
+/// Creates a client for the HTTPS port, which has no credential yet.
+fn connect(node: &TestNode) -> Client {
+    let urls = [format!("https://localhost:{}", https_port(node))];
+    Client::connect(&urls, &node.dir.join("ca.pem"))
+        .unwrap()
+        .timeout(TIMEOUT)
 }
 
 fn call(number: i64) -> Call {
@@ -103,5 +121,102 @@ async fn dropped_call_is_charged_only_if_its_tool_started() {
         "no call was dropped before its tool started"
     );
     drop(session);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn api_keys_on_one_connection_are_authenticated_separately() {
+    let (node, root, key) = start_with_api_key().await;
+    let anonymous = connect(&node);
+    let client = anonymous.with_api_key(&key.key);
+    assert!(!format!("{client:?}").contains(&key.key));
+    let registration = Registration::default();
+    let session = client.clone().guarded(&registration).await.unwrap();
+    session.run(call(1), succeed).await.unwrap();
+    assert_eq!(spent_and_held(&root).await, (CENT, 0));
+
+    let other = anonymous.with_api_key(&issue(&root, "org/acme/agent/bot-2").await.key);
+    other.register(&registration).await.unwrap();
+    let foreign = other.session_state(session.session()).await.unwrap_err();
+    assert_eq!(foreign.code(), Code::PermissionDenied);
+
+    let wrong_secret = format!("hg_{}_{}", key.key_id, "0".repeat(43));
+    // The gRPC port would ignore the key and accept the certificate.
+    let with_certificate = open(&node, None).await.client().with_api_key(&wrong_secret);
+    let invalid = ["", "sk-1", "line\nbreak", &wrong_secret].map(|key| anonymous.with_api_key(key));
+    for rejected in invalid.iter().chain([&anonymous, &with_certificate]) {
+        let error = rejected.register(&registration).await.unwrap_err();
+        assert_eq!(error.code(), Code::Unauthenticated, "{error}");
+    }
+
+    let watch = sp::WatchControlRequest {
+        session_ids: vec![session.session().to_owned()],
+    };
+    let mut events = client.watch_control(watch).await.unwrap();
+    let revoke = admin::CredentialsRevokeRequest {
+        request_id: "revoke".to_owned(),
+        key_id: key.key_id.clone(),
+        reason: "leaked".to_owned(),
+    };
+    CredentialsClient::new(root).revoke(revoke).await.unwrap();
+    let error = client.register(&registration).await.unwrap_err();
+    assert_eq!(error.code(), Code::Unauthenticated);
+    let ended = async { while let Ok(Some(_)) = events.message().await {} };
+    tokio::time::timeout(TIMEOUT, ended).await.unwrap();
+    other.register(&registration).await.unwrap();
+    drop(session);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn https_port_serves_no_admin_rpc() {
+    let (node, _root, key) = start_with_api_key().await;
+    let admin = node.authority.issue("cluster/admin/root").unwrap();
+    for certificate in [None, Some(&admin)] {
+        let channel = node.connect_to(https_port(&node), certificate).await.unwrap();
+        let mut request = tonic::Request::new(admin::HaltsListRequest::default());
+        if certificate.is_none() {
+            let value = format!("Bearer {}", key.key).parse().unwrap();
+            request.metadata_mut().insert("authorization", value);
+        }
+        let error = HaltsClient::new(channel).list(request).await.unwrap_err();
+        assert_eq!(error.code(), Code::PermissionDenied);
+        assert!(
+            error.message().contains("serves only the gRPC service"),
+            "{error}"
+        );
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tags_and_labels_reach_the_rules_of_a_run_with_a_session_key() {
+    let (node, root, key) = start_with_api_key().await;
+    let rules = r#"
+        rules = [
+            { id = "prod", effect = "deny", tags = [{ key = "env", matches = "prod" }] },
+            { id = "tainted", effect = "deny", given = { labels = [{ label = "untrusted" }] } },
+        ]"#;
+    let put = admin::GuardsPutRequest {
+        request_id: "guard".to_owned(),
+        scope: "org/acme".to_owned(),
+        config: Some(toml::from_str(rules).unwrap()),
+        ..admin::GuardsPutRequest::default()
+    };
+    GuardsClient::new(root).put(put).await.unwrap();
+    let registration = Registration {
+        session_key: Some("task-1".to_owned()),
+        ..Registration::default()
+    };
+    let client = connect(&node).with_api_key(&key.key);
+    let first = client.clone().guarded(&registration).await.unwrap();
+    let denied = first.run(call(1).tag("env", "prod"), succeed).await.unwrap_err();
+    assert_eq!(denied.reason(), Some("policy:prod"));
+    let read = async |_| Ok::<_, io::Error>(ToolOutput::new(()).label("untrusted").hash_result("page"));
+    first.run(call(2).tag("env", "test"), read).await.unwrap();
+    let second = client.guarded(&registration).await.unwrap();
+    let denied = second.run(call(3), succeed).await.unwrap_err();
+    assert_eq!(denied.reason(), Some("policy:tainted"));
+    drop((first, second));
     node.stop().await;
 }

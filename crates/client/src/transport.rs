@@ -1,0 +1,108 @@
+//! The two ways in which a client reaches a node.
+//!
+//! A client with a certificate connects to the gRPC port. A client without one connects to the
+//! HTTPS port or the Unix socket, which also serve the agent RPCs, and sends an API key with each
+//! request.
+
+use std::io;
+use std::path::PathBuf;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tonic::codegen::http::Uri;
+
+use crate::tls::{self, Credentials, FileVersions, OpenError};
+
+const UNIX_SCHEME: &str = "unix://";
+const HTTPS_PORT: u16 = 443;
+
+/// A connection to a node.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Determines how a pool connects, and therefore the form of its endpoints.
+#[derive(Debug)]
+pub(crate) enum Transport {
+    /// Mutual TLS to `host:port` addresses.
+    Certificate(Credentials),
+    /// `https://` and `unix://` URLs. An HTTPS server's certificate must chain to `ca`.
+    ApiKey { ca: PathBuf },
+}
+
+impl Transport {
+    pub fn file_versions(&self) -> FileVersions {
+        match self {
+            Self::Certificate(Credentials { ca, cert, key }) => {
+                [ca, cert, key].map(|path| tls::file_version(path))
+            }
+            Self::ApiKey { ca } => [tls::file_version(ca), None, None],
+        }
+    }
+
+    /// Checks that `endpoint` is valid and that the files that it needs are usable. Returns the
+    /// authority to send in requests to it.
+    pub fn check(&self, endpoint: &str) -> Result<String, OpenError> {
+        match self {
+            Self::Certificate(credentials) => credentials.tls().map(|_| endpoint.to_owned()),
+            Self::ApiKey { .. } if endpoint.starts_with(UNIX_SCHEME) => Ok("localhost".to_owned()),
+            Self::ApiKey { ca } => {
+                let address = https_address(endpoint)?;
+                tls::without_certificate(ca).map(|_| address)
+            }
+        }
+    }
+
+    /// Connects to `endpoint`. It reads the files again, so each connection uses the newest
+    /// certificates.
+    pub async fn connect(&self, endpoint: &str) -> io::Result<Box<dyn Stream>> {
+        let (config, address) = match (self, endpoint.strip_prefix(UNIX_SCHEME)) {
+            (Self::Certificate(credentials), _) => (credentials.tls(), endpoint.to_owned()),
+            (Self::ApiKey { .. }, Some(path)) => return Ok(Box::new(UnixStream::connect(path).await?)),
+            (Self::ApiKey { ca }, None) => {
+                let address = https_address(endpoint).map_err(io::Error::other)?;
+                (tls::without_certificate(ca), address)
+            }
+        };
+        Ok(Box::new(
+            tls::connect(config.map_err(io::Error::other)?, &address).await?,
+        ))
+    }
+}
+
+/// Returns the `host:port` of an `https://` URL that has no path.
+fn https_address(url: &str) -> Result<String, OpenError> {
+    let uri = url.parse::<Uri>().ok();
+    let uri = uri.filter(|uri| uri.scheme_str() == Some("https") && uri.path() == "/");
+    let address = uri.and_then(|uri| {
+        Some(format!(
+            "{}:{}",
+            uri.host()?,
+            uri.port_u16().unwrap_or(HTTPS_PORT)
+        ))
+    });
+    address.ok_or_else(|| OpenError::Endpoint {
+        endpoint: url.to_owned(),
+        reason: "expected https://HOST:PORT or unix:///PATH".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::https_address;
+
+    #[test]
+    fn only_https_urls_without_a_path_have_an_address() {
+        for (url, address) in [
+            ("https://node:8443", Some("node:8443")),
+            ("https://node/", Some("node:443")),
+            ("https://[::1]:8443/", Some("[::1]:8443")),
+            ("http://node:8443", None),
+            ("https://node:8443/v1", None),
+            ("node:8443", None),
+            ("", None),
+        ] {
+            assert_eq!(https_address(url).ok().as_deref(), address, "{url}");
+        }
+    }
+}
