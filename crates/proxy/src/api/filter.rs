@@ -1,0 +1,353 @@
+//! Passes the text of a response at once, and holds back its tool calls and its end.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::json::{InvalidJson, Json};
+use super::request::Request;
+use super::sse::{Codec, Event};
+use super::tool::{Review, ToolCall, ToolVerdict};
+use super::usage::{Meter, Usage};
+use super::{Api, chat_completions, embeddings, generate_content, messages, responses};
+
+/// The most bytes in a body, in one event, or in the events that are held back. It leaves room for
+/// generated images and for a full batch of embeddings.
+pub(super) const BUFFER_MAX: usize = 64 << 20;
+/// The memory that a held event takes in addition to its text, approximately.
+const EVENT_OVERHEAD: usize = 128;
+/// The status in an error event. Clients that see it stop and show the message.
+const CUT_STATUS: u16 = 402;
+/// The status in an error event for a fault of the upstream, after which a retry can succeed.
+const FAULT_STATUS: u16 = 502;
+
+/// Why a response cannot be forwarded. The message never contains text from the response.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub enum InvalidResponse {
+    /// The body or an event is not an acceptable JSON object.
+    #[error("the upstream's response {0}")]
+    Json(#[from] InvalidJson),
+    /// The response breaks the rules of its API in a way that could hide a tool call.
+    #[error("the upstream's response is malformed: {0}")]
+    Malformed(&'static str),
+    /// The stream ended before its final event.
+    #[error("the upstream's response ended before it was complete")]
+    Truncated,
+    /// The response exceeds a limit of the filter.
+    #[error("the upstream's response is too large or has too many tool calls")]
+    TooLarge,
+}
+
+/// The part of the filter that differs between APIs.
+pub(super) trait Format: Send + Sync {
+    /// Reads the usage of a response that is not streamed.
+    fn read_body(&mut self, body: &Json, meter: &mut Meter);
+
+    /// Reviews the tool calls of a response that is not streamed, and replaces the denied ones.
+    fn review_body(&self, body: &mut Json, review: &mut Review) -> Result<(), InvalidResponse>;
+
+    /// Reads an event, and returns whether the client should receive it.
+    fn read_event(
+        &mut self,
+        event: &Event,
+        progress: &mut Progress,
+        meter: &mut Meter,
+    ) -> Result<bool, InvalidResponse>;
+
+    /// Reviews the tool calls in the held events, and returns the events that replace them.
+    fn review_events(&self, held: &[Event], review: &mut Review) -> Result<Vec<Event>, InvalidResponse>;
+
+    /// Returns the event that carries `error`, which is in the provider's format.
+    fn error_event(&self, error: serde_json::Value) -> Event {
+        Event {
+            name: None,
+            data: error.to_string(),
+        }
+    }
+
+    /// Returns bytes that every client ignores in a stream.
+    fn keep_alive(&self) -> &'static str {
+        ": keep-alive\n\n"
+    }
+}
+
+/// How far a response has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    Generating,
+    /// The model has stopped, but the stream needs further events to be valid.
+    Stopped,
+    /// The model has stopped, and the stream may end or continue.
+    MayEnd,
+    Complete,
+}
+
+#[derive(Debug)]
+pub(super) struct Progress {
+    pub checks_calls: bool,
+    /// Whether a part of a tool call that needs a verdict has arrived.
+    pub has_call: bool,
+    pub stage: Stage,
+    /// The error event with which the upstream ended the stream, without any tool call.
+    pub error: Option<Event>,
+}
+
+impl Progress {
+    pub fn is_holding(&self) -> bool {
+        self.has_call || self.stage > Stage::Generating
+    }
+
+    /// Ends the stream if `data` is an error of an API whose events have no type. Such an event can
+    /// also carry output, at `output_key`.
+    pub fn read_error(&mut self, event: &Event, data: &Json, output_key: &str) -> bool {
+        if data.has("error") || event.name.as_deref() == Some("error") {
+            let mut data = data.clone();
+            let has_output = !data.remove(output_key).is_null();
+            self.error = Some(if has_output {
+                event.with_data(&data)
+            } else {
+                event.clone()
+            });
+        }
+        self.error.is_some()
+    }
+}
+
+/// Reads a 2xx response.
+///
+/// Text passes at once. The final events, and everything from the first tool call on, are held back
+/// until [`release`](Self::release). A response that is not streamed is held back completely.
+pub struct ResponseFilter {
+    api: Api,
+    format: Box<dyn Format>,
+    /// `None` if the response is not an event stream.
+    codec: Option<Codec>,
+    progress: Progress,
+    meter: Meter,
+    body: Vec<u8>,
+    held: Vec<Event>,
+    held_bytes: usize,
+    /// The result of `finish`, or the first error. No input is read after either.
+    outcome: Option<Result<(), InvalidResponse>>,
+}
+
+impl ResponseFilter {
+    /// Creates a filter. `is_event_stream` comes from the upstream's content type. If
+    /// `check_tool_calls` is false, tool calls pass like text.
+    pub fn new(
+        request: &Request,
+        max_output_tokens: u64,
+        is_event_stream: bool,
+        check_tool_calls: bool,
+    ) -> Self {
+        let format: Box<dyn Format> = match request.api {
+            Api::ChatCompletions => Box::new(chat_completions::Reader::new(request)),
+            Api::Responses => Box::new(responses::Reader::default()),
+            Api::Embeddings => Box::new(embeddings::Reader),
+            Api::Messages => Box::new(messages::Reader::default()),
+            Api::GenerateContent => Box::new(generate_content::Reader::new(request)),
+        };
+        ResponseFilter {
+            api: request.api,
+            format,
+            codec: is_event_stream.then(Codec::new),
+            progress: Progress {
+                checks_calls: check_tool_calls,
+                has_call: false,
+                stage: Stage::Generating,
+                error: None,
+            },
+            meter: Meter::new(request, max_output_tokens),
+            body: Vec::new(),
+            held: Vec::new(),
+            held_bytes: 0,
+            outcome: None,
+        }
+    }
+
+    /// Returns the bytes that may be sent now, which are always whole events. They may be empty.
+    pub fn feed(&mut self, chunk: &[u8]) -> Result<Bytes, InvalidResponse> {
+        if let Some(outcome) = self.outcome {
+            return outcome.map(|()| Bytes::new());
+        }
+        let result = if self.codec.is_some() {
+            self.read_events(chunk, true)
+        } else if self.body.len() + chunk.len() > BUFFER_MAX {
+            Err(InvalidResponse::TooLarge)
+        } else {
+            self.body.extend_from_slice(chunk);
+            Ok(Bytes::new())
+        };
+        result.inspect_err(|error| self.outcome = Some(Err(*error)))
+    }
+
+    /// Returns whether the final event has arrived, so that the proxy need not wait for the
+    /// upstream to close the stream. Gemini's streams have no such event.
+    pub fn is_complete(&self) -> bool {
+        self.progress.stage == Stage::Complete || self.progress.error.is_some()
+    }
+
+    /// Ends the input and returns the tool calls that need a verdict. Fails if the response is
+    /// truncated.
+    ///
+    /// If the upstream ended the stream with its own error event, this returns no calls, and
+    /// `release` returns that event without any held tool call.
+    pub fn finish(&mut self) -> Result<Vec<ToolCall>, InvalidResponse> {
+        self.outcome.transpose()?;
+        let mut review = Review::new(None);
+        let outcome = if self.codec.is_some() {
+            self.finish_events(&mut review)
+        } else {
+            self.finish_body(&mut review)
+        };
+        self.outcome = Some(outcome);
+        outcome.map(|()| review.calls)
+    }
+
+    /// Returns the reported usage, or an estimate that is never zero. It may be called at any time.
+    pub fn usage(&self) -> Usage {
+        self.meter
+            .usage(self.progress.stage > Stage::Generating, self.codec.is_some())
+    }
+
+    /// Returns the rest of the response. There is one verdict for each call from `finish`, and a
+    /// missing one counts as a denial. Unless `finish` succeeded, the rest is an error event.
+    pub fn release(mut self, verdicts: &[ToolVerdict]) -> Bytes {
+        let outcome = self.outcome.unwrap_or(Err(InvalidResponse::Truncated));
+        let rest = outcome.and_then(|()| self.apply(verdicts));
+        rest.unwrap_or_else(|error| self.error_event("upstream_invalid_response", &error.to_string()))
+    }
+
+    /// Returns bytes that keep the connection alive and that every client ignores.
+    pub fn keep_alive(&self) -> Bytes {
+        if self.codec.is_some() {
+            self.format.keep_alive()
+        } else {
+            " "
+        }
+        .into()
+    }
+
+    /// Returns the API's error event for a stream that is cut, or its error body if the response is
+    /// not a stream. A `code` that contains `upstream` marks an error that clients may retry.
+    pub fn error_event(&self, code: &str, message: &str) -> Bytes {
+        let provider = self.api.provider();
+        let status = if code.contains("upstream") {
+            FAULT_STATUS
+        } else {
+            CUT_STATUS
+        };
+        if self.codec.is_none() {
+            return provider.error_body(status, code, message);
+        }
+        self.write(&[self.format.error_event(provider.error(status, code, message))])
+    }
+
+    fn read_events(&mut self, mut chunk: &[u8], may_pass: bool) -> Result<Bytes, InvalidResponse> {
+        let mut passed = Vec::new();
+        while !self.is_complete()
+            && let Some(codec) = &mut self.codec
+            && let Some(mut event) = codec.read(&mut chunk)?
+        {
+            if !self
+                .format
+                .read_event(&event, &mut self.progress, &mut self.meter)?
+            {
+                continue;
+            }
+            if may_pass && !self.progress.is_holding() {
+                passed.push(event);
+                continue;
+            }
+            self.held_bytes += EVENT_OVERHEAD + event.data.len() + event.name.as_ref().map_or(0, String::len);
+            if self.held_bytes > BUFFER_MAX {
+                return Err(InvalidResponse::TooLarge);
+            }
+            // The decoder gives each event the capacity of the largest one so far.
+            event.data.shrink_to_fit();
+            self.held.push(event);
+        }
+        Ok(self.write(&passed))
+    }
+
+    fn finish_events(&mut self, review: &mut Review) -> Result<(), InvalidResponse> {
+        // Some servers omit the blank line after their last event.
+        self.read_events(b"\n\n", false)
+            .map_err(|_| InvalidResponse::Truncated)?;
+        if self.progress.error.is_some() {
+            return Ok(());
+        }
+        if self.progress.stage < Stage::MayEnd {
+            return Err(InvalidResponse::Truncated);
+        }
+        if self.progress.has_call {
+            self.format.review_events(&self.held, review)?;
+        }
+        Ok(())
+    }
+
+    fn finish_body(&mut self, review: &mut Review) -> Result<(), InvalidResponse> {
+        let levels = if self.api == Api::Embeddings {
+            embeddings::LEVELS
+        } else {
+            usize::MAX
+        };
+        let mut body = Json::parse_levels(&self.body, levels)?;
+        self.format.read_body(&body, &mut self.meter);
+        self.progress.stage = Stage::Complete;
+        if self.progress.checks_calls {
+            self.format.review_body(&mut body, review)?;
+        }
+        self.progress.has_call = !review.calls.is_empty();
+        Ok(())
+    }
+
+    fn apply(&mut self, verdicts: &[ToolVerdict]) -> Result<Bytes, InvalidResponse> {
+        let mut review = Review::new(Some(verdicts));
+        if self.codec.is_some() {
+            return Ok(match &self.progress.error {
+                Some(error) => self.write(std::slice::from_ref(error)),
+                None if self.progress.has_call => {
+                    self.write(&self.format.review_events(&self.held, &mut review)?)
+                }
+                None => self.write(&self.held),
+            });
+        }
+        if self.progress.has_call {
+            let mut body = Json::parse(&self.body)?;
+            self.format.review_body(&mut body, &mut review)?;
+            if review.has_changes {
+                return Ok(body.to_string().into());
+            }
+        }
+        Ok(std::mem::take(&mut self.body).into())
+    }
+
+    fn write(&self, events: &[Event]) -> Bytes {
+        let mut output = String::new();
+        if let Some(codec) = &self.codec {
+            for event in events {
+                codec.write(event, &mut output);
+            }
+        }
+        output.into()
+    }
+}
+
+/// Leaves out the buffers, so that the text of a response cannot reach a log.
+impl fmt::Debug for ResponseFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ResponseFilter")
+            .field("api", &self.api)
+            .field("stage", &self.progress.stage)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Returns the elements of a list in a response. Any other value could hide a tool call from the
+/// filter, although a lenient client would find it.
+pub(super) fn list<'a>(value: &'a Json<'a>) -> Result<&'a [Json<'a>], InvalidResponse> {
+    value.as_list().ok_or(InvalidResponse::Malformed(
+        "a field that must be an array has another type",
+    ))
+}

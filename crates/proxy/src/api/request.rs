@@ -1,0 +1,358 @@
+//! What the proxy reads from a request, and the steps that the APIs share.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::json::{InvalidJson, Json};
+use super::tool::ToolResult;
+use super::{Api, chat_completions, embeddings, estimate, generate_content, messages, responses};
+
+/// The longest name of a model, in bytes.
+pub(super) const MODEL_MAX: usize = 256;
+/// The longest name of a hosted tool or a service tier that the cluster accepts, in bytes.
+pub(super) const NAME_MAX: usize = 64;
+/// The most hosted tools that the cluster accepts in one call.
+const HOSTED_TOOLS_MAX: usize = 64;
+/// The most candidates that any provider generates for one request.
+pub(super) const CANDIDATES_MAX: u32 = 128;
+/// The lowest output limit that leaves room for a short answer or a tool call.
+const USEFUL_OUTPUT: u64 = 256;
+/// The lowest output limit that leaves room for some reasoning before the answer.
+const USEFUL_OUTPUT_WITH_REASONING: u64 = 1024;
+/// The part of a lowered output limit that a thinking budget leaves for the answer, at most.
+const ANSWER_RESERVE: u64 = 8192;
+/// The number of searches that a hold covers if the request does not limit them.
+const SEARCHES_DEFAULT: u64 = 5;
+/// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
+const EDITED_LEVELS: usize = 4;
+
+/// Why a request cannot be metered. The message never contains text from the prompt.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidRequest {
+    /// The body is not an acceptable JSON object.
+    #[error("the request body {0}")]
+    Json(#[from] InvalidJson),
+    /// A field has the wrong type or is out of range.
+    #[error("the field `{field}` must be {expected}")]
+    Field {
+        /// The name of the field.
+        field: &'static str,
+        /// A description of the valid values.
+        expected: &'static str,
+    },
+    /// A field has a spelling that servers interpret differently.
+    #[error("the field `{0}` is repeated or misspelled; send it once, with the API's spelling")]
+    Spelling(&'static str),
+    /// The request uses a feature whose cost the proxy cannot measure.
+    #[error("Haltgate cannot meter this request: {0}")]
+    Unsupported(&'static str),
+}
+
+/// The most expensive way in which a request may write to the provider's prompt cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CacheWrite {
+    /// The request does not write to the cache.
+    None,
+    /// The entries have the provider's default lifetime.
+    Default,
+    /// The entries last for an hour or more.
+    Long,
+}
+
+/// What the proxy needs to know about a request. It keeps no part of the prompt, apart from the
+/// errors in `tool_results`.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// The API that the request is for.
+    pub api: Api,
+    /// The model that the client asked for.
+    pub model: String,
+    /// Whether the client asked for an event stream.
+    pub is_streamed: bool,
+    /// A conservative estimate, including an allowance for input that is stored at the provider.
+    pub input_tokens: u64,
+    /// The client's own limit, if it sent one. `Some(0)` for embeddings.
+    pub max_output_tokens: Option<u64>,
+    /// The lowest limit with which the request is valid and useful. Never above the client's limit.
+    pub min_output_tokens: u64,
+    /// The number of responses, each of which can reach the output limit.
+    pub candidates: u32,
+    /// How the provider may store the input in its prompt cache.
+    pub cache_write: CacheWrite,
+    /// The options that select a price, such as `service_tier`.
+    pub price_context: BTreeMap<String, String>,
+    /// The tools that the provider may run, such as `web_search` or `mcp__SERVER`.
+    pub hosted_tools: Vec<String>,
+    /// Upper estimates for the hold, such as `web_searches`.
+    pub usage_details: BTreeMap<String, u64>,
+    /// The tool results that follow the last turn of the model.
+    pub tool_results: Vec<ToolResult>,
+    /// Whether the proxy asks for a usage chunk that the client does not expect.
+    pub(super) adds_usage_chunk: bool,
+    /// Whether the model may generate reasoning tokens that the response does not show.
+    pub(super) may_reason: bool,
+}
+
+impl Request {
+    /// Reads a request. `path` is the provider's own path, and `query` has no question mark.
+    pub fn parse(api: Api, path: &str, query: &str, body: &[u8]) -> Result<Self, InvalidRequest> {
+        let body = Json::parse(body)?;
+        let mut request = Request {
+            api,
+            model: body["model"].text().into_owned(),
+            is_streamed: false,
+            input_tokens: 0,
+            max_output_tokens: None,
+            min_output_tokens: USEFUL_OUTPUT,
+            candidates: 1,
+            cache_write: CacheWrite::None,
+            price_context: BTreeMap::new(),
+            hosted_tools: Vec::new(),
+            usage_details: BTreeMap::new(),
+            tool_results: Vec::new(),
+            adds_usage_chunk: false,
+            may_reason: false,
+        };
+        match api {
+            Api::ChatCompletions => chat_completions::read_request(&mut request, &body),
+            Api::Responses => responses::read_request(&mut request, &body),
+            Api::Embeddings => embeddings::read_request(&mut request, &body),
+            Api::Messages => messages::read_request(&mut request, &body),
+            Api::GenerateContent => generate_content::read_request(&mut request, path, query, &body),
+        }?;
+        if !is_name(&request.model, MODEL_MAX) {
+            return Err(invalid("model", "the name of a model, of at most 256 bytes"));
+        }
+        if api != Api::Embeddings {
+            request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
+        }
+        if !body["tools"].items().is_empty() {
+            request.input_tokens += estimate::TOOL_INSTRUCTIONS;
+        }
+        if !request.hosted_tools.is_empty() {
+            request.input_tokens += estimate::HOSTED_TOOL_INPUT;
+        }
+        if request.may_reason {
+            request.min_output_tokens = request.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
+        }
+        request.min_output_tokens = request
+            .min_output_tokens
+            .min(request.max_output_tokens.unwrap_or(u64::MAX));
+        Ok(request)
+    }
+
+    /// Returns the body to forward. It differs from `body` only in the output limit and the options
+    /// needed to get usage.
+    pub fn upstream_body(&self, body: Bytes, max_output_tokens: u64) -> Result<Bytes, InvalidRequest> {
+        let set_limit = match self.api {
+            Api::ChatCompletions => chat_completions::set_limit,
+            Api::Responses => responses::set_limit,
+            Api::Messages => messages::set_limit,
+            Api::GenerateContent => generate_content::set_limit,
+            Api::Embeddings => return Ok(body),
+        };
+        let keeps_limit = self.max_output_tokens.is_some_and(|own| own <= max_output_tokens);
+        if keeps_limit && !self.adds_usage_chunk {
+            return Ok(body);
+        }
+        let mut json = Json::parse_levels(&body, EDITED_LEVELS)?;
+        if !keeps_limit {
+            set_limit(&mut json, max_output_tokens);
+        }
+        if self.adds_usage_chunk {
+            chat_completions::ask_for_usage(&mut json);
+        }
+        Ok(json.to_string().into())
+    }
+
+    /// Reads one spelling of the output limit. Servers differ in which one they prefer, so the
+    /// highest one counts. Zero is rejected, because some servers take it to mean no limit.
+    pub(super) fn read_limit(&mut self, value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
+        self.max_output_tokens = self.max_output_tokens.max(positive(value, field)?);
+        Ok(())
+    }
+
+    pub(super) fn read_candidates(
+        &mut self,
+        value: &Json,
+        field: &'static str,
+    ) -> Result<(), InvalidRequest> {
+        let count = u32::try_from(positive(value, field)?.unwrap_or(1)).ok();
+        let count = count.filter(|count| *count <= CANDIDATES_MAX);
+        self.candidates = self.candidates.max(count.ok_or(invalid(field, "at most 128"))?);
+        Ok(())
+    }
+
+    /// Reads an option that selects a price.
+    pub(super) fn read_price_option(
+        &mut self,
+        value: &Json,
+        key: &'static str,
+    ) -> Result<(), InvalidRequest> {
+        if value.is_null() {
+            return Ok(());
+        }
+        let option = price_option(value).ok_or(invalid(key, "a string of at most 64 bytes"))?;
+        // The hold uses the standard price for a discount that the provider might not grant.
+        if !matches!(option.as_str(), "auto" | "flex" | "standard_only" | "unspecified") {
+            self.price_context.insert(key.to_owned(), option);
+        }
+        Ok(())
+    }
+
+    /// Records a tool that the provider runs. `uses` is the request's limit on its calls, if any.
+    pub(super) fn add_hosted_tool(&mut self, name: &str, uses: Option<u64>) -> Result<(), InvalidRequest> {
+        if self.hosted_tools.iter().any(|known| known == name) {
+            return Ok(());
+        }
+        if !is_name(name, NAME_MAX) || self.hosted_tools.len() >= HOSTED_TOOLS_MAX {
+            return Err(invalid(
+                "tools",
+                "a list with at most 64 hosted tools, with names of 1 to 64 bytes",
+            ));
+        }
+        self.hosted_tools.push(name.to_owned());
+        let unit = match name {
+            "web_search" => "web_searches",
+            "file_search" => "storage_searches",
+            _ => return Ok(()),
+        };
+        self.usage_details
+            .insert(unit.to_owned(), uses.unwrap_or(SEARCHES_DEFAULT));
+        Ok(())
+    }
+
+    /// Records a remote MCP server, under the prefix that coding agents give to its tools.
+    pub(super) fn add_mcp_server(&mut self, name: &Json) -> Result<(), InvalidRequest> {
+        self.add_hosted_tool(&format!("mcp__{}", name.text()), None)
+    }
+
+    /// Reads the options that OpenAI's two APIs share.
+    pub(super) fn read_openai_options(&mut self, body: &Json, effort: &Json) -> Result<(), InvalidRequest> {
+        if flag(body, "background")? {
+            return Err(InvalidRequest::Unsupported(
+                "a background response reports no usage; remove `background`",
+            ));
+        }
+        self.is_streamed = flag(body, "stream")?;
+        // OpenAI writes to its cache without being asked, and charges for that on newer models.
+        self.cache_write = match &*body["prompt_cache_options"]["ttl"].text() {
+            "" | "30m" => CacheWrite::Default,
+            _ => CacheWrite::Long,
+        }
+        .max(cache_control(body));
+        self.may_reason = match effort.as_str() {
+            Some(effort) => effort != "none",
+            None => reasons_by_default(&self.model),
+        };
+        self.read_price_option(&body["service_tier"], "service_tier")
+    }
+}
+
+/// Guesses from its name whether a model reasons without being asked to.
+fn reasons_by_default(model: &str) -> bool {
+    let name = model.rsplit('/').next().unwrap_or(model);
+    let has_version = |prefix, lowest| {
+        let version = name
+            .strip_prefix(prefix)
+            .and_then(|rest| rest.chars().next()?.to_digit(10));
+        version.is_some_and(|version| version >= lowest)
+    };
+    has_version("o", 1) || has_version("gpt-", 5) || has_version("gemini-", 2) || has_version("grok-", 4)
+}
+
+/// Returns the most expensive `cache_control` marker in a request.
+pub(super) fn cache_control(json: &Json) -> CacheWrite {
+    let marker = &json["cache_control"];
+    let own = match &*marker["ttl"].text() {
+        _ if marker.is_null() => CacheWrite::None,
+        "" | "5m" => CacheWrite::Default,
+        _ => CacheWrite::Long,
+    };
+    let children = json.items().iter().chain(json.members().map(|(_, value)| value));
+    children.map(cache_control).fold(own, Ord::max)
+}
+
+/// Rejects keys that differ from one of `fields` only in case. Servers that are written in Go
+/// accept such keys, so one could override a field that the proxy has read.
+pub(super) fn check_spelling(object: &Json, fields: &[&'static str]) -> Result<(), InvalidRequest> {
+    for (key, _) in object.members() {
+        let folded = key.to_uppercase().to_lowercase();
+        if let Some(field) = fields
+            .iter()
+            .find(|field| field.eq_ignore_ascii_case(&folded) && **field != key)
+        {
+            return Err(InvalidRequest::Spelling(field));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the date from the type of a tool, as in `web_search_20250305`.
+pub(super) fn without_version(kind: &str) -> &str {
+    kind.trim_end_matches(|c: char| c.is_ascii_digit() || c == '_')
+        .trim_end_matches("_preview")
+}
+
+pub(super) fn price_option(value: &Json) -> Option<String> {
+    let option = value
+        .as_str()
+        .filter(|option| is_name(option, NAME_MAX))?
+        .to_ascii_lowercase();
+    Some(option.trim_start_matches("service_tier_").to_owned())
+}
+
+pub(super) fn is_name(name: &str, bytes_max: usize) -> bool {
+    (1..=bytes_max).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+pub(super) fn flag(object: &Json, field: &'static str) -> Result<bool, InvalidRequest> {
+    match &object[field] {
+        Json::Null => Ok(false),
+        value => value.as_bool().ok_or(invalid(field, "true or false")),
+    }
+}
+
+pub(super) fn positive(value: &Json, field: &'static str) -> Result<Option<u64>, InvalidRequest> {
+    match value.as_u64() {
+        None if value.is_null() => Ok(None),
+        Some(number @ 1..) => Ok(Some(number)),
+        _ => Err(invalid(field, "a positive integer")),
+    }
+}
+
+pub(super) fn list<'a>(value: &'a Json<'a>, field: &'static str) -> Result<&'a [Json<'a>], InvalidRequest> {
+    value.as_list().ok_or(invalid(field, "an array"))
+}
+
+pub(super) fn check_object(value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
+    if value.is_null() || value.is_object() {
+        Ok(())
+    } else {
+        Err(invalid(field, "an object"))
+    }
+}
+
+pub(super) fn invalid(field: &'static str, expected: &'static str) -> InvalidRequest {
+    InvalidRequest::Field { field, expected }
+}
+
+/// Lowers the limit at `key`, if there is one.
+pub(super) fn lower(object: &mut Json, key: &str, limit: u64) {
+    if object[key].as_u64().is_some_and(|own| own > limit) {
+        object.set(key, limit);
+    }
+}
+
+/// Lowers a thinking budget that would use up the output limit. A budget that still fits is kept,
+/// because changing it invalidates the prompt cache.
+pub(super) fn lower_thinking_budget(thinking: &mut Json, key: &str, limit: u64, budget_min: u64) {
+    if thinking[key].as_u64().is_some_and(|budget| budget >= limit) {
+        lower(
+            thinking,
+            key,
+            (limit - ANSWER_RESERVE.min(limit / 2)).max(budget_min),
+        );
+    }
+}

@@ -1,0 +1,553 @@
+//! OpenAI's Responses API.
+//!
+//! A stream shows a call up to four times: when its item is added, in fragments, when the item is
+//! done, and in the final response. Different clients act on different copies. The filter
+//! evaluates one complete copy and writes all the others from it.
+
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::estimate;
+use super::filter::{self, Format, InvalidResponse, Progress, Stage};
+use super::json::Json;
+use super::request::{self, InvalidRequest, MODEL_MAX, Request};
+use super::sse::Event;
+use super::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
+use super::usage::{Meter, Usage};
+
+const FIELDS: [&str; 8] = [
+    "model",
+    "input",
+    "max_output_tokens",
+    "max_tool_calls",
+    "stream",
+    "background",
+    "tools",
+    "service_tier",
+];
+/// The fields that refer to input that is stored at the provider.
+const STORED_INPUT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
+/// The items that a client never runs. Every other type is a call, unless it is a call's output.
+const PASSIVE_ITEMS: [&str; 16] = [
+    "message",
+    "reasoning",
+    "compaction",
+    "web_search_call",
+    "file_search_call",
+    "code_interpreter_call",
+    "image_generation_call",
+    "mcp_call",
+    "mcp_list_tools",
+    "mcp_approval_response",
+    "clock_call",
+    "program",
+    "additional_tools",
+    "reasoning_deadline",
+    "current_time_reminder",
+    "configuration_update",
+];
+/// The prefixes of the events that belong to those items, after `response.`.
+const PASSIVE_EVENTS: [&str; 13] = [
+    "output_text.",
+    "content_part.",
+    "refusal.",
+    "reasoning",
+    "audio.",
+    "compaction.",
+    "web_search_call.",
+    "file_search_call.",
+    "code_interpreter_call",
+    "image_generation_call.",
+    "mcp_call",
+    "mcp_list_tools.",
+    "shell_call_output",
+];
+const ITEM_ADDED: &str = "response.output_item.added";
+const ITEM_DONE: &str = "response.output_item.done";
+
+pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
+    request::check_spelling(body, &[&FIELDS[..], &STORED_INPUT_FIELDS].concat())?;
+    request.read_openai_options(body, &body["reasoning"]["effort"])?;
+    request.read_limit(&body["max_output_tokens"], "max_output_tokens")?;
+    let input = body["input"].items();
+    let is_reference = |item: &Json| {
+        item["type"].text() == "item_reference" || (item.has("id") && !item.has("type") && !item.has("role"))
+    };
+    if STORED_INPUT_FIELDS.iter().any(|field| body.has(field)) || input.iter().any(is_reference) {
+        request.input_tokens += estimate::STORED_INPUT;
+    }
+
+    let uses = request::positive(&body["max_tool_calls"], "max_tool_calls")?;
+    read_tools(request, &body["tools"], uses)?;
+    for item in input {
+        // Items such as `additional_tools` make more tools available.
+        if matches!(&*item["type"].text(), "additional_tools" | "tool_search_output") {
+            read_tools(request, &item["tools"], uses)?;
+        }
+    }
+
+    let is_output = |item: &Json| item["type"].text().ends_with("_output");
+    let is_from_model =
+        |item: &Json| item["role"].text() == "assistant" || (item.has("call_id") && !is_output(item));
+    let (_, rest) = tool::last_turn(input, is_from_model);
+    for item in rest.iter().filter(|item| is_output(item)).take(CALLS_MAX) {
+        let id = &item[if item.has("call_id") { "call_id" } else { "id" }];
+        let call = input
+            .iter()
+            .rfind(|call| call["call_id"] == *id && !is_output(call));
+        let is_error = item["status"].text() == "failed";
+        request.tool_results.push(ToolResult::new(
+            id,
+            call.map(tool_name),
+            &item["output"],
+            is_error,
+        ));
+    }
+    Ok(())
+}
+
+fn read_tools(request: &mut Request, tools: &Json, uses: Option<u64>) -> Result<(), InvalidRequest> {
+    for tool in request::list(tools, "tools")? {
+        match request::without_version(&tool["type"].text()) {
+            "function" | "custom" => {}
+            "namespace" => read_tools(request, &tool["tools"], uses)?,
+            "mcp" => request.add_mcp_server(&tool["server_label"])?,
+            "shell" if !matches!(&*tool["environment"]["type"].text(), "" | "local") => {
+                request.add_hosted_tool("shell", uses)?;
+            }
+            "shell" | "local_shell" | "apply_patch" | "computer" | "computer_use" => {
+                request.input_tokens += estimate::BUILT_IN_TOOL;
+            }
+            "tool_search" | "video_read" if tool["execution"].text() == "client" => {}
+            hosted => request.add_hosted_tool(hosted, uses)?,
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn set_limit(body: &mut Json, limit: u64) {
+    body.set("max_output_tokens", limit);
+}
+
+#[derive(Default)]
+pub(super) struct Reader {
+    response_id: String,
+    /// The sequence number that follows the events that have passed, if the stream has numbers.
+    next_sequence_number: Option<u64>,
+    /// The number of items whose first event has passed.
+    items_passed: u64,
+}
+
+impl Format for Reader {
+    fn read_body(&mut self, body: &Json, meter: &mut Meter) {
+        if let Some(id) = body["id"].as_string().filter(|id| id.len() <= MODEL_MAX) {
+            self.response_id = id;
+        }
+        meter.see_model(&body["model"]);
+        if body["service_tier"].text() != "auto" {
+            meter.see_price_option("service_tier", &body["service_tier"]);
+        }
+        if !body["output"].items().is_empty() {
+            meter.uses.clear();
+            for item in body["output"].items() {
+                read_item(item, meter);
+            }
+            meter.see_all_output(&body["output"]);
+        }
+        if body.has("usage") {
+            meter.report(Usage::from_openai(&body["usage"], "input", "output"));
+        }
+    }
+
+    fn review_body(&self, body: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
+        filter::list(&body["output"])?;
+        for item in body.items_mut("output").iter_mut().filter(|item| is_call(item)) {
+            self.review_item(item, review)?;
+        }
+        Ok(())
+    }
+
+    fn read_event(
+        &mut self,
+        event: &Event,
+        progress: &mut Progress,
+        meter: &mut Meter,
+    ) -> Result<bool, InvalidResponse> {
+        let mut data = event.json()?;
+        let kind = event.kind(&data)?;
+        meter.see_output(&data["delta"]);
+        if kind == ITEM_DONE {
+            read_item(&data["item"], meter);
+        }
+        meter.may_reason |= data["item"]["type"].text() == "reasoning";
+        if data.has("response") {
+            self.read_body(&data["response"], meter);
+        }
+        let lists_call = filter::list(&data["response"]["output"])?.iter().any(is_call);
+        if matches!(kind.as_str(), "error" | "response.failed") || data.has("error") {
+            if data["response"].has("usage") {
+                progress.stage = Stage::Complete;
+            }
+            remove_calls(&mut data);
+            data.remove("item");
+            if let Some(number) = self.next_sequence_number {
+                data.set("sequence_number", number);
+            }
+            progress.error = Some(event.with_data(&data));
+            return Ok(false);
+        }
+        if is_final(&kind) {
+            progress.stage = Stage::Complete;
+        }
+        let has_call = lists_call || is_call(&data["item"]) || is_fragment(&kind, &data);
+        progress.has_call |= progress.checks_calls && has_call;
+        if !progress.is_holding() {
+            let next = data["sequence_number"]
+                .as_u64()
+                .map(|number| number.saturating_add(1));
+            self.next_sequence_number = next.or(self.next_sequence_number);
+            self.items_passed += u64::from(kind == ITEM_ADDED);
+        }
+        Ok(true)
+    }
+
+    fn review_events(&self, held: &[Event], review: &mut Review) -> Result<Vec<Event>, InvalidResponse> {
+        let mut calls = collect_calls(held)?;
+        for call in &mut calls {
+            self.review_item(&mut call.item, review)?;
+        }
+        let mut output = Output {
+            events: Vec::new(),
+            sequence_number: self.next_sequence_number,
+        };
+        let mut items = self.items_passed;
+        for (position, event) in held.iter().enumerate() {
+            let mut data = event.json()?;
+            let kind = event.kind(&data)?;
+            output.sequence_number = output.sequence_number.or(data["sequence_number"].as_u64());
+            let index = data["output_index"].as_u64().unwrap_or(items);
+            items += u64::from(kind == ITEM_ADDED);
+            if let Some(call) = calls.iter().find(|call| call.added == Some(position)) {
+                output.push_item(&call.item, index);
+            } else if let Some(call) = calls.iter().find(|call| call.done == Some(position)) {
+                if call.added.is_none() {
+                    remove_calls(&mut data);
+                    output.push(data.with("item", call.item.clone()));
+                }
+            } else if is_final(&kind) {
+                for call in &calls {
+                    let Some(listed) = call.listed else { continue };
+                    let place = data
+                        .get_mut("response")
+                        .and_then(|response| response.items_mut("output").get_mut(listed));
+                    if let Some(place) = place {
+                        *place = call.item.clone();
+                    }
+                    // A client that prints text events should also show this denial.
+                    if call.done.is_none() && call.added.is_none() && !is_call(&call.item) {
+                        output.push_item(&call.item, items);
+                        items += 1;
+                    }
+                }
+                data.remove("item");
+                output.push(data.with("type", kind.as_str()));
+            } else if !is_fragment(&kind, &data) && !is_call(&data["item"]) {
+                remove_calls(&mut data);
+                output.push(data.with("type", kind.as_str()));
+            }
+        }
+        Ok(output.events)
+    }
+
+    /// The SDKs raise an exception only for a top-level `error`. Codex ignores that field, and it
+    /// stops and shows the message only for a failed response with the code `invalid_prompt`.
+    fn error_event(&self, error: serde_json::Value) -> Event {
+        let error = error.get("error").cloned().unwrap_or_default();
+        let is_fault = error.get("type").is_some_and(|kind| kind == "api_error");
+        let code = if is_fault {
+            "server_error"
+        } else {
+            "invalid_prompt"
+        };
+        let response = json!({
+            "id": self.response_id,
+            "object": "response",
+            "status": "failed",
+            "output": [],
+            "error": {"code": code, "message": error.get("message")},
+        });
+        let event = Json::object().with("type", "response.failed");
+        let event = event.with("sequence_number", self.next_sequence_number.unwrap_or(0));
+        Event::typed(&event.with("response", response).with("error", error))
+    }
+}
+
+impl Reader {
+    /// Reviews a call, and replaces it with a message if it is denied.
+    fn review_item(&self, item: &mut Json, review: &mut Review) -> Result<(), InvalidResponse> {
+        let id = item["call_id"].as_string().or_else(|| item["id"].as_string());
+        let name = tool_name(item);
+        let denial = if let Some((key, encoding)) = arguments_field(item) {
+            review.call(id, name, item, key, encoding)?
+        } else {
+            let mut fields = item.clone();
+            for key in ["type", "id", "call_id", "status"] {
+                fields.remove(key);
+            }
+            review.call(
+                id,
+                name,
+                &mut Json::object().with("fields", fields),
+                "fields",
+                Encoding::ReadOnly,
+            )?
+        };
+        if let Some(text) = denial {
+            let digest = Sha256::digest(format!(
+                "{} {} {}",
+                self.response_id,
+                item["id"],
+                review.calls.len()
+            ));
+            let id: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+            *item = Json::object()
+                .with("id", format!("msg_{id}").as_str())
+                .with("type", "message")
+                .with("role", "assistant")
+                .with("status", "completed")
+                .with("content", Json::Array(vec![text_part(text.as_str().into())]));
+        }
+        Ok(())
+    }
+}
+
+/// Counts the hosted tools that are billed for each use.
+fn read_item(item: &Json, meter: &mut Meter) {
+    match &*item["type"].text() {
+        "reasoning" => meter.may_reason = true,
+        "file_search_call" => meter.see_use("storage_searches"),
+        // Opening a page and searching in it are free.
+        "web_search_call" if matches!(&*item["action"]["type"].text(), "" | "search") => {
+            meter.see_use("web_searches")
+        }
+        _ => {}
+    }
+}
+
+fn is_final(kind: &str) -> bool {
+    matches!(kind, "response.completed" | "response.incomplete")
+}
+
+/// Returns whether the client might run an item, which is assumed for every unknown type.
+fn is_call(item: &Json) -> bool {
+    match &*item["type"].text() {
+        _ if item.is_null() => false,
+        "" => !item.has("role") || item.has("name"),
+        "tool_search_call" | "video_read_call" | "video_metadata_call" => {
+            item["execution"].text() != "server"
+        }
+        kind => !PASSIVE_ITEMS.contains(&kind) && !kind.ends_with("_output"),
+    }
+}
+
+/// Returns whether an event might carry a part of a call, which is assumed for unknown events.
+fn is_fragment(kind: &str, data: &Json) -> bool {
+    let name = kind.strip_prefix("response.").unwrap_or(kind);
+    !matches!(kind, ITEM_ADDED | ITEM_DONE)
+        && !PASSIVE_EVENTS.iter().any(|prefix| name.starts_with(prefix))
+        && [
+            "output_index",
+            "item_id",
+            "call_id",
+            "delta",
+            "arguments",
+            "input",
+        ]
+        .iter()
+        .any(|key| data.has(key))
+}
+
+fn tool_name(item: &Json) -> String {
+    let kind = item["type"].text();
+    let name = item["name"].text();
+    match &*kind {
+        "function_call" | "custom_tool_call" => tool::qualified_name(&item["namespace"], &name),
+        "mcp_approval_request" => format!("mcp__{}__{name}", item["server_label"].text()),
+        _ => kind.trim_end_matches("_call").to_owned(),
+    }
+}
+
+/// Returns the field that has all the arguments of a call, if there is one.
+fn arguments_field(item: &Json) -> Option<(&'static str, Encoding)> {
+    match &*item["type"].text() {
+        "function_call" => Some(("arguments", Encoding::JsonText)),
+        "custom_tool_call" => Some(("input", Encoding::FreeText)),
+        "local_shell_call" | "shell_call" => Some(("action", Encoding::Object)),
+        "computer_call" if !item.has("actions") => Some(("action", Encoding::Object)),
+        "apply_patch_call" => Some(("operation", Encoding::Object)),
+        "tool_search_call" => Some(("arguments", Encoding::Object)),
+        "mcp_approval_request" => Some(("arguments", Encoding::ProviderText)),
+        _ => None,
+    }
+}
+
+fn remove_calls(event: &mut Json) {
+    if let Some(Json::Array(items)) = event
+        .get_mut("response")
+        .and_then(|response| response.get_mut("output"))
+    {
+        items.retain(|item| !is_call(item));
+    }
+}
+
+fn text_part(text: Json<'_>) -> Json<'_> {
+    Json::object()
+        .with("type", "output_text")
+        .with("text", text)
+        .with("annotations", json!([]))
+        .with("logprobs", json!([]))
+}
+
+/// A call and the places where a stream shows it.
+#[derive(Default)]
+struct Call<'a> {
+    /// The copy from the item's last event, or else from the final response.
+    item: Json<'a>,
+    /// The positions of the item's first and last event among the held events.
+    added: Option<usize>,
+    done: Option<usize>,
+    /// The position in the output of the final response.
+    listed: Option<usize>,
+}
+
+fn collect_calls(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
+    let mut calls: Vec<Call> = Vec::new();
+    for (position, event) in held.iter().enumerate() {
+        let mut data = event.json()?;
+        let kind = event.kind(&data)?;
+        let item = data.remove("item");
+        if kind == ITEM_ADDED && is_call(&item) {
+            calls.push(Call {
+                item,
+                added: Some(position),
+                ..Call::default()
+            });
+        } else if kind == ITEM_DONE && is_call(&item) {
+            match calls
+                .iter_mut()
+                .find(|call| call.done.is_none() && is_same_call(&call.item, &item))
+            {
+                Some(call) => (call.item, call.done) = (item, Some(position)),
+                None => calls.push(Call {
+                    item,
+                    done: Some(position),
+                    ..Call::default()
+                }),
+            }
+        } else if is_final(&kind) {
+            let items = data["response"]["output"].items().iter().enumerate();
+            for (listed, item) in items.filter(|(_, item)| is_call(item)).take(CALLS_MAX + 1) {
+                match calls
+                    .iter_mut()
+                    .find(|call| call.listed.is_none() && is_same_call(&call.item, item))
+                {
+                    Some(call) if call.done.is_some() => call.listed = Some(listed),
+                    Some(call) => (call.item, call.listed) = (item.clone(), Some(listed)),
+                    None => calls.push(Call {
+                        item: item.clone(),
+                        listed: Some(listed),
+                        ..Call::default()
+                    }),
+                }
+            }
+        }
+        if calls.len() > CALLS_MAX {
+            return Err(InvalidResponse::TooLarge);
+        }
+    }
+    if calls
+        .iter()
+        .any(|call| call.done.is_none() && call.listed.is_none())
+    {
+        return Err(InvalidResponse::Malformed(
+            "a tool call was started but never completed",
+        ));
+    }
+    Ok(calls)
+}
+
+/// Some servers change the ID of an item between events, so the ID of the call takes precedence.
+fn is_same_call(first: &Json, second: &Json) -> bool {
+    let has_call_id = |item: &Json| !item["call_id"].text().is_empty();
+    let key = if has_call_id(first) && has_call_id(second) {
+        "call_id"
+    } else {
+        "id"
+    };
+    first[key].text() == second[key].text()
+}
+
+/// The events that replace the held ones, with consecutive sequence numbers.
+struct Output {
+    events: Vec<Event>,
+    sequence_number: Option<u64>,
+}
+
+impl Output {
+    fn push(&mut self, mut data: Json) {
+        if let Some(number) = &mut self.sequence_number {
+            data.set("sequence_number", *number);
+            *number = number.saturating_add(1);
+        }
+        self.events.push(Event::typed(&data));
+    }
+
+    /// Writes all the events of an allowed call, or of the message that replaces a denied one.
+    fn push_item(&mut self, item: &Json, index: u64) {
+        let event = |kind: &str| Json::object().with("type", kind).with("output_index", index);
+        let detail = |kind: &str| event(&format!("response.{kind}")).with("item_id", item["id"].clone());
+        let mut first = item.clone();
+        let details = match &*item["type"].text() {
+            "message" => {
+                first.set("content", json!([]));
+                let part = item["content"].items().first().cloned().unwrap_or_default();
+                let content = |kind| detail(kind).with("content_index", 0);
+                let text = |kind, key| {
+                    content(kind)
+                        .with(key, part["text"].clone())
+                        .with("logprobs", json!([]))
+                };
+                vec![
+                    content("content_part.added").with("part", text_part("".into())),
+                    text("output_text.delta", "delta"),
+                    text("output_text.done", "text"),
+                    content("content_part.done").with("part", part.clone()),
+                ]
+            }
+            "function_call" => {
+                first.set("arguments", "");
+                let done = detail("function_call_arguments.done").with("name", item["name"].clone());
+                vec![
+                    detail("function_call_arguments.delta").with("delta", item["arguments"].clone()),
+                    done.with("arguments", item["arguments"].clone()),
+                ]
+            }
+            "custom_tool_call" => {
+                first.set("input", "");
+                vec![
+                    detail("custom_tool_call_input.delta").with("delta", item["input"].clone()),
+                    detail("custom_tool_call_input.done").with("input", item["input"].clone()),
+                ]
+            }
+            _ => Vec::new(),
+        };
+        if first.has("status") {
+            first.set("status", "in_progress");
+        }
+        self.push(event(ITEM_ADDED).with("item", first));
+        for detail in details {
+            self.push(detail);
+        }
+        self.push(event(ITEM_DONE).with("item", item.clone()));
+    }
+}

@@ -1,0 +1,219 @@
+//! The usage of a response in one convention for all APIs, and the estimate that replaces it.
+
+use std::collections::BTreeMap;
+
+use super::json::Json;
+use super::request::{self, CacheWrite, MODEL_MAX, Request};
+use super::{Api, estimate};
+
+/// The highest count that is plausible. It also keeps sums of counts from overflowing.
+const COUNT_MAX: u64 = 1_000_000_000;
+/// The allowance for reasoning that the provider bills but does not show.
+const HIDDEN_REASONING: u64 = 8192;
+/// The allowance for what the provider generates before it notices that a stream was cut.
+const UNDELIVERED_OUTPUT: u64 = 128;
+
+/// The billed units of a response.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The model of the response, or else of the request.
+    pub model: String,
+    /// Includes cache reads and cache writes.
+    pub input_tokens: u64,
+    /// The input tokens that were read from the prompt cache.
+    pub cache_read_tokens: u64,
+    /// The input tokens that were written to the prompt cache.
+    pub cache_write_tokens: u64,
+    /// Includes reasoning.
+    pub output_tokens: u64,
+    /// Further counts, with the keys of genai-prices.
+    pub details: BTreeMap<String, u64>,
+    /// The options that select a price, from the response or else from the request.
+    pub price_context: BTreeMap<String, String>,
+    /// Whether any count is an estimate.
+    pub is_estimated: bool,
+}
+
+impl Usage {
+    /// Adds to a further count. Returns `None` if the value is malformed.
+    pub(super) fn add_detail(&mut self, key: &str, value: &Json) -> Option<()> {
+        let count = count(value)?;
+        if count > 0 {
+            *self.details.entry(key.to_owned()).or_default() += count;
+        }
+        Some(())
+    }
+
+    /// Reads the usage of OpenAI's APIs, which differ in the words for input and output.
+    pub(super) fn from_openai(json: &Json, input: &str, output: &str) -> Option<Self> {
+        let input_details = &json[&format!("{input}_tokens_details")];
+        let output_details = &json[&format!("{output}_tokens_details")];
+        let output_tokens = &json[&format!("{output}_tokens")];
+        let mut usage = Usage {
+            input_tokens: count(&json[&format!("{input}_tokens")])?,
+            cache_read_tokens: count(&input_details["cached_tokens"])?,
+            cache_write_tokens: count(&input_details["cache_write_tokens"])?,
+            output_tokens: count(output_tokens)?,
+            ..Usage::default()
+        };
+        // Some compatible servers count reasoning only in the total.
+        if usage.input_tokens > 0 {
+            let rest = count(&json["total_tokens"])?.saturating_sub(usage.input_tokens);
+            usage.output_tokens = usage.output_tokens.max(rest);
+        }
+        // The price table has one unit for all cache writes that last an hour or more.
+        let long_writes = &input_details["cache_write_tokens_details"]["ttl_12h_tokens"];
+        usage.add_detail("cache_write_1h_tokens", long_writes)?;
+        usage.add_detail("input_audio_tokens", &input_details["audio_tokens"])?;
+        usage.add_detail("input_image_tokens", &input_details["image_tokens"])?;
+        usage.add_detail("output_audio_tokens", &output_details["audio_tokens"])?;
+        usage.add_detail("output_reasoning_tokens", &output_details["reasoning_tokens"])?;
+        Some(usage)
+    }
+}
+
+/// Reads a count. A missing one is zero, and a malformed one is `None`.
+pub(super) fn count(value: &Json) -> Option<u64> {
+    if value.is_null() {
+        Some(0)
+    } else {
+        value.as_u64().filter(|count| *count <= COUNT_MAX)
+    }
+}
+
+/// Collects what a response reveals about its cost.
+#[derive(Debug)]
+pub(super) struct Meter {
+    /// The usage that the hold was computed for.
+    held: Usage,
+    model: String,
+    price_context: BTreeMap<String, String>,
+    reported: Option<Usage>,
+    /// Whether `reported` covers all output so far.
+    pub is_current: bool,
+    /// The estimated tokens of the output so far.
+    output_seen: u64,
+    pub may_reason: bool,
+    /// The uses of hosted tools that the response shows, for APIs that do not count them.
+    pub uses: BTreeMap<&'static str, u64>,
+}
+
+impl Meter {
+    pub fn new(request: &Request, max_output_tokens: u64) -> Self {
+        let mut held = Usage {
+            input_tokens: request.input_tokens.max(1),
+            ..Usage::default()
+        };
+        if request.api != Api::Embeddings {
+            held.output_tokens = max_output_tokens.saturating_mul(request.candidates.into());
+        }
+        if request.api == Api::Messages && request.cache_write != CacheWrite::None {
+            held.cache_write_tokens = held.input_tokens;
+            if request.cache_write == CacheWrite::Long {
+                held.details
+                    .insert("cache_write_1h_tokens".to_owned(), held.input_tokens);
+            }
+        }
+        let mut uses = BTreeMap::new();
+        if request.api == Api::ChatCompletions && request.usage_details.contains_key("web_searches") {
+            uses.insert("web_searches", 1);
+        }
+        Meter {
+            held,
+            model: request.model.clone(),
+            price_context: request.price_context.clone(),
+            reported: None,
+            is_current: false,
+            output_seen: 0,
+            may_reason: request.may_reason,
+            uses,
+        }
+    }
+
+    pub fn model(&self) -> &str {
+        &self.model
+    }
+
+    pub fn see_model(&mut self, model: &Json) {
+        if let Some(model) = model
+            .as_str()
+            .filter(|model| *model != self.model && request::is_name(model, MODEL_MAX))
+        {
+            self.model = model.into_owned();
+        }
+    }
+
+    pub fn see_price_option(&mut self, key: &str, value: &Json) {
+        if let Some(option) = request::price_option(value) {
+            self.price_context.insert(key.to_owned(), option);
+        }
+    }
+
+    pub fn see_output(&mut self, output: &Json) {
+        let tokens = estimate::output(output);
+        self.output_seen = self.output_seen.saturating_add(tokens);
+        self.is_current &= tokens == 0;
+    }
+
+    /// Records the complete output, of which some parts may have been seen already.
+    pub fn see_all_output(&mut self, output: &Json) {
+        self.output_seen = self.output_seen.max(estimate::output(output));
+    }
+
+    pub fn see_use(&mut self, unit: &'static str) {
+        *self.uses.entry(unit).or_default() += 1;
+    }
+
+    /// Records the totals that the provider reported. `None` stands for malformed ones.
+    pub fn report(&mut self, usage: Option<Usage>) {
+        self.is_current = usage.is_some();
+        if let Some(mut usage) = usage {
+            // Some compatible servers leave cached tokens out of the input.
+            let cached = usage.cache_read_tokens + usage.cache_write_tokens;
+            if cached > usage.input_tokens {
+                usage.input_tokens += cached;
+            }
+            self.reported = Some(usage);
+        }
+    }
+
+    /// Returns the reported usage, with an estimate for each part that is missing or out of date.
+    pub fn usage(&self, has_ended: bool, is_event_stream: bool) -> Usage {
+        let reported = self.reported.clone().unwrap_or_default();
+        let reported_output = reported.output_tokens;
+        let has_input = reported.input_tokens > 0;
+        let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
+        let has_output = has_ended && self.is_current && is_plausible;
+        let mut usage = if has_input { reported } else { self.held.clone() };
+        usage.output_tokens = if has_output {
+            reported_output
+        } else {
+            self.estimate_output(has_ended, is_event_stream)
+                .max(reported_output)
+        };
+        usage.is_estimated = !(has_input && has_output);
+        usage.model.clone_from(&self.model);
+        usage.price_context.clone_from(&self.price_context);
+        for (unit, count) in self.uses.iter().filter(|(_, count)| **count > 0) {
+            usage.details.entry((*unit).to_owned()).or_insert(*count);
+        }
+        usage
+    }
+
+    fn estimate_output(&self, has_ended: bool, is_event_stream: bool) -> u64 {
+        // Without a stream, nothing shows how far the provider got, and it does not stop early.
+        if !has_ended && !is_event_stream {
+            return self.held.output_tokens;
+        }
+        let hidden = if self.may_reason {
+            HIDDEN_REASONING.max(self.output_seen)
+        } else {
+            0
+        };
+        let undelivered = if has_ended { 1 } else { UNDELIVERED_OUTPUT };
+        self.output_seen
+            .saturating_add(hidden)
+            .saturating_add(undelivered)
+            .min(self.held.output_tokens)
+    }
+}
