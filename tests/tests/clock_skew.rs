@@ -290,6 +290,7 @@ async fn agent(mut client: Client) -> SimResult {
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     });
     let Some(Reply::Registered(registered)) = client.send_with_retry(&register, TEST_DURATION).await else {

@@ -171,7 +171,7 @@ impl Entry {
     pub fn guard_body(&self) -> Option<&[u8]> {
         let records_guard = matches!(
             self.kind,
-            Kind::Genesis | Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded
+            Kind::Genesis | Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded | Kind::LimitsSet
         );
         (records_guard && self.facts.is_some()).then(|| self.facts())
     }
@@ -298,6 +298,9 @@ decision::string_enum! {
         73 BudgetDeleted "budget_deleted",
         /// A session's circuit breaker tripped. `reason` is the cause.
         76 CircuitTripped "circuit_tripped",
+        /// A registration set or tightened the limits of its run. `facts` contains them as the body
+        /// of a guard.
+        77 LimitsSet "limits_set",
     }
 }
 

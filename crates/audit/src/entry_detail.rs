@@ -289,10 +289,12 @@ impl Detail {
                     amount => Limit::Amount(amount.parse().ok()?),
                 },
             },
-            Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded => Self::GuardVersion {
-                guard: words.next()?.to_owned(),
-                version: words.value("version")?,
-            },
+            Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded | Kind::LimitsSet => {
+                Self::GuardVersion {
+                    guard: words.next()?.to_owned(),
+                    version: words.value("version")?,
+                }
+            }
             Kind::VersionActivated => {
                 let version = words.value("version")?;
                 let ids: String = words.value("members")?;

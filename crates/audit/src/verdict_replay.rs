@@ -73,7 +73,7 @@ impl Replayer {
     /// Fails if a verdict does not follow from its facts, or if a guard does not match its digest.
     pub fn push(&mut self, entry: &Entry) -> Result<(), ReplayMismatch> {
         let checked = match entry.kind {
-            Kind::Genesis | Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded => {
+            Kind::Genesis | Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded | Kind::LimitsSet => {
                 self.record_guard(entry)
             }
             Kind::Verdict => self.replay_verdict(entry),

@@ -232,6 +232,8 @@ decision::stored! {
         /// Whether to replace the key's session if it was opened on an earlier UTC day. This bounds
         /// the rows of a session that is never idle.
         10 renew_daily: bool,
+        /// Limits that the caller imposes on its own run. They require a session key.
+        11 limits: Option<Box<Guard>>,
     }
 
     /// The idempotency key of a command, with a digest that a retry must match.

@@ -7,3 +7,4 @@ pub mod applicable_guards;
 pub mod evaluate;
 mod inheritance;
 pub mod model_price;
+pub mod run_limits;

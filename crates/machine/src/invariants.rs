@@ -47,13 +47,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
     // Each pair is the key range of one table. The upper bound is excluded.
     let tables = [
         (Key::Cluster, Key::Chain),
-        (
-            Key::Guard(GuardScope::Default),
-            Key::Guard(GuardScope::Named(
-                OrganizationId::above_all(),
-                GuardId::above_all(),
-            )),
-        ),
+        (Key::Guard(GuardScope::Default), Key::Guard(GuardScope::Ceiling)),
         (Key::Halt(Scope::Global), Key::Halt(Scope::Run(last_run.clone()))),
         (
             Key::Account(AccountId::Organization(first_organization())),

@@ -185,6 +185,8 @@ pub struct SessionView {
     pub guard: Guard,
     /// The scopes of the guards on the session's guard path.
     pub guard_path: Vec<GuardScope>,
+    /// The limits that the caller supplied for the session's run.
+    pub limits: Vec<Guard>,
     /// The scope of the outermost halt, or else pause, that applies to the session.
     pub halted_by: Option<Scope>,
     /// The session's labels, including those that are retained on its agent.
@@ -303,13 +305,15 @@ fn build_view<R: Rows>(
     let path = GuardPath::for_session(rows, &session)?;
     let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+    let scopes = path.guards().iter().map(|(scope, _)| scope);
     Ok(SessionView {
         halted_by: halts
             .blocking_scope()
             .and_then(|kind| full_scope(kind, &session, Some(&id))),
-        account: rows.account(&AccountId::Session(id.clone()))?,
+        account: runs::session_account(rows, &id, &session, &path)?,
         guard: path.effective().clone(),
-        guard_path: path.guards().iter().map(|(scope, _)| scope.clone()).collect(),
+        guard_path: scopes.filter(|scope| !scope.is_run()).cloned().collect(),
+        limits: path.run_limits().cloned().collect(),
         labels: crate::guard::evaluate::labels(rows, &session, now)?,
         now,
         log_index,
@@ -320,7 +324,7 @@ fn build_view<R: Rows>(
 
 /// Looks up a session by the request's session key without going through the log. Returns `None` if
 /// the registration must be proposed, because the session does not exist, is stale, has another
-/// guard or is due for renewal.
+/// guard, is due for renewal or gets new limits.
 pub fn find_by_session_key<R: Rows>(
     rows: &R,
     register: &Register,
@@ -335,6 +339,7 @@ pub fn find_by_session_key<R: Rows>(
     if session.status == SessionStatus::Stale
         || register.guard.is_some() && register.guard != session.guard
         || session_lookup::needs_renewal(rows, register, &session, cluster.now)?
+        || !session_lookup::new_limits(rows, register)?.is_ok_and(|layers| layers.is_empty())
     {
         return Ok(None);
     }

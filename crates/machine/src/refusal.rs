@@ -20,7 +20,7 @@ use decision::{
 use minicbor::{Decode, Encode};
 
 use crate::row::approval::ApprovalStatus;
-use crate::scope::{AccountId, GuardScope, Scope};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 /// The reason why a command was not executed. Each variant maps to one API error code.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
@@ -266,6 +266,10 @@ decision::stored! {
         37 ForwardedTrustStore,
         #[error("a command that deletes a guard must not have any settings")]
         38 DeletionWithSettings,
+        #[error("the limits of a run cannot have a setting that could loosen a guard or affect other runs")]
+        60 ForbiddenLimit,
+        #[error("limits require a session key, because they belong to a run")]
+        61 LimitsWithoutSessionKey,
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -401,6 +405,10 @@ decision::stored! {
         45 AccountHasMeters(AccountId),
         #[error("cannot delete account {0}, because guard {1} sets its budget; remove budget_usd from that guard first, or change the limit with `haltgate budget set`")]
         46 AccountHasGuard(AccountId, GuardScope),
+        #[error("cannot add these limits, because {0} has already been registered with {1} different sets of rules, tool lists or rates; register with limits that the run already has, or use a new session key")]
+        60 TooManyLimitLayers(RunId, u8),
+        #[error("cannot delete account {0}, because it enforces the budget of a run; change its limit with `haltgate budget set`")]
+        61 AccountOfRun(AccountId),
     }
 }
 

@@ -64,6 +64,9 @@ decision::stored! {
         2 Agent(OrganizationId, AgentId),
         /// A guard in a tree, which sessions register under by name.
         3 Named(OrganizationId, GuardId),
+        /// One of the guards that store the limits that a caller supplied for its run, by its
+        /// index. Only a registration writes these, so no text is parsed as this scope.
+        5 Run(RunId, u8),
         /// The cluster operator's guard. Its non-default settings apply to every session, whatever
         /// guards the tenants set.
         4 Ceiling,
@@ -157,6 +160,7 @@ impl From<GuardScope> for Scope {
             GuardScope::Organization(organization) => Self::Organization(organization),
             GuardScope::Agent(organization, agent) => Self::Agent(organization, agent),
             GuardScope::Named(organization, guard) => Self::Guard(organization, guard),
+            GuardScope::Run(run, _) => Self::Run(run),
         }
     }
 }
@@ -177,6 +181,7 @@ impl GuardScope {
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Default | Self::Ceiling => None,
+            Self::Run(run, _) => Some(&run.organization),
             Self::Organization(organization)
             | Self::Agent(organization, _)
             | Self::Named(organization, _) => Some(organization),
@@ -187,8 +192,13 @@ impl GuardScope {
     pub fn named(&self) -> Option<&GuardId> {
         match self {
             Self::Named(_, id) => Some(id),
-            Self::Ceiling | Self::Default | Self::Organization(_) | Self::Agent(..) => None,
+            Self::Ceiling | Self::Default | Self::Organization(_) | Self::Agent(..) | Self::Run(..) => None,
         }
+    }
+
+    /// Returns whether this is the scope of limits that a caller supplied for its run.
+    pub fn is_run(&self) -> bool {
+        matches!(self, Self::Run(..))
     }
 }
 

@@ -8,8 +8,10 @@ use decision::{DurationNs, SessionId, Timestamp};
 
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::run_limits;
+use crate::refusal::{InvalidError, Refusal};
 use crate::row::session::SharedBy;
-use crate::row::{Credential, Fault, Read as _, Rows, Run, Session};
+use crate::row::{Credential, Fault, Guard, Read as _, Rows, Run, Session};
 use crate::scope::RunId;
 
 const DAY: DurationNs = DurationNs::from_secs(24 * 3600);
@@ -21,13 +23,8 @@ pub(crate) fn by_key(
     register: &Register,
     now: Timestamp,
 ) -> Result<Option<(SessionId, Session)>, Fault> {
-    let Some(key) = register.session_key.clone() else {
+    let Some(run) = run_id(register) else {
         return Ok(None);
-    };
-    let run = RunId {
-        organization: register.organization.clone(),
-        agent: register.agent.clone(),
-        key,
     };
     let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
         return Ok(None);
@@ -36,6 +33,27 @@ pub(crate) fn by_key(
         session.ended_at.is_none() || session.blocks_key && !session.is_past_retention(now)
     };
     Ok(rows.session(&id)?.filter(has_key).map(|session| (id, session)))
+}
+
+/// Returns the run that a registration names, or `None` if it has no session key.
+pub(crate) fn run_id(register: &Register) -> Option<RunId> {
+    Some(RunId {
+        organization: register.organization.clone(),
+        agent: register.agent.clone(),
+        key: register.session_key.clone()?,
+    })
+}
+
+/// Returns the guards that must be written so that the run has the registration's limits.
+pub(crate) fn new_limits(
+    rows: &(impl Rows + ?Sized),
+    register: &Register,
+) -> Result<Result<Vec<(u8, Guard)>, Refusal>, Fault> {
+    match (&register.limits, run_id(register)) {
+        (None, _) => Ok(Ok(Vec::new())),
+        (Some(_), None) => Ok(Err(InvalidError::LimitsWithoutSessionKey.into())),
+        (Some(limits), Some(run)) => run_limits::changes(rows, &run, limits),
+    }
 }
 
 /// Returns whether a registration with `renew_daily` replaces the open session of its run. It does

@@ -16,6 +16,7 @@ pub(crate) mod labels;
 pub(crate) mod meters;
 pub(crate) mod pending_actions;
 pub(crate) mod retry;
+pub(crate) mod run_limits;
 pub(crate) mod runs;
 pub(crate) mod session;
 pub(crate) mod verdict_audit;

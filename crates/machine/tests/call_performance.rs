@@ -103,6 +103,7 @@ impl CountingRows {
             session_key: None,
             shared_session: false,
             renew_daily: false,
+            limits: None,
             software: None,
         })]);
         let Reply::Registered(registered) = reply else {

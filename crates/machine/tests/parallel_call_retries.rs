@@ -127,6 +127,7 @@ fn cluster_with_session() -> (TestCluster, SessionId) {
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     }));
     let Reply::Registered(registered) = registered else {

@@ -167,6 +167,10 @@ impl Script {
                     shared_session: flag(args, "shared")?,
                     renew_daily: flag(args, "renew_daily")?,
                     software: None,
+                    // With `limits=true`, the remaining arguments are the settings of the limits.
+                    limits: flag(args, "limits")?
+                        .then(|| guard(args).map(Box::new))
+                        .transpose()?,
                 })
             }
             "call" => Command::PreExec(self.pre_exec(args)?),

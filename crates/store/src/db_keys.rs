@@ -230,7 +230,8 @@ impl Writer {
             GuardScope::Organization(id) => self.byte(1).text(id.as_str()),
             GuardScope::Agent(id, agent) => self.byte(2).text(id.as_str()).text(agent.as_str()),
             GuardScope::Named(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
-            GuardScope::Ceiling => self.byte(4),
+            GuardScope::Run(id, layer) => self.byte(4).run(id).byte(*layer),
+            GuardScope::Ceiling => self.byte(5),
         }
     }
 
@@ -361,7 +362,8 @@ impl Reader<'_> {
             1 => Ok(GuardScope::Organization(self.organization()?)),
             2 => Ok(GuardScope::Agent(self.organization()?, self.agent()?)),
             3 => Ok(GuardScope::Named(self.organization()?, self.guard()?)),
-            4 => Ok(GuardScope::Ceiling),
+            4 => Ok(GuardScope::Run(self.run()?, self.byte()?)),
+            5 => Ok(GuardScope::Ceiling),
             _ => Err(KeyError::Malformed),
         }
     }

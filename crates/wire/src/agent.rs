@@ -76,6 +76,16 @@ pub fn register(
     if resume.is_some() && message.shared_session {
         return Err(ValidationError::new("shared_session", "must be false if session_id is set").into());
     }
+    let limits = message
+        .limits
+        .as_ref()
+        .filter(|limits| **limits != proto::GuardConfig::default());
+    let limits = limits.map(crate::guard_config::limits).transpose()?;
+    if limits.is_some() && session_key.is_none() {
+        let reason =
+            "is required if limits are set, because limits belong to a run; choose a name such as run-42";
+        return Err(ValidationError::new("session_key", reason).into());
+    }
     let software = software(message)?;
     bounded_pairs("metadata", &message.metadata)?;
     let guard = optional("guard_id", &message.guard_id, GuardId::parse)?;
@@ -100,6 +110,9 @@ pub fn register(
         if message.renew_daily {
             fingerprint = fingerprint.text("renew daily");
         }
+        if let Some(limits) = &limits {
+            fingerprint = fingerprint.text("limits").bytes(&limits.body());
+        }
         fingerprint
     })?;
     let command = Register {
@@ -113,6 +126,7 @@ pub fn register(
         session_key,
         shared_session: message.shared_session,
         renew_daily: message.renew_daily,
+        limits: limits.map(Box::new),
         software,
     };
     Ok((command, version))

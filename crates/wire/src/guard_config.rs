@@ -13,6 +13,7 @@ mod breakers;
 mod catalog;
 pub(crate) mod enum_serde;
 pub mod file;
+mod limits;
 mod presence;
 mod prices;
 mod rules;
@@ -21,6 +22,7 @@ pub(crate) mod setting;
 use std::collections::BTreeMap;
 
 use decision::{Pattern, ToolPattern};
+pub use limits::limits;
 use machine::row::guard::LIST_MAX;
 use machine::{Guard, SettingSet};
 use presence::{Field, require};

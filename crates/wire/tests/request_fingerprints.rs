@@ -127,6 +127,13 @@ fn fingerprint_covers_every_relevant_field() {
     assert_eq!(unchecked, NOT_RECORDED);
 }
 
+fn budget(usd: f64) -> proto::GuardConfig {
+    proto::GuardConfig {
+        budget_usd: Some(usd),
+        ..Default::default()
+    }
+}
+
 fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
     let base = proto::RegisterRequest {
         agent_id: text("bot-1"),
@@ -167,6 +174,18 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("lookup_only", Unchanged, |message| message.lookup_only = true),
             ("renew_daily", Changed, |message| message.renew_daily = true),
         ],
+    );
+    let base = proto::RegisterRequest {
+        session_key: text("run"),
+        limits: Some(budget(5.0)),
+        ..base
+    };
+    check_fields(
+        unchecked,
+        "RegisterRequest",
+        &base,
+        request,
+        &[("limits", Changed, |message| message.limits = Some(budget(4.0)))],
     );
 
     let base = proto::PreExecRequest {

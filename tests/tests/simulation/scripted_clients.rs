@@ -309,6 +309,7 @@ fn registration(client: &mut Client, organization: &OrganizationId, agent: &Agen
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     })
 }

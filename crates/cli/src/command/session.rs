@@ -23,7 +23,7 @@ use crate::error::CliError;
 use crate::output;
 
 /// The fields that `session show` prints, most important first.
-const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent session_key guards total_calls \
+const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent session_key guards limits total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
@@ -318,6 +318,7 @@ fn session_json(state: &sp::SessionState) -> Value {
         "open_approvals": state.open_approvals,
         "labels": state.labels,
         "guards": state.guard_path,
+        "limits": state.limits,
         "circuit": if state.circuit_tripped { state.circuit_trip_reason.clone() } else { "closed".to_owned() },
         "circuit_tripped_at_ns": state.circuit_tripped.then_some(state.circuit_tripped_at_ns),
         "last_activity_ns": state.last_activity_ns,
@@ -325,6 +326,14 @@ fn session_json(state: &sp::SessionState) -> Value {
         "repeat_counts": state.repeat_counts,
         "window_counts": state.window_counts,
     })
+}
+
+/// Describes one setting of a run's limits. Lists of tables, such as the rules, are only counted.
+fn describe_limit(key: &str, value: &Value) -> String {
+    match value.as_array() {
+        Some(items) if items.iter().any(Value::is_object) => format!("{key} ({})", items.len()),
+        Some(_) | None => format!("{key}={value}"),
+    }
 }
 
 /// Adapts a row for text output: shows "shared" if the session has no account, and appends the trip
@@ -335,6 +344,17 @@ fn adapt_for_table(row: &mut Value) {
         if name.starts_with("budget_") && value.is_null() {
             *value = Value::from("shared");
         }
+    }
+    if let Some(limits) = fields.get_mut("limits") {
+        let layers = limits
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_object);
+        *limits = layers
+            .flatten()
+            .map(|(key, value)| describe_limit(key, value))
+            .collect();
     }
     let since = fields.remove("circuit_tripped_at_ns").and_then(|at| at.as_i64());
     if let (Some(since), Some(Value::String(circuit))) = (since, fields.get_mut("circuit")) {

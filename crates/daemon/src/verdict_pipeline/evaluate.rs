@@ -117,6 +117,7 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     }
 }

@@ -22,6 +22,7 @@ mod protocol_adapters;
 mod resource_limits;
 mod revoked_credentials;
 mod rule_explanations;
+mod run_limits;
 mod rust_client;
 mod secret_params;
 mod signed_commands;

@@ -92,6 +92,10 @@ pub struct Call {
     /// The name of one of the organization's guards to apply to the session.
     #[serde(default)]
     guard: String,
+    /// Limits for this run. See the `Run` schema.
+    #[serde(default)]
+    #[schema(value_type = Option<Object>)]
+    limits: Option<Box<proto::GuardConfig>>,
     /// The agent framework, such as `crewai` or `langgraph`.
     #[serde(default)]
     framework: String,
@@ -109,6 +113,7 @@ impl Call {
             renew_daily: false,
             agent: take(&mut self.agent),
             guard: take(&mut self.guard),
+            limits: self.limits.take(),
             framework: take(&mut self.framework),
             metadata: take(&mut self.metadata),
         }

@@ -19,7 +19,7 @@ use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::CallerClient;
 
 /// The settings of the session for one run of an agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Run {
     /// The agent ID. It can be omitted if the API key belongs to the agent.
@@ -35,6 +35,11 @@ pub struct Run {
     pub renew_daily: bool,
     /// The name of one of the organization's guards to apply to the session.
     pub guard: String,
+    /// Limits for this run, with the keys of a guard file, such as `{"budget_usd": 5}`. They can
+    /// only make verdicts stricter, and later requests neither raise nor reset them. They require a
+    /// `session_key`.
+    #[schema(value_type = Option<Object>)]
+    pub limits: Option<Box<proto::GuardConfig>>,
     /// The agent framework, such as `crewai` or `langgraph`.
     pub framework: String,
     /// Up to 32 key-value pairs that describe the session.
@@ -65,6 +70,9 @@ pub struct SessionState {
     halted_by: Option<String>,
     /// The session's labels, with the number of times that each was added.
     labels: BTreeMap<String, u32>,
+    /// The limits that were supplied for the session's run. All of them apply.
+    #[schema(value_type = Vec<Object>)]
+    limits: Vec<proto::GuardConfig>,
 }
 
 /// The response to a heartbeat.
@@ -128,6 +136,7 @@ async fn register(client: &CallerClient, run: Run, request_id: String) -> Result
         shared_session: run.shared_session,
         renew_daily: run.renew_daily,
         guard_id: run.guard,
+        limits: run.limits.map(|limits| *limits),
         framework: run.framework,
         metadata: run.metadata,
         request_id,
@@ -162,6 +171,7 @@ pub async fn get_session(
         circuit: non_empty(state.circuit_trip_reason),
         halted_by: non_empty(state.halted_by),
         labels: state.labels.into_iter().collect(),
+        limits: state.limits,
     }))
 }
 
@@ -191,7 +201,7 @@ pub async fn heartbeat(
 /// End a session
 ///
 /// Outstanding holds are settled according to the session's guard. A halt, a pause, a tripped
-/// circuit breaker and labels also apply to the next session with the same `session_key`.
+/// circuit breaker, labels and limits also apply to the next session with the same `session_key`.
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/end", params(("session" = String, Path)),
     responses((status = OK, body = Session), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))

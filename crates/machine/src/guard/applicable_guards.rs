@@ -4,6 +4,7 @@
 //! guards that apply to it. From the highest to the lowest, these are the ceiling (the cluster
 //! operator's guard for all tenants), the default guard, the organization's guard, the agent's
 //! guard, and the named guard that the session registered under. Each is preceded by its ancestors.
+//! The limits that the caller supplied for the session's run come last.
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.
@@ -13,6 +14,7 @@ use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeats, lowest_budget};
+use crate::guard::run_limits;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::session::SharedBy;
 use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard, Window};
@@ -21,8 +23,8 @@ use crate::scope::{AccountId, GuardScope};
 /// The maximum depth of a guard tree.
 pub const GUARD_DEPTH_MAX: usize = 16;
 
-/// The guards that apply to a session, outermost first, followed by the ceiling if there is one.
-/// The path is never empty.
+/// The guards that apply to a session, outermost first, followed by the ceiling if there is one and
+/// by the limits of the run. The path is never empty.
 #[derive(Debug, Clone)]
 pub struct GuardPath {
     guards: Vec<(GuardScope, SharedGuard)>,
@@ -38,6 +40,24 @@ pub struct GuardPath {
 impl GuardPath {
     /// Loads the current guard path of a session.
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
+        let mut path = Self::without_run_limits(rows, session)?;
+        let Some((count, run)) = session
+            .limit_layers
+            .and_then(|count| Some((count, session.run_id()?)))
+        else {
+            return Ok(path);
+        };
+        let layers = run_limits::layers(rows, &run, count)?;
+        path.effective = run_limits::tightened(&path.effective, &layers).into();
+        path.observed = path
+            .observed
+            .map(|guard| run_limits::tightened(&guard, &layers).into());
+        path.guards.extend(layers);
+        path.digest = combined_digest(&path.guards);
+        Ok(path)
+    }
+
+    fn without_run_limits(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
         let named = session.guard.as_ref();
         let path = Self::for_agent(rows, &session.organization, &session.agent, named)?;
         // If many runs of the agent share the session, switch off the limits that assume a single
@@ -234,16 +254,20 @@ impl GuardPath {
         guard_limiting_subagents(self.enforced())
     }
 
-    /// Returns the individual guards, outermost first, followed by the ceiling.
+    /// Returns the individual guards, outermost first, followed by the ceiling and the run's limits.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards
     }
 
+    /// Iterates over the limits that the caller supplied for the session's run.
+    pub fn run_limits(&self) -> impl Iterator<Item = &Guard> {
+        let layers = self.guards.iter().filter(|(scope, _)| scope.is_run());
+        layers.map(|(_, guard)| &**guard)
+    }
+
     /// Iterates over the guards from the ceiling down, with their indexes in `guards`.
     pub(crate) fn top_down(&self) -> impl Iterator<Item = (usize, &Guard)> {
-        let ceiling_index = ceiling_index(&self.guards);
-        let all = self.guards.iter().map(|(_, guard)| &**guard).enumerate();
-        all.clone().skip(ceiling_index).chain(all.take(ceiling_index))
+        ranked(&self.guards).map(|(index, (_, guard))| (index, &**guard))
     }
 
     /// Returns whether any guard has policy rules.
@@ -364,17 +388,21 @@ fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {
     }
 }
 
-/// Returns the index of the ceiling in a path, or the length of the path if there is no ceiling.
-fn ceiling_index(guards: &[(GuardScope, SharedGuard)]) -> usize {
-    let has_ceiling = matches!(guards.last(), Some((GuardScope::Ceiling, _)));
-    guards.len().saturating_sub(usize::from(has_ceiling))
+/// Iterates over the guards of a path with their indexes, but moves the ceiling to the front.
+fn ranked(
+    guards: &[(GuardScope, SharedGuard)],
+) -> impl Iterator<Item = (usize, &(GuardScope, SharedGuard))> + Clone {
+    let all = guards.iter().enumerate();
+    let ceiling = all
+        .clone()
+        .filter(|(_, (scope, _))| *scope == GuardScope::Ceiling);
+    ceiling.chain(all.filter(|(_, (scope, _))| *scope != GuardScope::Ceiling))
 }
 
 fn highest_first(
     guards: &[(GuardScope, SharedGuard)],
 ) -> impl Iterator<Item = &(GuardScope, SharedGuard)> + Clone {
-    let (others, ceiling) = guards.split_at(ceiling_index(guards));
-    ceiling.iter().chain(others)
+    ranked(guards).map(|(_, guard)| guard)
 }
 
 fn enforced(

@@ -138,9 +138,12 @@ pub(super) fn guard_limiting_subagents<'g>(
 
 /// Returns the settings that a guard contributes to the combination. The budget of a named guard is
 /// for its shared account, and the ceiling has none, so neither affects the session's own account.
+/// The budget of a run is applied to that account separately.
 pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     match scope {
-        GuardScope::Named(..) | GuardScope::Ceiling => guard.explicit_settings().without(OWN_ACCOUNT),
+        GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) => {
+            guard.explicit_settings().without(OWN_ACCOUNT)
+        }
         GuardScope::Default | GuardScope::Organization(_) | GuardScope::Agent(..) => {
             guard.explicit_settings()
         }

@@ -120,8 +120,15 @@ impl Check<'_> {
                 continue;
             };
             let counted = self.scope_states.remove(owner).unwrap_or_default();
-            let counts =
-                |state: &ScopeState| [state.open, state.tripped, state.stopped_runs, state.labeled_runs];
+            let counts = |state: &ScopeState| {
+                [
+                    state.open,
+                    state.tripped,
+                    state.stopped_runs,
+                    state.labeled_runs,
+                    state.limited_runs.unwrap_or(0),
+                ]
+            };
             let memberships = |state: &ScopeState| -> BTreeMap<GuardId, (u32, u32)> {
                 let memberships = state.guards.iter().flatten();
                 memberships
@@ -139,8 +146,9 @@ impl Check<'_> {
                 counted.tripped,
                 counted.stopped_runs,
                 counted.labeled_runs,
+                counted.limited_runs.unwrap_or(0),
             ];
-            self.require(counts == [0; 4], || {
+            self.require(counts == [0; 5], || {
                 format!("the state of {owner} is missing, but its sessions add up to {counted:?}")
             });
         }

@@ -6,8 +6,9 @@
 use decision::SessionId;
 
 use super::Check;
-use crate::row::{Key, PendingAction, Row, Run, Session, Timer};
-use crate::scope::{RunId, Scope};
+use crate::guard::run_limits::forbidden_setting;
+use crate::row::{Guard, Key, PendingAction, Row, Run, Session, Timer};
+use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 impl<'a> Check<'a> {
     fn find_run(&self, id: &RunId) -> Option<&'a Run> {
@@ -30,6 +31,14 @@ impl<'a> Check<'a> {
                     self.find_run(id).is_some_and(|run| run.expires_at == Some(*at))
                 }
                 (Key::Halt(Scope::Run(id)), _) => self.find_run(id).is_some(),
+                (Key::Guard(GuardScope::Run(id, layer)), Row::SharedGuard(guard)) => {
+                    let unversioned = Guard {
+                        version: 0,
+                        ..Guard::clone(guard)
+                    };
+                    self.find_run(id).and_then(Run::limit_layers) > Some(*layer)
+                        && forbidden_setting(&unversioned).is_none()
+                }
                 (Key::Session(id), Row::Session(session)) => self.agrees_with_run(id, session),
                 _ => true,
             };
@@ -37,11 +46,18 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Returns whether a run agrees with its halt, its session, its timer and its index entries.
+    /// Returns whether a run agrees with its halt, its session, its timer, its index entries and
+    /// the guards that store its limits.
     fn run(&mut self, id: &RunId, run: &Run) -> bool {
         let agent = self.scope_states.entry(id.agent_scope()).or_default();
         agent.stopped_runs = agent.stopped_runs.saturating_add(run.is_stopped().into());
         agent.labeled_runs = agent.labeled_runs.saturating_add(run.labels.is_some().into());
+        let limited = agent.limited_runs.get_or_insert(0);
+        *limited = limited.saturating_add(run.retains_limits().into());
+        let has_layer = |layer| {
+            self.rows
+                .contains_key(&Key::Guard(GuardScope::Run(id.clone(), layer)))
+        };
         let halt = self.rows.get(&Key::Halt(Scope::Run(id.clone())));
         let session = run
             .session
@@ -57,15 +73,24 @@ impl<'a> Check<'a> {
             && run.expires_at.is_some() == run.retention().is_some()
             && run.expires_at.is_none_or(has_timer)
             && run.session_ids().into_iter().all(is_indexed)
+            && (0..run.limit_layers().unwrap_or(0)).all(has_layer)
     }
 
-    /// Returns whether an open session is its run's latest one, and has the run's pause and trip.
+    /// Returns whether an open session is its run's latest one, and has the run's pause, trip,
+    /// limits and budget.
     fn agrees_with_run(&self, id: &SessionId, session: &Session) -> bool {
         let Some(run) = session.run_id().filter(|_| session.ended_at.is_none()) else {
             return true;
         };
+        let budget = match self.rows.get(&Key::Guard(GuardScope::Run(run.clone(), 0))) {
+            Some(Row::SharedGuard(limits)) => limits.budget,
+            _ => None,
+        };
+        let account = self.find_account(&AccountId::Session(id.clone()));
         self.find_run(&run).is_some_and(|run| {
             run.session.as_ref() == Some(id)
+                && run.limit_layers() == session.limit_layers
+                && budget == account.and_then(|account| Some(account.run_budget?.total))
                 && run.pause.is_some() == session.paused_by_operator
                 && (run.trip.is_none() || session.trip.is_some())
                 && run.labels.is_none()

@@ -39,6 +39,7 @@ use crate::step::counters_and_breaker::{
 };
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
+use crate::step::run_limits::BeforeSettlement;
 use crate::step::{labels, meters};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
@@ -177,7 +178,9 @@ fn settle_call(
     let available_before = own_available(ctx, path, &session)?;
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
+    let unsettled = BeforeSettlement::of(&hold);
     let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path, &mut hold, &charge)?;
+    unsettled.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(ctx, path, &session)?;
     update_session(ctx, report, path, &mut session, &call, amount);
     let (known_labels, unknown_labels) = partition_labels(report, path);

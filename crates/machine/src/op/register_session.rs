@@ -28,7 +28,7 @@ use crate::row::{
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 use crate::session_lookup;
 use crate::step::counters_and_breaker::trip;
-use crate::step::{accounts, runs, session};
+use crate::step::{accounts, run_limits, runs, session};
 
 /// Registers a session. `resume`, `reuse` and `open` each return the session's ID, its effective
 /// guard and the sequence number of the audit entry, which is 0 if none was written.
@@ -40,14 +40,21 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
     }
     discard_obsolete_reply(ctx, register)?;
     ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
+        let limits = session_lookup::new_limits(&*ctx.rows, register)??;
         let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
         // Load the session again, because its staleness depends on the current log time.
         let found = found.map(|(id, _)| ctx.require::<Session>(&id)).transpose()?;
-        let (session, guard, sequence) = match (&register.resume, found) {
+        let (session, mut guard, mut sequence) = match (&register.resume, found) {
             (Some(id), _) => resume(ctx, register, id)?,
             (None, Some(session)) => reuse(ctx, register, session)?,
             (None, None) => open(ctx, register, None)?,
         };
+        if let Some(run) = session_lookup::run_id(register).filter(|_| !limits.is_empty()) {
+            run_limits::write(ctx, &run, limits)?;
+            let limited = ctx.require::<Session>(&session)?;
+            guard = GuardPath::for_session(&*ctx.rows, &limited)?.effective().clone();
+            sequence = ctx.chain.head.sequence;
+        }
         Ok(Reply::Registered(Box::new(Registered {
             session,
             guard,
@@ -143,6 +150,7 @@ fn open(
     );
     session.guard.clone_from(&register.guard);
     session.key.clone_from(&register.session_key);
+    session.limit_layers = runs::of_session(ctx, &session)?.and_then(|run| run.limit_layers());
     check_named_guard(ctx, register)?;
     let mut path = GuardPath::for_session(&*ctx.rows, &session)?;
     session.shared_by = session_lookup::shared_by(&*ctx.rows, register, &path)?;
@@ -168,6 +176,7 @@ fn open(
     let mut session = Record::new(id.clone(), session);
     let previous = runs::enter(ctx, &mut session)?;
     accounts::open_for_session(ctx, &session, &path)?;
+    run_limits::enter(ctx, &mut session, &path)?;
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),

@@ -199,6 +199,10 @@ fn reset_run(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()>
     if trip.is_none() && sessions.iter().all(|session| session.trip.is_none()) {
         return Err(PreconditionError::NotTripped.into());
     }
+    let limits = target.run.as_mut().and_then(|run| run.limits.as_mut());
+    if let (Some(limits), Some(trip)) = (limits, &trip) {
+        limits.used.reset(&trip.reason);
+    }
     for session in &mut sessions {
         reset_circuit(ctx, session)?;
     }
@@ -223,8 +227,8 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
     ctx.emit(Event::CircuitReset {
         session: session.id.clone(),
     });
-    // An inherited trip has no counter in this session, and the scopes do not count it.
-    if trip.origin.is_some() {
+    // An inherited trip has no counter in this session, unless the run's limits continue it.
+    if trip.origin.is_some() && session.limit_layers.is_none() {
         return Ok(());
     }
     match trip.reason {
@@ -255,6 +259,10 @@ fn reset_circuit(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> R
         }
         // The other reasons have no counter. The operator must remove their cause.
         _ => {}
+    }
+    // The scopes do not count an inherited trip.
+    if trip.origin.is_some() {
+        return Ok(());
     }
     // The session's organization, agent and guard now have one tripped session fewer.
     update_scopes(ctx, session, |_, state| state.reset_one())

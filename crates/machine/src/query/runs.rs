@@ -12,8 +12,9 @@ use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
-use crate::row::{Fault, Key, Read as _, Row, Rows, Run, Session};
-use crate::scope::{RunId, Scope};
+use crate::row::{Account, Fault, Key, Limit, Read as _, Row, Rows, Run, Session};
+use crate::scope::{AccountId, RunId, Scope};
+use crate::session_lookup;
 
 /// Returns the latest session of the run that a registration names, even if it is stale or has
 /// ended. Returns `None` if the run has no session whose rows are still retained.
@@ -22,13 +23,8 @@ pub fn latest_session<R: Rows>(
     register: &Register,
     log_index: u64,
 ) -> Result<Option<Registered>, Fault> {
-    let (Some(cluster), Some(key)) = (rows.cluster()?, register.session_key.clone()) else {
+    let (Some(cluster), Some(run)) = (rows.cluster()?, session_lookup::run_id(register)) else {
         return Ok(None);
-    };
-    let run = RunId {
-        organization: register.organization.clone(),
-        agent: register.agent.clone(),
-        key,
     };
     let Some(id) = rows.get::<Run>(&run)?.and_then(|run| run.session) else {
         return Ok(None);
@@ -121,4 +117,24 @@ pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<
         };
     }
     Ok(session)
+}
+
+/// Returns a session's account. If it has been deleted with the session, but the run has a budget,
+/// this returns an account with that budget and the run's spend.
+pub(super) fn session_account<R: Rows>(
+    rows: &R,
+    id: &SessionId,
+    session: &Session,
+    path: &GuardPath,
+) -> Result<Option<Account>, Fault> {
+    let account = rows.account(&AccountId::Session(id.clone()))?;
+    let budget = path.run_limits().find_map(|limits| limits.budget);
+    let (None, Some(budget), Some(run)) = (&account, budget, session.run_id()) else {
+        return Ok(account);
+    };
+    let limits = rows.get::<Run>(&run)?.and_then(|run| run.limits);
+    Ok(limits.map(|limits| Account {
+        spent: limits.used.spent,
+        ..Account::new(Limit::Amount(budget))
+    }))
 }

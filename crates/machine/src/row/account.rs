@@ -32,6 +32,18 @@ decision::stored! {
         /// The position in the audit log at which the account was opened. It distinguishes the
         /// account from an earlier one with the same ID that has been deleted.
         8 opened: u64,
+        /// Set if this is a session's account that enforces the budget of the session's run. `spent`
+        /// then includes the spend of the run's earlier sessions.
+        9 run_budget: Option<RunBudget>,
+    }
+
+    /// The two budgets that the account of a session enforces if its run has a budget.
+    #[derive(Copy)]
+    pub struct RunBudget {
+        /// The budget of the whole run.
+        0 total: NanoUsd,
+        /// The session's own budget, if it has one, plus the spend of the run's earlier sessions.
+        1 session_limit: Option<NanoUsd>,
     }
 
     /// A sub-budget of a named guard. Its whole amount is held on the source account, so calls are
@@ -47,6 +59,14 @@ decision::stored! {
     }
 }
 
+impl RunBudget {
+    /// Returns the limit at which the account enforces both budgets.
+    pub(crate) fn limit(self) -> NanoUsd {
+        self.session_limit
+            .map_or(self.total, |limit| limit.min(self.total))
+    }
+}
+
 impl Account {
     /// Creates an account with the given limit and no spend.
     pub fn new(limit: Limit) -> Self {
@@ -59,6 +79,7 @@ impl Account {
             allocated: None,
             allocation: None,
             observed: None,
+            run_budget: None,
             opened: 0,
         }
     }

@@ -3,15 +3,16 @@
 //!
 //! A run consists of all sessions that an agent opens with the same session key. At most one of
 //! them is open at a time. An agent can end its session whenever it likes, so anything that must
-//! restrain it is stored with the run: a halt, an operator's pause, a tripped circuit breaker and
-//! the labels. The first three are called stops.
+//! restrain it is stored with the run: a halt, an operator's pause, a tripped circuit breaker, the
+//! labels and the limits that the caller supplied. The first three are called stops.
 //!
 //! The open session has a copy of the pause and the trip, and owns the labels, so that deciding a
 //! call does not need to read the run's row.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use decision::{DurationNs, Labels, SessionId, Timestamp};
+use decision::breaker::session_limits::{RateWindow, Window};
+use decision::{DurationNs, Labels, NanoUsd, Reason, SessionId, Timestamp, ToolName};
 
 use crate::row::session::{Session, SessionStatus, Trip};
 use crate::scope::RunId;
@@ -22,6 +23,12 @@ pub const RUN_RETENTION: DurationNs = DurationNs::from_secs(24 * 3600);
 /// How long the labels of a run are retained after its session has ended. The labels of a stopped
 /// run do not expire.
 pub const RUN_LABEL_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);
+/// How long the limits of a run, and what it has used of them, are retained after its session has
+/// ended.
+pub const RUN_LIMITS_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);
+/// The number of runs per agent whose limits are retained for [`RUN_LIMITS_RETENTION`]. Further runs
+/// get [`RUN_RETENTION`] like any other run, so that the agent is never refused a new run.
+pub const LIMITED_RUNS_MAX: u32 = 50_000;
 /// The number of earlier session IDs that a run remembers. Half of them are its first sessions, and
 /// half are its latest ones.
 const EARLIER_SESSIONS_MAX: usize = 8;
@@ -51,6 +58,40 @@ decision::stored! {
         7 trip: Option<Trip>,
         /// The labels, while no session is open.
         8 labels: Option<Labels>,
+        /// Set if the caller has supplied limits for the run.
+        9 limits: Option<Box<RunLimits>>,
+    }
+
+    /// The state of the limits that a caller has supplied for its run.
+    #[derive(Default)]
+    pub struct RunLimits {
+        /// The number of guards that store the limits, under
+        /// [`GuardScope::Run`](crate::GuardScope::Run).
+        0 layers: u8,
+        /// Whether the run is one of the [`LIMITED_RUNS_MAX`] of its agent.
+        1 is_retained: bool,
+        /// What the run has used. It is out of date while a session is open, because that session
+        /// continues the counts.
+        2 used: RunUsage,
+    }
+
+    /// What the ended sessions of a run have used of its limits.
+    #[derive(Default)]
+    pub struct RunUsage {
+        /// The amount that is spent or held from the run's budget.
+        0 spent: NanoUsd,
+        /// The number of calls that count toward `max_total_calls`.
+        1 calls: u64,
+        /// The tokens that count toward `max_tokens`.
+        2 tokens: u64,
+        /// The cost that counts toward `max_cost`.
+        3 cost: NanoUsd,
+        /// The log time from which `timeout` is measured.
+        4 first_call_at: Option<Timestamp>,
+        /// The calls that count toward the rate limit.
+        5 rate: RateWindow,
+        /// The current call windows by tool and length.
+        6 windows: BTreeMap<(ToolName, DurationNs), Window>,
     }
 
     /// Records that the kill switch is engaged for a run.
@@ -78,9 +119,20 @@ impl Run {
     pub fn retention(&self) -> Option<DurationNs> {
         match self.labels {
             _ if self.is_open || self.is_stopped() => None,
+            _ if self.retains_limits() => Some(RUN_LIMITS_RETENTION),
             Some(_) => Some(RUN_LABEL_RETENTION),
             None => Some(RUN_RETENTION),
         }
+    }
+
+    /// Returns whether the run is retained for [`RUN_LIMITS_RETENTION`].
+    pub(crate) fn retains_limits(&self) -> bool {
+        self.limits.as_ref().is_some_and(|limits| limits.is_retained)
+    }
+
+    /// Returns the number of guards that store the run's limits, or `None` if it has no limits.
+    pub(crate) fn limit_layers(&self) -> Option<u8> {
+        self.limits.as_ref().map(|limits| limits.layers)
     }
 
     /// Returns the session IDs that identify the run even after their rows have been deleted. They
@@ -112,7 +164,23 @@ impl Run {
             status: SessionStatus::Terminated,
             ended_at: Some(self.changed_at),
             key: Some(id.key.clone()),
+            limit_layers: self.limit_layers(),
             ..Session::new(organization, agent, Default::default(), self.changed_at)
+        }
+    }
+}
+
+impl RunUsage {
+    /// Clears the counter that tripped the circuit breaker for the given reason, if there is one.
+    pub(crate) fn reset(&mut self, reason: &Reason) {
+        match reason {
+            Reason::GlobalLimit => self.calls = 0,
+            Reason::TokenCeiling => self.tokens = 0,
+            Reason::CostCeiling => self.cost = NanoUsd::ZERO,
+            Reason::Timeout => self.first_call_at = None,
+            Reason::RateExceeded => self.rate = RateWindow::default(),
+            Reason::WindowExceeded => self.windows.clear(),
+            _ => {}
         }
     }
 }

@@ -45,6 +45,9 @@ decision::stored! {
         6 stopped_runs: u32,
         /// For an agent, the number of runs that have labels and no open session.
         7 labeled_runs: u32,
+        /// For an agent, the number of runs whose limits are retained for the longer period. `None`
+        /// is zero.
+        8 limited_runs: Option<u32>,
     }
 
     /// The labels that are retained on an agent.

@@ -126,6 +126,9 @@ decision::stored! {
         /// The latest sessions of the same run that still existed when this one was opened, newest
         /// first. Their calls are not allowed again, and can be reported through this session.
         33 predecessors: Option<Vec<SessionId>>,
+        /// The number of guards that store the limits of the session's run, or `None` if the run
+        /// has no limits.
+        34 limit_layers: Option<u8>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -170,6 +173,7 @@ impl Session {
             paused_by_cluster_operator: None,
             incomplete_calls: 0,
             predecessors: None,
+            limit_layers: None,
             blocks_key: false,
             key: None,
             rejected: None,

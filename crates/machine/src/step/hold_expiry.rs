@@ -13,6 +13,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::meters;
+use crate::step::run_limits::BeforeSettlement;
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
 /// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
@@ -41,7 +42,9 @@ pub(crate) fn expire_hold(
         Unsettled::Charge => hold.open,
         Unsettled::Release => NanoUsd::ZERO,
     };
+    let unsettled = BeforeSettlement::of(&hold);
     settle(ctx, &mut hold, Settle::Close(charge), charge)?;
+    unsettled.carry_over(ctx, &session, &hold, 0)?;
     let after = own_available(ctx, &path, &session)?;
     let usage = Usage {
         basis: Some(CostSource::Expired),

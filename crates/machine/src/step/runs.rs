@@ -10,11 +10,15 @@
 use decision::{AgentId, OrganizationId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
+use crate::guard::run_limits;
 use crate::principal::Principal;
 use crate::refusal::{AccessError, Refusal};
 use crate::row::session::PREDECESSORS_MAX;
-use crate::row::{Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, Timer};
+use crate::row::{
+    Fault, Halt, Read as _, Record, Run, ScopeState, Session, SessionStatus, SharedGuard, Timer,
+};
 use crate::scope::{RunId, Scope};
+use crate::step::guard_audit;
 
 /// The rows that an operator's command changes. The command names a session, which may have ended
 /// or been deleted, and applies to the current state of that session's run.
@@ -156,7 +160,7 @@ pub(crate) fn save(ctx: &mut ApplyContext<'_>, mut run: Record<Run>) -> Result<(
     Ok(())
 }
 
-/// Deletes a run whose retention period is over, together with its released halt.
+/// Deletes a run whose retention period is over, together with its released halt and its limits.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &RunId) -> Result<(), Fault> {
     let now = ctx.now();
     let is_due = |run: &Run| run.expires_at.is_some_and(|expires_at| expires_at <= now);
@@ -166,6 +170,10 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &RunId) -> Result<(), Fault
     };
     update_dependents(ctx, id, &run, &Run::default())?;
     ctx.remove::<Halt>(&Scope::Run(id.clone()));
+    for (scope, guard) in run_limits::layers(&*ctx.rows, id, run.limit_layers().unwrap_or(0))? {
+        guard_audit::record_replaced(ctx, &scope, &guard);
+        ctx.remove::<SharedGuard>(&scope);
+    }
     ctx.remove::<Run>(id);
     Ok(())
 }
@@ -187,7 +195,13 @@ fn update_dependents(ctx: &mut ApplyContext<'_>, id: &RunId, old: &Run, new: &Ru
     for session in new_sessions.difference(&old_sessions) {
         ctx.save(Record::new(SessionId::clone(session), id.clone()));
     }
-    let counts = |run: &Run| (u32::from(run.is_stopped()), u32::from(run.labels.is_some()));
+    let counts = |run: &Run| {
+        (
+            u32::from(run.is_stopped()),
+            u32::from(run.labels.is_some()),
+            u32::from(run.retains_limits()),
+        )
+    };
     let (before, after) = (counts(old), counts(new));
     if before != after {
         let mut agent = ctx.find_or_default::<ScopeState>(&id.agent_scope())?;
@@ -199,6 +213,8 @@ fn update_dependents(ctx: &mut ApplyContext<'_>, id: &RunId, old: &Run, new: &Ru
             .labeled_runs
             .saturating_add(after.1)
             .saturating_sub(before.1);
+        let limited = agent.limited_runs.unwrap_or(0).saturating_add(after.2);
+        agent.limited_runs = Some(limited.saturating_sub(before.2)).filter(|count| *count > 0);
         ctx.save_unless_empty(agent);
     }
     Ok(())

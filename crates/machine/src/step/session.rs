@@ -27,7 +27,7 @@ use crate::row::{
 use crate::scope::{AccountId, Scope};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, halts, labels, runs};
+use crate::step::{approval, halts, labels, run_limits, runs};
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
@@ -97,6 +97,7 @@ pub(crate) fn terminate(
     })?;
     update_memberships(ctx, &session, |state, guard| state.leave(guard, now))?;
     labels::retain_after_session_end(ctx, &session)?;
+    run_limits::leave(ctx, &session)?;
     runs::leave(ctx, &mut session)?;
     let sequence = ctx.record(Entry {
         operator_id: by.to_owned(),

@@ -118,6 +118,7 @@ pub fn register() -> Command {
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     })
 }

@@ -14,6 +14,7 @@ mod fixture;
 #[path = "../properties/log_batches.rs"]
 mod log_batches;
 mod revocation_limits;
+mod run_limits;
 mod scopes;
 mod session_limits;
 mod storage_faults;

@@ -86,6 +86,7 @@ impl Generator {
                 session_key: key.map(|key| SessionKey::parse(key).unwrap()),
                 shared_session: false,
                 renew_daily: false,
+                limits: None,
                 software: None,
             })
         };
@@ -193,6 +194,7 @@ impl Generator {
                     session_key: session.key,
                     shared_session: false,
                     renew_daily: false,
+                    limits: None,
                     software: None,
                 })
             }
@@ -337,6 +339,7 @@ impl Generator {
             session_key: key.map(|key| SessionKey::parse(&format!("run-{key}")).unwrap()),
             shared_session: false,
             renew_daily: false,
+            limits: None,
             software: None,
         })
     }

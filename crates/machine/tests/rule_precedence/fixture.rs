@@ -57,6 +57,7 @@ impl World {
             session_key: None,
             shared_session: false,
             renew_daily: false,
+            limits: None,
             software: None,
         }));
         let Reply::Registered(registered) = registered else {

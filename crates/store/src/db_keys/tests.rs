@@ -83,6 +83,8 @@ fn key() -> impl Strategy<Value = Key> {
         Just(Key::Guard(GuardScope::Default)),
         organization().prop_map(|org| Key::Guard(GuardScope::Organization(org))),
         (organization(), agent()).prop_map(|(org, agent)| Key::Guard(GuardScope::Agent(org, agent))),
+        (run(), 0..3_u8).prop_map(|(run, layer)| Key::Guard(GuardScope::Run(run, layer))),
+        Just(Key::Guard(GuardScope::Ceiling)),
         Just(Key::Halt(Scope::Global)),
         organization().prop_map(|org| Key::Halt(Scope::Organization(org))),
         (organization(), agent()).prop_map(|(org, agent)| Key::Halt(Scope::Agent(org, agent))),

@@ -15,8 +15,8 @@ const KEYS_MAX: usize = 16_384;
 
 /// The set of guard and halt keys that may exist.
 ///
-/// INVARIANT: A `Loaded` set contains every guard and halt key in the database. It may also contain
-/// deleted keys.
+/// INVARIANT: A `Loaded` set contains every key in the database that the filter covers. It may also
+/// contain deleted keys.
 #[derive(Debug, Default)]
 pub(crate) enum KeyFilter {
     #[default]
@@ -26,9 +26,10 @@ pub(crate) enum KeyFilter {
 }
 
 impl KeyFilter {
-    /// Returns whether the filter applies to this kind of key.
+    /// Returns whether the filter applies to this kind of key. The limits of runs are left out,
+    /// because there can be many, and they are read only if they exist.
     pub fn covers(key: &Key) -> bool {
-        matches!(key, Key::Guard(_) | Key::Halt(_))
+        matches!(key, Key::Halt(_)) || matches!(key, Key::Guard(scope) if !scope.is_run())
     }
 
     /// Returns `true` if the row certainly does not exist. The first call loads the keys from `db`.
@@ -47,6 +48,7 @@ impl KeyFilter {
     /// Records that a row has been written.
     pub fn put(&mut self, key: Key) {
         if let Self::Loaded(keys) = self
+            && Self::covers(&key)
             && keys.insert(key)
             && keys.len() > KEYS_MAX
         {

@@ -151,6 +151,7 @@ pub fn register_agents(index: u64, agents: std::ops::Range<u64>) -> Entry {
                     session_key: None,
                     shared_session: false,
                     renew_daily: false,
+                    limits: None,
                     software: None,
                 })
             })
@@ -217,6 +218,7 @@ fn register(number: u64) -> Command {
         session_key: None,
         shared_session: false,
         renew_daily: false,
+        limits: None,
         software: None,
     })
 }

@@ -14,6 +14,7 @@ use machine::row::Session;
 
 use crate::agent::{digest_bytes, labels, nanoseconds, text_or_empty};
 use crate::enum_map;
+use crate::guard_config::guard_config;
 use crate::money;
 use crate::proto::shackle::v1 as proto;
 
@@ -22,7 +23,7 @@ use crate::proto::shackle::v1 as proto;
 pub enum DetailLevel {
     /// Includes all fields.
     Full,
-    /// Omits the per-tool counters and the metadata, to keep lists of sessions small.
+    /// Omits the per-tool counters, the metadata and the limits, to keep lists of sessions small.
     Summary,
 }
 
@@ -34,6 +35,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         account,
         guard,
         guard_path,
+        limits,
         halted_by,
         labels,
         now,
@@ -84,12 +86,18 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         repeat_counts: HashMap::new(),
         window_counts: HashMap::new(),
         metadata: HashMap::new(),
+        limits: Vec::new(),
     };
     if detail == DetailLevel::Full {
         state.repeat_counts = HashMap::from_iter(last_call.map(|call| (call.tool.to_string(), call.repeats)));
         for (tool, usage) in windows {
             state.window_counts.insert(tool.to_string(), usage.calls);
         }
+        let without_version = |limits| proto::GuardConfig {
+            version: 0,
+            ..guard_config(limits)
+        };
+        state.limits = limits.iter().map(without_version).collect();
         state.metadata = HashMap::from_iter(session.metadata.clone());
     }
     state

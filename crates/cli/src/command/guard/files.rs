@@ -99,6 +99,13 @@ mod tests {
     }
 
     #[test]
+    fn presets_without_shared_state_are_valid_limits_of_a_run() {
+        for preset in [Preset::Solo, Preset::Repo, Preset::Team] {
+            wire::guard_config::limits(&parse(&presets(&[preset])).unwrap()).unwrap();
+        }
+    }
+
+    #[test]
     fn content_preset_has_one_rule_per_risk_signal() {
         let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
         for signal in Signal::ALL {
