@@ -96,6 +96,18 @@ pub struct Usage<'f> {
     pub closed_periods: Vec<String>,
     /// How far the tool ran, if it was not completed.
     pub execution: Option<Execution>,
+    /// The number of input tokens that were written to a cache.
+    pub tokens_cache_write: u64,
+    /// Whether the usage is the caller's estimate.
+    pub usage_estimated: bool,
+    /// The provider, the price options and the counts of other units, each as `KEY=VALUE`.
+    pub usage_details: Vec<String>,
+    /// Where the price of the tokens came from: `table`, `guard` or `fallback`.
+    pub price_source: &'f str,
+    /// The version of the price table of the node that received the report.
+    pub price_table: &'f str,
+    /// The ID of the model in the price table.
+    pub priced_as: &'f str,
 }
 
 decision::string_enum! {
@@ -103,7 +115,7 @@ decision::string_enum! {
     pub enum CostSource {
         /// The agent reported the cost.
         0 Reported "reported",
-        /// The cost was computed from token counts and the guards' prices.
+        /// The cost was computed from token counts, with the price table or the guards' prices.
         1 Priced "priced",
         /// The amount that was reserved for the call was charged, because the cost is unknown or
         /// the guard sets `settle_at_least_hold`.
@@ -216,7 +228,8 @@ maps! {
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
-        9 execution,
+        9 execution, 10 tokens_cache_write, 11 usage_estimated, 12 usage_details, 13 price_source, 14 price_table,
+        15 priced_as,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

@@ -29,6 +29,7 @@ mod guards;
 pub mod help_page;
 mod hook;
 mod kill_switch;
+mod prices;
 #[cfg(test)]
 mod reference_page;
 mod session;
@@ -47,6 +48,7 @@ pub use development::*;
 pub use guards::*;
 pub use hook::*;
 pub use kill_switch::*;
+pub use prices::*;
 pub use session::*;
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.
@@ -136,6 +138,9 @@ pub enum Command {
     /// Manage the budgets of organizations, agents, guards and sessions.
     #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
     Budget(Budget),
+    /// Look up the prices of language models.
+    #[command(subcommand, after_help = examples!["haltgate prices show claude-sonnet-4-5"])]
+    Prices(Prices),
 
     /// Engage, release and test the kill switch.
     #[command(subcommand, after_help = examples![

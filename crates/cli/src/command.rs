@@ -12,6 +12,7 @@ mod guard;
 mod hook;
 mod kill_switch;
 mod policy;
+mod prices;
 mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,6 +37,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Check(args) => policy::check_text::run(args, output),
         Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
+        Command::Prices(command) => prices::run(command, output).await,
         Command::Kill(command) => kill_switch::run(command, output).await,
         Command::EmergencyStop(args) => emergency_stop::run(&args, output),
         Command::Audit(command) => audit::run(command, output).await,

@@ -5,12 +5,15 @@
 //! it proposes the command, and the command carries the result as a [`Quote`]. The state machine
 //! combines the quote with the prices in the guards, using only integers.
 
+mod price_list;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use decision::{Digest, NanoUsd};
 use genai_prices::{Calculator, PriceCalculation, PriceRequest, Usage};
 use machine::row::price::{ListPrice, Quote, Tokens};
+use wire::agent::report::PriceDetails;
 use wire::proto::shackle::v1 as proto;
 
 /// The version of the table that is compiled into the executable.
@@ -116,9 +119,9 @@ impl PriceTable {
 
     /// Returns the list price of the usage in a report. [`ListPrice::tokens`] is the cost of all
     /// tokens.
-    pub fn price_usage(&self, model: &str, tokens: Tokens, report: &proto::PostExecNotification) -> Quote {
-        let options = Options::new(&report.price_context, &report.usage_details);
-        let entry = self.find(model, &report.provider);
+    pub fn price_usage(&self, model: &str, tokens: Tokens, details: &PriceDetails) -> Quote {
+        let options = Options::new(&details.context, &details.units);
+        let entry = self.find(model, &details.provider);
         let cost = entry.as_ref().and_then(|entry| {
             let contexts = options.contexts();
             let costs = contexts
@@ -423,3 +426,6 @@ fn float(count: u64) -> f64 {
 fn round_up(usd: f64) -> NanoUsd {
     NanoUsd::new((usd * 1e9 - 1e-4).ceil().max(0.0) as i64)
 }
+
+#[cfg(test)]
+mod tests;

@@ -79,11 +79,16 @@ impl CallerClient {
         into_message(self.unary(message).await)
     }
 
-    /// Reports the outcome of a call, and returns the warnings about its fields.
-    pub(crate) async fn report(&self, report: PostExecNotification) -> Result<Vec<String>, RpcError> {
+    /// Reports the outcome of a call, and returns the call's total charge and the warnings about
+    /// the report's fields.
+    pub(crate) async fn report(
+        &self,
+        report: PostExecNotification,
+    ) -> Result<(decision::NanoUsd, Vec<String>), RpcError> {
         let response = self.unary(report).await;
         let response = response.map_err(|status| RpcError::from_status(&status))?;
-        Ok(wire::agent::report::warnings(response.metadata()))
+        let charged = wire::agent::report::charged(response.metadata()).unwrap_or_default();
+        Ok((charged, wire::agent::report::warnings(response.metadata())))
     }
 
     async fn unary<M: Unary>(&self, message: M) -> Result<tonic::Response<M::Reply>, Status> {

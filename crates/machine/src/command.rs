@@ -38,6 +38,7 @@ pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 use crate::row::Guard;
 pub use crate::row::Successor;
 use crate::row::meter::Meter;
+use crate::row::price::{Quote, Tokens};
 use crate::scope::{AccountId, GuardScope, Scope};
 
 decision::stored! {
@@ -432,6 +433,16 @@ decision::stored! {
         1 duration_ms: u64,
         /// The part of `tokens_in` that was served from a cache.
         2 tokens_cached: u64,
+        /// The part of `tokens_in` that was written to a cache.
+        3 tokens_cache_write: u64,
+        /// The part of `tokens_cache_write` that is stored for an hour or more.
+        4 tokens_cache_write_long: u64,
+        /// Whether the usage is the caller's estimate.
+        5 is_estimated: bool,
+        /// The provider, the price options and the counts of other units, each as `KEY=VALUE`.
+        6 details: Vec<String>,
+        /// The list price of the usage. A retry through another node can have a different one.
+        7 quote: Option<Box<Quote>>,
     }
 
     /// Records the heartbeats that one node has received since its previous command of this kind.
@@ -940,5 +951,19 @@ decision::stored! {
         1 rpc: String,
         /// The reason for the failure.
         2 reason: String,
+    }
+}
+
+impl PostExec {
+    /// Returns the token counts of the report.
+    pub fn tokens(&self) -> Tokens {
+        let count = |count: fn(&Usage) -> u64| self.usage.as_ref().map_or(0, count);
+        Tokens {
+            input: self.tokens_in,
+            cached: count(|usage| usage.tokens_cached),
+            cache_write: count(|usage| usage.tokens_cache_write),
+            cache_write_long: count(|usage| usage.tokens_cache_write_long),
+            output: self.tokens_out,
+        }
     }
 }

@@ -17,6 +17,8 @@ pub enum Event {
         /// The part of the reported cost that exceeded the guard's `max_overdraft` and was not
         /// charged.
         uncharged: NanoUsd,
+        /// Whether the tokens were charged at the fallback price.
+        is_fallback: bool,
     },
     /// A hold expired, or was settled because its session ended.
     HoldExpired,

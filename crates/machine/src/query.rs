@@ -21,7 +21,7 @@ use std::fmt;
 use std::ops::ControlFlow;
 use std::str::FromStr;
 
-pub use accounts::{AccountFilter, accounts, may_access_account, open_holds};
+pub use accounts::{AccountFilter, accounts, may_access_account, open_holds, reported_hold};
 pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 pub use previews::{GuardPreview, PathChange, preview_budget_deletion, preview_guards};

@@ -374,6 +374,7 @@ impl Script {
                 model,
                 duration_ms: number(args, "ms", 0)?,
                 tokens_cached: number(args, "cached", 0)?,
+                ..Usage::default()
             }),
             labels: None,
             execution: Execution::from_name(args.take_key("execution").unwrap_or("completed"))

@@ -425,6 +425,11 @@ pub fn get_guard(
             "requires `effective` and a scope within an organization",
         );
     }
+    for (field, name) in [("model", &message.model), ("provider", &message.provider)] {
+        if name.len() > crate::agent::LABEL_BYTES_MAX || !name.is_empty() && !message.effective {
+            return reject(field, "requires `effective`, and must have at most 256 bytes");
+        }
+    }
     Ok((scope, named))
 }
 

@@ -45,7 +45,7 @@ use crate::validate::{
 };
 
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
-const LABEL_BYTES_MAX: usize = 256;
+pub(crate) const LABEL_BYTES_MAX: usize = 256;
 
 /// Parses a Register request and negotiates the protocol version.
 ///

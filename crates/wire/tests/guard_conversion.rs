@@ -175,6 +175,7 @@ fn fully_configured_guard() -> Guard {
                 price: price(100),
             }],
             other_models: price(300),
+            by_operator: false,
         },
         tool_limits: vec![ToolLimit {
             tool: tool("mail.send"),

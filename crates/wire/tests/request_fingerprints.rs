@@ -301,6 +301,19 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("tokens_in", Changed, |message| message.tokens_in = 2),
             ("tokens_out", Changed, |message| message.tokens_out = 2),
             ("tokens_cached", Changed, |message| message.tokens_cached = 1),
+            ("tokens_cache_write", Changed, |message| {
+                message.tokens_cache_write = 1
+            }),
+            ("usage_estimated", Changed, |message| {
+                message.usage_estimated = true
+            }),
+            ("provider", Changed, |message| message.provider = text("openai")),
+            ("usage_details", Changed, |message| {
+                message.usage_details = [(text("web_searches"), 1)].into()
+            }),
+            ("price_context", Changed, |message| {
+                message.price_context = [(text("speed"), text("fast"))].into()
+            }),
             ("model_used", Changed, |message| {
                 message.model_used = text("small")
             }),

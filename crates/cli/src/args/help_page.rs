@@ -15,7 +15,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Policies and budgets",
-        &["guard", "policy", "check", "breakers", "budget"],
+        &["guard", "policy", "check", "breakers", "budget", "prices"],
     ),
     ("Emergencies", &["kill", "emergency-stop"]),
     ("Auditing", &["audit", "explain", "witness"]),

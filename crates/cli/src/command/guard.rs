@@ -43,6 +43,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
                 scope,
                 effective: true,
                 guard_id: guard.unwrap_or_default(),
+                ..Default::default()
             };
             let mut settings = remote.connect()?.call(request).await?.settings;
             // The settings that come from guards precede the built-in defaults.

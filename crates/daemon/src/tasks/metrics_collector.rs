@@ -239,7 +239,11 @@ pub async fn run(state: &ServerState) {
 fn count(metrics: &Metrics, event: &Event) {
     match event {
         Event::Approval { .. } | Event::CircuitReset { .. } | Event::ApplicableHaltsChanged => {}
-        Event::Settled { uncharged } => {
+        Event::Settled {
+            uncharged,
+            is_fallback,
+        } => {
+            metrics.fallback_priced_total.inc_by(u64::from(*is_fallback));
             metrics.holds_settled_total.inc();
             let dollars = wire::money::to_dollars(*uncharged);
             metrics.uncharged_usd_total.inc_by(dollars);

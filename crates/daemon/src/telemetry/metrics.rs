@@ -105,6 +105,8 @@ families! {
     holds_settled_total: IntCounter "haltgate_holds_settled_total" "Number of holds that agents settled.";
     uncharged_usd_total: Counter "haltgate_uncharged_usd_total"
         "Reported cost in USD that was not charged because it exceeded the guard's limit for a single call.";
+    fallback_priced_total: IntCounter "haltgate_fallback_priced_total"
+        "Number of reports that were charged at the fallback price because their model has no price.";
     holds_expired_total: IntCounter "haltgate_holds_expired_total" "Number of holds that were settled because they expired or their session ended.";
     halts_engaged_total: IntCounter "haltgate_halts_engaged_total" "Number of halts engaged in the cluster.";
     halts_released_total: IntCounter "haltgate_halts_released_total" "Number of halts released in the cluster.";

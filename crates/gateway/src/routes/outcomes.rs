@@ -5,7 +5,7 @@
 //! lose its cost. Unlike other request bodies, an outcome is therefore read field by field. A field
 //! that is unknown or cannot be read results in a warning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
 use axum::extract::Path;
@@ -18,7 +18,7 @@ use wire::agent::report::ERROR_MESSAGE_BYTES_MAX;
 use wire::proto::shackle::v1 as proto;
 
 use crate::extract::json::{LenientBody, lossy_string};
-use crate::json_types::{Count, Price};
+use crate::json_types::{Amount, Count, Price};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::sessions;
 use crate::rpc_client::CallerClient;
@@ -27,6 +27,8 @@ use crate::rpc_client::CallerClient;
 const UNKNOWN_FIELDS_MAX: usize = 8;
 /// The maximum number of labels that are read, so that a long list cannot make the report too large.
 const LABELS_MAX: usize = 1024;
+/// The maximum number of pairs that are read from an object. It exceeds what the RPC uses.
+const PAIRS_MAX: usize = 64;
 /// The length in bytes to which every text field except `error` is truncated. It exceeds the longest
 /// valid value of each of those fields.
 const TEXT_BYTES_MAX: usize = 512;
@@ -58,11 +60,25 @@ pub struct Outcome {
     /// the hold is charged.
     #[schema(value_type = Option<Price>)]
     cost: Option<Cost>,
+    /// All input tokens, including those that were read from or written to a cache.
     tokens_in: Option<Count>,
+    /// All output tokens, including those for reasoning.
     tokens_out: Option<Count>,
     /// How many of `tokens_in` were read from a cache.
     tokens_cached: Option<Count>,
+    /// How many of `tokens_in` were written to a cache.
+    tokens_cache_write: Option<Count>,
+    /// Counts that have their own price, such as `cache_write_1h_tokens`, `input_audio_tokens` and
+    /// `web_searches`. Tokens that are counted here are also part of `tokens_in` or `tokens_out`.
+    usage_details: Option<HashMap<String, u64>>,
+    /// Whether the counts are an estimate, because the provider reported none.
+    usage_estimated: Option<bool>,
+    /// The model that the response names. For a model call, the default is the requested model.
     model: Option<String>,
+    /// The provider's ID in the price table, such as `openai`.
+    provider: Option<String>,
+    /// The options of the response that select a price: `service_tier`, `speed` and `inference_geo`.
+    price_context: Option<HashMap<String, String>>,
     duration_ms: Option<Count>,
     /// The SHA-256 digest of the tool's result, as 64 hexadecimal digits.
     #[schema(value_type = Option<String>)]
@@ -95,6 +111,8 @@ pub struct OutcomeResponse {
     session: String,
     /// The call's `request_id`.
     call: String,
+    /// The total charge for the call so far.
+    charged: Amount,
     /// The fields that were corrected or ignored, each in the form `field: explanation`.
     warnings: Vec<String>,
 }
@@ -161,7 +179,8 @@ async fn settle(
         Err(invalid) if report.partial => return Err(invalid.into()),
         Err(invalid) => warnings.push(format!("Idempotency-Key: ignored, because it {}", invalid.reason)),
     }
-    for warning in client.report(report).await? {
+    let (charged, rpc_warnings) = client.report(report).await?;
+    for warning in rpc_warnings {
         let rename = |(rpc, http): &(&str, &str)| Some(format!("{http}{}", warning.strip_prefix(rpc)?));
         let renamed = RENAMED_FIELDS.iter().find_map(rename);
         warnings.push(renamed.unwrap_or(warning));
@@ -169,6 +188,7 @@ async fn settle(
     Ok(Json(OutcomeResponse {
         session,
         call,
+        charged: Amount(charged),
         warnings,
     }))
 }
@@ -191,7 +211,12 @@ impl Outcome {
             tokens_in: reader.take("tokens_in", count, read_count),
             tokens_out: reader.take("tokens_out", count, read_count),
             tokens_cached: reader.take("tokens_cached", count, read_count),
+            tokens_cache_write: reader.take("tokens_cache_write", count, read_count),
+            usage_details: reader.take_pairs("usage_details", count, |raw| Some(read_count(raw)?.0)),
+            usage_estimated: reader.take("usage_estimated", "true or false", read_flag),
             model: reader.take("model", string, read_text),
+            provider: reader.take("provider", string, read_text),
+            price_context: reader.take_pairs("price_context", string, read_text),
             duration_ms: reader.take("duration_ms", count, read_count),
             result_hash: reader.take("result_hash", "64 hexadecimal digits", |raw| {
                 decision::unhex(&read_text(raw)?.to_ascii_lowercase())
@@ -245,6 +270,11 @@ impl Outcome {
             tokens_in: count(self.tokens_in),
             tokens_out: count(self.tokens_out),
             tokens_cached: count(self.tokens_cached),
+            tokens_cache_write: count(self.tokens_cache_write),
+            usage_details: self.usage_details.unwrap_or_default(),
+            usage_estimated: self.usage_estimated.unwrap_or(false),
+            provider: self.provider.unwrap_or_default(),
+            price_context: self.price_context.unwrap_or_default(),
             model_used: self.model.unwrap_or_default(),
             actual_cost_nanos,
             actual_cost_usd,
@@ -277,6 +307,31 @@ impl FieldReader {
                 .push(format!("{name}: ignored, because it is not {expected}"));
         }
         value
+    }
+
+    /// Removes and converts a field that is an object. An invalid value does not affect the others.
+    fn take_pairs<T>(
+        &mut self,
+        name: &str,
+        expected: &str,
+        read: impl Fn(&RawValue) -> Option<T>,
+    ) -> Option<HashMap<String, T>> {
+        let parse = |raw: &RawValue| serde_json::from_str::<BTreeMap<String, Box<RawValue>>>(raw.get()).ok();
+        let mut object = self.take(name, "an object", parse)?;
+        object.retain(|_, raw| raw.get() != "null");
+        let given = object.len();
+        let pairs = object.into_iter().filter(|(key, _)| key.len() <= TEXT_BYTES_MAX);
+        let pairs: HashMap<_, _> = pairs
+            .filter_map(|(key, raw)| Some((key, read(&raw)?)))
+            .take(PAIRS_MAX)
+            .collect();
+        if pairs.len() < given {
+            let warning = format!(
+                "{name}: some pairs were ignored, because there are too many or a value is not {expected}"
+            );
+            self.warnings.push(warning);
+        }
+        Some(pairs)
     }
 }
 

@@ -3,9 +3,9 @@
 //! A guard is a set of limits and policy rules. The price table is not replicated, so a command
 //! carries what the table of the proposing node says, as a [`Quote`].
 //!
-//! The operator's price is the one in the ceiling or the default guard, and otherwise the table's.
-//! A tenant's guard can only raise it, because a tenant could otherwise spend more than the budget
-//! that the operator has given it. A model that nothing lists has the fallback price.
+//! The operator's price is one that a cluster-wide user wrote into a guard, and otherwise the
+//! table's. A tenant can only raise it, because it could otherwise spend more than the budget that
+//! the operator has given it. A model that nothing lists has the fallback price.
 
 use decision::NanoUsd;
 
@@ -35,6 +35,17 @@ pub enum PriceSource<'p> {
     Guard(&'p GuardScope),
     /// The `other_models` setting.
     Fallback,
+}
+
+impl PriceSource<'_> {
+    /// Returns the name of the source in audit entries and in the API.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Table => "table",
+            Self::Guard(_) => "guard",
+            Self::Fallback => "fallback",
+        }
+    }
 }
 
 impl GuardPath {
@@ -104,11 +115,14 @@ impl GuardPath {
             .map(|row| cost(row.price))
             .max()
         };
-        let listing = self
-            .enforced()
-            .filter_map(|(scope, guard)| Some((in_guard(guard)?, scope)));
-        let has_operator_price = listing.clone().any(|(_, scope)| scope.organization().is_none());
-        let highest = listing.max_by_key(|(cost, _)| *cost);
+        let listing = self.enforced().filter_map(|(scope, guard)| {
+            let is_operators = scope.organization().is_none() || guard.prices.by_operator;
+            Some((in_guard(guard)?, scope, is_operators))
+        });
+        let has_operator_price = listing.clone().any(|(_, _, is_operators)| is_operators);
+        let highest = listing
+            .map(|(cost, scope, _)| (cost, scope))
+            .max_by_key(|(cost, _)| *cost);
         let fallback = |guard: &Guard| cost(guard.prices.other_models);
         match (highest, in_table) {
             (Some((cost, scope)), Some(in_table)) if has_operator_price || cost >= in_table => {

@@ -27,11 +27,13 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Execution, PostExec};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::model_price::PriceSource;
 use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionError};
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
+use crate::row::price::Quote;
 use crate::row::reply::{Reply, ReportWarning, Settled};
 use crate::row::{
-    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, price,
+    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session,
 };
 use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
@@ -213,14 +215,23 @@ fn settle_call(
         facts: Some(usage.bytes()),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
-    ctx.emit(Event::Settled { uncharged });
-    let settled = Settled {
+    let is_fallback = charge.price_source == Some(PriceSource::Fallback);
+    ctx.emit(Event::Settled {
+        uncharged,
+        is_fallback,
+    });
+    let mut settled = Settled {
         charged: hold.charged,
         remaining,
         replayed: false,
         position: ctx.position(sequence),
         warnings: warnings(&unknown_labels, charge.amount, amount),
     };
+    // The verdict of a model call has already warned about the fallback price.
+    let was_warned = quote(report).is_some_and(|quote| quote.requested_model.is_some());
+    if is_fallback && !was_warned && !usage.model.is_empty() {
+        settled.warnings.push(ReportWarning::FallbackPrice);
+    }
     if let Phase::Expired(charged_at_expiry) = &mut call.phase {
         *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
     }
@@ -249,7 +260,7 @@ fn charge_accounts_and_meters<'r>(
     report: &'r PostExec,
     path: &GuardPath,
     hold: &mut Hold,
-    charge: &Charge,
+    charge: &Charge<'_>,
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
     // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
     // `uncharged`.
@@ -264,15 +275,28 @@ fn charge_accounts_and_meters<'r>(
         }
         false => (Settle::Close(amount), meters::Settlement::Final),
     };
-    // Accounts track how much of their spend is only an estimate. A reported cost is exact, so it
-    // removes the estimate that it replaces.
-    let estimated = match charge.source {
-        CostSource::Reported => NanoUsd::ZERO.saturating_sub(charge.replaced),
-        CostSource::Priced | CostSource::Held | CostSource::Expired => amount,
+    // Accounts track how much of their spend is only an estimate. An exact cost removes the
+    // estimate that it replaces.
+    let usage = report.usage.as_ref();
+    let usage_estimated = usage.is_some_and(|usage| usage.is_estimated);
+    let is_exact = match charge.source {
+        CostSource::Reported | CostSource::Priced => {
+            !usage_estimated && charge.price_source != Some(PriceSource::Fallback)
+        }
+        CostSource::Held | CostSource::Expired => false,
+    };
+    let estimated = match is_exact {
+        true => NanoUsd::ZERO.saturating_sub(charge.replaced),
+        false => amount,
     };
     let amount = settle(ctx, hold, account_settlement, estimated)?;
-    let usage = report.usage.as_ref();
-    let model = usage.map_or("", |usage| &usage.model);
+    let quote = quote(report);
+    let model = match usage.map_or("", |usage| &usage.model) {
+        "" => quote
+            .and_then(|quote| quote.requested_model.as_deref())
+            .unwrap_or_default(),
+        model => model,
+    };
     let is_completed = report.execution == Execution::Completed;
     let usage = Usage {
         basis: Some(charge.source),
@@ -282,7 +306,15 @@ fn charge_accounts_and_meters<'r>(
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
         duration_ms: usage.map_or(0, |usage| usage.duration_ms),
-        tokens_cached: cached_tokens(report),
+        tokens_cached: report.tokens().cached,
+        tokens_cache_write: report.tokens().cache_write,
+        usage_estimated,
+        usage_details: usage.map(|usage| usage.details.clone()).unwrap_or_default(),
+        price_source: charge.price_source.map_or("", PriceSource::as_str),
+        price_table: quote.map_or("", |quote| &quote.table),
+        priced_as: quote
+            .and_then(|quote| quote.listed.as_ref())
+            .map_or("", |listed| &listed.model),
         closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
         execution: (!is_completed).then_some(report.execution),
     };
@@ -352,10 +384,12 @@ fn partition_labels(report: &PostExec, path: &GuardPath) -> (Vec<Keyword>, Vec<K
 }
 
 /// What a report adds to the charges of its call.
-struct Charge {
+struct Charge<'p> {
     /// The amount to add. It is negative if a late report is lower than the charge at expiry.
     amount: NanoUsd,
     source: CostSource,
+    /// Where the price came from, if the amount was computed from the usage.
+    price_source: Option<PriceSource<'p>>,
     /// The part of the charge at expiry that the report replaces.
     replaced: NanoUsd,
     /// Whether the hold had already expired.
@@ -364,13 +398,13 @@ struct Charge {
     is_released: bool,
 }
 
-impl Charge {
+impl<'p> Charge<'p> {
     /// Computes the charge of a report.
     ///
     /// A final report adds to the partial ones and replaces what was charged at expiry. The rest of
     /// the hold is charged instead if the final cost is unknown, or if it is lower and the guard
     /// requires that a call costs at least its hold (`at_least`).
-    fn new(report: &PostExec, path: &GuardPath, call: &Call, hold: &Hold) -> Self {
+    fn new(report: &PostExec, path: &'p GuardPath, call: &Call, hold: &Hold) -> Self {
         let (is_late, charged_at_expiry) = match call.phase {
             Phase::Expired(charged) => (true, charged),
             _ => (false, NanoUsd::ZERO),
@@ -384,7 +418,8 @@ impl Charge {
         let at_least = hold.at_least || (is_redeemed && !is_completed);
         let is_released = !is_completed && !at_least;
         let reported = report.actual.map(|actual| (actual, CostSource::Reported));
-        let known = reported.or_else(|| Some((token_cost(path, report)?, CostSource::Priced)));
+        let priced = usage_cost(path, report);
+        let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));
         let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
         let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
         let (cost, source) = match known {
@@ -401,6 +436,9 @@ impl Charge {
         Self {
             amount: cost.saturating_sub(replaced),
             source,
+            price_source: priced
+                .filter(|_| source == CostSource::Priced)
+                .map(|(_, source)| source),
             replaced,
             is_late,
             is_released,
@@ -412,15 +450,21 @@ fn tokens(report: &PostExec) -> u64 {
     report.tokens_in.saturating_add(report.tokens_out)
 }
 
-fn cached_tokens(report: &PostExec) -> u64 {
-    report.usage.as_ref().map_or(0, |usage| usage.tokens_cached)
+fn quote(report: &PostExec) -> Option<&Quote> {
+    report.usage.as_ref()?.quote.as_deref()
 }
 
-/// Returns a 64-bit fingerprint of the report's tokens, model and labels, to recognize a retry.
+/// Returns a 64-bit fingerprint of the report's usage, model and labels, to recognize a retry. It
+/// does not cover the quote, because the retry can reach a node with another price table.
 fn usage_fingerprint(report: &PostExec) -> u64 {
-    let mut text = format!("{} {}", report.tokens_in, report.tokens_out);
-    if cached_tokens(report) > 0 {
-        text = format!("{text}/{}", cached_tokens(report));
+    let counts = report.tokens();
+    let mut text = format!("{} {}", counts.input, counts.output);
+    if (counts.cached, counts.cache_write) != (0, 0) {
+        text = format!("{text}/{}/{}", counts.cached, counts.cache_write);
+    }
+    if let Some(usage) = &report.usage {
+        text.extend(usage.details.iter().map(|detail| format!("\r{detail}")));
+        text.extend(usage.is_estimated.then_some('~'));
     }
     if let Some(model) = &report.model {
         text = format!("{text} {model}");
@@ -434,17 +478,12 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// Prices the reported tokens, for a report without a cost. Returns `None` if the report has no
-/// model or no tokens.
-fn token_cost(path: &GuardPath, report: &PostExec) -> Option<NanoUsd> {
-    let model = report.model.as_ref().filter(|_| tokens(report) > 0)?;
-    let tokens = price::Tokens {
-        input: report.tokens_in,
-        cached: cached_tokens(report),
-        output: report.tokens_out,
-        ..price::Tokens::default()
-    };
-    Some(path.usage_cost(model, tokens, &price::Quote::default()).0)
+/// Prices the reported usage, for a report without a cost. Returns `None` if the agent declared the
+/// cost unknown, or if the report has neither tokens nor other units with a price.
+fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec) -> Option<(NanoUsd, PriceSource<'p>)> {
+    let model = report.model.as_ref().filter(|_| report.actual.is_none())?;
+    let priced = path.usage_cost(model, report.tokens(), quote(report).unwrap_or(&Quote::default()));
+    (tokens(report) > 0 || priced.0 > NanoUsd::ZERO).then_some(priced)
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's

@@ -204,10 +204,12 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
 pub(crate) fn stored_form(put: &PutGuard, earlier: Option<&Guard>) -> Guard {
     let version = earlier.map_or(0, |earlier| earlier.version).saturating_add(1);
     if !put.guard.deleted {
-        return Guard {
-            version,
-            ..put.guard.clone()
-        };
+        let mut guard = put.guard.clone();
+        guard.version = version;
+        guard.prices.by_operator = put.by.organization.is_none()
+            && put.scope.organization().is_some()
+            && !guard.prices.models.is_empty();
+        return guard;
     }
     let parent = earlier.and_then(|earlier| earlier.parent.clone());
     Guard {

@@ -10,9 +10,12 @@ use decision::{NanoUsd, SessionId};
 use super::{
     Listed, Page, ScopeCursor, ScopeRange, accessible_ranges, list_by_scope, organization_ranges, scan,
 };
+use crate::command::PostExec;
 use crate::principal::Principal;
 use crate::row::key::session_index_range;
-use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
+use crate::row::{
+    Account, Fault, Hold, IdempotencyRecord, Key, Read as _, Requester, Row, Rows, StoredReply,
+};
 use crate::scope::{AccountId, Scope};
 
 /// The maximum number of sessions and holds that are examined when open holds are counted.
@@ -111,4 +114,25 @@ fn count_row(scanned: &mut usize) -> ControlFlow<()> {
     } else {
         ControlFlow::Break(())
     }
+}
+
+/// Returns the hold that a report would settle. Its call can belong to an earlier session of the
+/// same run.
+pub fn reported_hold<R: Rows>(rows: &R, report: &PostExec) -> Result<Option<Hold>, Fault> {
+    let Some(request) = &report.call else {
+        return rows.hold(&report.session, report.call_number);
+    };
+    let session = rows.session(&report.session)?;
+    let earlier = session
+        .iter()
+        .flat_map(|session| session.predecessors.iter().flatten());
+    for id in std::iter::once(&report.session).chain(earlier) {
+        let recorded = rows.get::<IdempotencyRecord>(&(Requester::Session(id.clone()), request.clone()))?;
+        if let Some(StoredReply::Call(number)) = recorded.map(|recorded| recorded.reply)
+            && let Some(hold) = rows.hold(id, number)?
+        {
+            return Ok(Some(hold));
+        }
+    }
+    Ok(None)
 }

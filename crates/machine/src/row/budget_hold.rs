@@ -31,6 +31,8 @@ decision::stored! {
         4 unsettled: Unsettled,
         /// Whether the call is charged at least `amount`.
         5 at_least: bool,
+        /// The model that the call requested, which prices a report whose own model has no price.
+        13 model: Option<String>,
         /// The call's use of meters, if any meter on its path counts its tool.
         7 metered: Option<Box<Metered>>,
         /// The accounts that were allocations when the call was allowed.

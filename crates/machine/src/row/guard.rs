@@ -291,6 +291,7 @@ guard! {
         23 tool_prices = prices.tools, not_merged;
         26 model_prices = prices.models, not_merged;
         70 other_models = prices.other_models, higher_token_price;
+        110 priced_by_operator = prices.by_operator, not_merged;
     }
     loops {
         53 warnings_before_trip, smaller;

@@ -16,6 +16,9 @@ decision::stored! {
         1 models: Vec<ModelPrice>,
         /// The token price of unlisted models.
         2 other_models: TokenPrice,
+        /// Whether a cluster-wide user wrote `models` into a tenant's guard, so that they can be
+        /// lower than the price table. The state machine sets it whenever the guard is written.
+        3 by_operator: bool,
     }
 
     /// The price of one call to a tool.
@@ -109,6 +112,7 @@ impl Default for Prices {
         Self {
             tools: Vec::new(),
             models: Vec::new(),
+            by_operator: false,
             other_models: TokenPrice {
                 // These are 15 and 75 USD per million tokens. The cache prices have the usual
                 // ratios to the input price: 0.1, 1.25 and 2.
@@ -150,7 +154,7 @@ impl TokenPrice {
     }
 
     /// Returns the cost of the tokens, rounded up so that tokens with a price are never free.
-    pub(crate) fn cost(self, tokens: Tokens, surcharge_percent: u32) -> NanoUsd {
+    pub fn cost(self, tokens: Tokens, surcharge_percent: u32) -> NanoUsd {
         let cost = |price: NanoUsd, tokens: u64| i128::from(price.nanos()).saturating_mul(i128::from(tokens));
         let plain = tokens
             .input

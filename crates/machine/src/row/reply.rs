@@ -207,6 +207,8 @@ decision::stored! {
         3 Uncharged(NanoUsd),
         #[error("cost: {0} USD was not refunded, because an account has since been adjusted")]
         4 NotRefunded(NanoUsd),
+        #[error("model_used: charged at the fallback price, because neither the price table nor model_prices lists the model")]
+        5 FallbackPrice,
     }
 
     /// The state of a halt after a command.

@@ -131,8 +131,10 @@ pub(super) fn is_drill(name: &str, organization: &str) -> bool {
 }
 
 /// Identifies a guard by its scope and digest. The version is left out, because it differs between
-/// the command and the stored guard. The same is true of the parent of a deleted guard.
-pub(super) fn guard_identifier(scope: impl std::fmt::Display, guard: Guard) -> String {
+/// the command and the stored guard. The same is true of the parent of a deleted guard, and of
+/// whether an operator wrote its prices.
+pub(super) fn guard_identifier(scope: impl std::fmt::Display, mut guard: Guard) -> String {
+    guard.prices.by_operator = false;
     let guard = if guard.deleted {
         Guard::deletion(0)
     } else {

@@ -313,6 +313,7 @@ impl Accounts {
         let allocation = |account: &Record<Account>| Some((account.id.clone(), *account.allocation.clone()?));
         let allocations: Vec<_> = self.accounts.iter().filter_map(allocation).collect();
         let hold = Hold {
+            model: call.model.clone(),
             amount: self.hold,
             open: self.hold,
             charged: NanoUsd::ZERO,

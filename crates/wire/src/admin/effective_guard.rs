@@ -39,7 +39,12 @@ const CALL_RATES: [(&Setting, &str); 2] = [
 ];
 
 /// The settings that are not reported, because they describe a guard and are not inherited.
-const NOT_REPORTED: SettingSet = SettingSet::of(&[Setting::version, Setting::mode, Setting::deleted]);
+const NOT_REPORTED: SettingSet = SettingSet::of(&[
+    Setting::version,
+    Setting::mode,
+    Setting::deleted,
+    Setting::priced_by_operator,
+]);
 
 /// One key of a merged setting, or one item of a guard's list.
 #[derive(Clone)]

@@ -5,7 +5,7 @@
 //! corrected or ignored, and the caller receives a warning. The exceptions are the fields that
 //! identify the call, and those that keep a report from being applied twice or by another attempt.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use decision::breaker::session_limits::has_error_signal;
 use decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
@@ -27,14 +27,45 @@ pub const REPORT_LABELS_MAX: usize = 256;
 /// The key of the response metadata that contains the warnings, because SP/1.0 defines the response
 /// message of PostExec as empty.
 const WARNING_KEY: &str = "haltgate-warning";
+/// The key of the response metadata that contains the total charge for the call, in nano-USD.
+const CHARGED_KEY: &str = "haltgate-charged-nanos";
+/// The maximum number of `usage_details` that are taken from one report.
+const USAGE_DETAILS_MAX: usize = 32;
+/// The maximum number of `price_context` pairs that are taken from one report.
+const PRICE_CONTEXT_MAX: usize = 8;
+/// The maximum length in bytes of a provider, a usage key, and a key or value of a price context.
+const PRICE_TEXT_BYTES_MAX: usize = 64;
 
 /// A report, and a warning for each field that was corrected or ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParsedReport {
     /// The command for the state machine.
     pub report: PostExec,
+    /// What the node needs to look up the price of the report's tokens.
+    pub details: PriceDetails,
     /// The invalid fields, each with what was done about it.
     pub warnings: Vec<ValidationError>,
+}
+
+/// The parts of a report that affect its price, apart from the model and the token totals.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PriceDetails {
+    /// The provider that served the call, or an empty string.
+    pub provider: String,
+    /// The options that select a price, such as `service_tier`.
+    pub context: BTreeMap<String, String>,
+    /// The positive counts of units that have their own price.
+    pub units: BTreeMap<String, u64>,
+}
+
+impl PriceDetails {
+    /// Returns each value as `KEY=VALUE`.
+    fn pairs(&self) -> Vec<String> {
+        let provider = (!self.provider.is_empty()).then(|| format!("provider={}", self.provider));
+        let context = self.context.iter().map(|(key, value)| format!("{key}={value}"));
+        let units = self.units.iter().map(|(key, count)| format!("{key}={count}"));
+        provider.into_iter().chain(context).chain(units).collect()
+    }
 }
 
 /// Parses a PostExec report.
@@ -63,7 +94,9 @@ pub fn parse(
         parsed if execution == Execution::Completed => warnings.ignore_invalid(parsed).flatten(),
         parsed => parsed?,
     };
-    let usage = usage(message, &mut warnings);
+    let details = price_details(message, &mut warnings);
+    let usage = usage(message, &details, &mut warnings);
+    let (tokens_in, tokens_out) = token_totals(message, &usage, &details, &mut warnings);
     let (actual, is_priced) = cost(message, &mut warnings);
     let error_end = message.error_message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX);
     let mut report = PostExec {
@@ -75,8 +108,8 @@ pub fn parse(
         error_signal: has_error_signal(message.error_message.get(..error_end).unwrap_or_default()),
         partial: message.partial,
         request: None,
-        tokens_in: input_tokens(message, &mut warnings),
-        tokens_out: message.tokens_out,
+        tokens_in,
+        tokens_out,
         model: is_priced.then(|| usage.model.clone()),
         result: result_hash(message, &mut warnings),
         call,
@@ -96,17 +129,27 @@ pub fn parse(
     };
     Ok(ParsedReport {
         report,
+        details,
         warnings: warnings.0,
     })
 }
 
 /// Builds the response to a report.
-pub fn response(warnings: impl IntoIterator<Item = String>) -> tonic::Response<()> {
+pub fn response(charged: NanoUsd, warnings: impl IntoIterator<Item = String>) -> tonic::Response<()> {
     let mut response = tonic::Response::new(());
+    response
+        .metadata_mut()
+        .insert(CHARGED_KEY, charged.nanos().into());
     for warning in warnings.into_iter().filter_map(|warning| warning.parse().ok()) {
         response.metadata_mut().append(WARNING_KEY, warning);
     }
     response
+}
+
+/// Reads the total charge for the call from the metadata of the response to a report.
+pub fn charged(metadata: &MetadataMap) -> Option<NanoUsd> {
+    let nanos = metadata.get(CHARGED_KEY)?.to_str().ok()?.parse().ok()?;
+    Some(NanoUsd::new(nanos))
 }
 
 /// Reads the warnings from the metadata of the response to a report.
@@ -195,18 +238,100 @@ fn cost(message: &proto::PostExecNotification, warnings: &mut Warnings) -> (Opti
     }
 }
 
-/// Returns the number of input tokens, including the cached ones. Some model providers count the
-/// two separately, which is evident if there are more cached tokens than input tokens.
-fn input_tokens(message: &proto::PostExecNotification, warnings: &mut Warnings) -> u64 {
-    if message.tokens_cached <= message.tokens_in {
-        return message.tokens_in;
+/// Returns the numbers of input and output tokens, raised so that each includes its parts. Some
+/// model providers count cached tokens separately, which is evident if they exceed the input.
+fn token_totals(
+    message: &proto::PostExecNotification,
+    usage: &Usage,
+    details: &PriceDetails,
+    warnings: &mut Warnings,
+) -> (u64, u64) {
+    let (mut input, mut output) = (message.tokens_in, message.tokens_out);
+    let cache = usage.tokens_cached.saturating_add(usage.tokens_cache_write);
+    if cache > input {
+        let field = match usage.tokens_cached {
+            0 => "tokens_cache_write",
+            _ => "tokens_cached",
+        };
+        let reason = "added to tokens_in, which is too low; it should include cache reads and writes";
+        warnings.add(field, reason);
+        input = input.saturating_add(cache);
     }
-    let reason = "added to tokens_in, because it is larger; tokens_in should include the cached tokens";
-    warnings.add("tokens_cached", reason);
-    message.tokens_in.saturating_add(message.tokens_cached)
+    let before = (input, output);
+    for (key, count) in details.units.iter().filter(|(key, _)| key.ends_with("_tokens")) {
+        if key.starts_with("output_") {
+            output = output.max(*count);
+        } else if key.starts_with("input_") || key.starts_with("cache_") {
+            input = input.max(*count);
+        }
+    }
+    if (input, output) != before {
+        let reason = "tokens_in or tokens_out was raised, because it should include these tokens";
+        warnings.add("usage_details", reason);
+    }
+    (input, output)
 }
 
-fn usage(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Usage {
+/// Reads the provider, the price context and the usage details, within their limits.
+fn price_details(message: &proto::PostExecNotification, warnings: &mut Warnings) -> PriceDetails {
+    let is_name = |text: &str| {
+        (1..=PRICE_TEXT_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let mut details = PriceDetails::default();
+    if message.provider.is_empty() || is_name(&message.provider) {
+        details.provider.clone_from(&message.provider);
+    } else {
+        warnings.add(
+            "provider",
+            "ignored, because it is not 1 to 64 visible ASCII characters",
+        );
+    }
+    let mut is_altered = false;
+    let mut context = Vec::from_iter(
+        message
+            .price_context
+            .iter()
+            .filter(|(_, value)| !value.is_empty()),
+    );
+    // The options that can raise the price come first, so that others cannot displace them.
+    context.sort_by_key(|&(key, _)| {
+        (
+            !["service_tier", "speed", "inference_geo"].contains(&key.as_str()),
+            key,
+        )
+    });
+    for (key, value) in context {
+        if !is_name(key) || details.context.len() >= PRICE_CONTEXT_MAX {
+            is_altered = true;
+            continue;
+        }
+        // An unknown value has the highest price, whereas an absent one has the standard price.
+        let value = if is_name(value) {
+            value.as_str()
+        } else {
+            is_altered = true;
+            "invalid"
+        };
+        details.context.insert(key.clone(), value.to_ascii_lowercase());
+    }
+    if is_altered {
+        let reason = "some pairs were not used; the limit is 8 pairs of 1 to 64 visible ASCII characters";
+        warnings.add("price_context", reason);
+    }
+    let units = BTreeMap::from_iter(message.usage_details.iter().filter(|(_, count)| **count > 0));
+    let valid = units
+        .iter()
+        .filter(|(key, _)| is_name(key))
+        .take(USAGE_DETAILS_MAX);
+    details.units = valid.map(|(&key, &&count)| (key.clone(), count)).collect();
+    if details.units.len() < units.len() {
+        let reason = "some were ignored; the limit is 32 keys of 1 to 64 visible ASCII characters";
+        warnings.add("usage_details", reason);
+    }
+    details
+}
+
+fn usage(message: &proto::PostExecNotification, details: &PriceDetails, warnings: &mut Warnings) -> Usage {
     let visible = message.model_used.chars().filter(|c| is_visible(*c));
     let mut model: String = visible.take(LABEL_BYTES_MAX).collect();
     model.truncate(model.floor_char_boundary(LABEL_BYTES_MAX));
@@ -216,10 +341,21 @@ fn usage(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Usag
     }
     let duration_ms = u64::try_from(message.duration_ms);
     let duration_ms = duration_ms.map_err(|_| ValidationError::new("duration_ms", "is negative"));
+    let unit = |key: &str| details.units.get(key).copied().unwrap_or(0);
+    let long_writes = unit("cache_write_1h_tokens");
+    let writes = long_writes.saturating_add(unit("cache_write_5m_tokens"));
     Usage {
         model,
         duration_ms: warnings.ignore_invalid(duration_ms).unwrap_or(0),
         tokens_cached: message.tokens_cached,
+        tokens_cache_write: message
+            .tokens_cache_write
+            .max(writes)
+            .max(unit("cache_write_tokens")),
+        tokens_cache_write_long: long_writes,
+        is_estimated: message.usage_estimated,
+        details: details.pairs(),
+        quote: None,
     }
 }
 
@@ -274,6 +410,17 @@ fn fingerprint(message: &proto::PostExecNotification, report: &PostExec) -> Fing
         .optional_text("attempt", &message.attempt);
     if message.tokens_cached > 0 {
         fingerprint = fingerprint.text("tokens_cached").number(message.tokens_cached);
+    }
+    if message.tokens_cache_write > 0 {
+        fingerprint = fingerprint
+            .text("tokens_cache_write")
+            .number(message.tokens_cache_write);
+    }
+    if message.usage_estimated {
+        fingerprint = fingerprint.text("usage_estimated");
+    }
+    if let Some(usage) = &report.usage {
+        fingerprint = fingerprint.optional_text("details", &usage.details.join(" "));
     }
     if report.execution != Execution::Completed {
         fingerprint = fingerprint.text("execution").text(report.execution.as_str());

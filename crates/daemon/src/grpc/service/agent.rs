@@ -9,13 +9,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::command::Register;
+use machine::command::{PostExec, Register};
 use machine::reply::Registered;
 use machine::row::{HaltMode, Read as _};
 use machine::{Refusal, query};
 use store::StateView;
 use wire::RpcError;
-use wire::agent::report::{self, ParsedReport};
+use wire::agent::report::{self, ParsedReport, PriceDetails};
 use wire::agent::session::DetailLevel;
 use wire::proto::shackle::v1 as proto;
 
@@ -88,12 +88,54 @@ pub async fn post_exec(
     ctx: &RequestContext,
     message: proto::PostExecNotification,
 ) -> Result<tonic::Response<()>, RpcError> {
-    let ParsedReport { report, warnings } = report::parse(&message, ctx.principal())?;
+    let ParsedReport {
+        mut report,
+        details,
+        warnings,
+    } = report::parse(&message, ctx.principal())?;
     state.check_session_owner(ctx, &report.session).await?;
+    add_quote(state, ctx, &mut report, &details).await?;
     let settled = state.propose(ctx, report).await?;
     let field_warnings = warnings.iter().map(ToString::to_string);
     let settlement_warnings = settled.warnings.iter().map(ToString::to_string);
-    Ok(report::response(field_warnings.chain(settlement_warnings)))
+    Ok(report::response(
+        settled.charged,
+        field_warnings.chain(settlement_warnings),
+    ))
+}
+
+/// Adds the list price to a report that has usage but no cost. If the price table does not list the
+/// model of the response, the model that the call requested is looked up instead.
+async fn add_quote(
+    state: &ServerState,
+    ctx: &RequestContext,
+    report: &mut PostExec,
+    details: &PriceDetails,
+) -> Result<(), RpcError> {
+    let tokens = report.tokens();
+    let has_usage = (tokens.input, tokens.output) != (0, 0) || !details.units.is_empty();
+    let Some(model) = report
+        .model
+        .as_ref()
+        .filter(|_| has_usage && report.actual.is_none())
+    else {
+        return Ok(());
+    };
+    let mut quote = state.prices.price_usage(model, tokens, details);
+    if quote.listed.is_none() {
+        let read = |view: &StateView<'_>| query::reported_hold(view, report);
+        // A call that was just allowed through another node may not be applied here yet.
+        let hold = match state.cluster.read_local(read)? {
+            Some(hold) => Some(hold),
+            None => state.cluster.read(ctx, read).await?,
+        };
+        if let Some(requested) = hold.and_then(|hold| hold.model) {
+            quote = state.prices.price_usage(&requested, tokens, details);
+            quote.requested_model = Some(requested);
+        }
+    }
+    report.usage.get_or_insert_default().quote = Some(Box::new(quote));
+    Ok(())
 }
 
 /// Handles a heartbeat from the local state, without a log entry. The node reports buffered

@@ -152,21 +152,27 @@ pub async fn get(
             let guard = view
                 .guard(&scope)?
                 .map(|guard| admin::stored_guard(&scope, &guard));
-            return Ok(Ok((guard, Vec::new())));
+            return Ok(Ok((guard, None)));
         }
         let path = GuardPath::for_scope(view, &scope, named.as_ref())?;
         let guard = proto::Guard {
             scope: scope.to_string(),
             config: Some(wire::guard_config::effective_config(path.effective())),
         };
-        Ok(Ok((Some(guard), effective_guard::settings(&path))))
+        Ok(Ok((Some(guard), Some(path))))
     };
     let (found, log_index) = state.cluster.read_at(ctx, read).await?;
-    let (guard, settings) = found?;
+    let (guard, path) = found?;
+    let describe = || {
+        state
+            .prices
+            .describe(&message.model, &message.provider, path.as_ref())
+    };
     Ok(proto::GuardsGetResponse {
         guard,
         log_index,
-        settings,
+        settings: path.as_ref().map(effective_guard::settings).unwrap_or_default(),
+        prices: (!message.model.is_empty()).then(describe),
     })
 }
 

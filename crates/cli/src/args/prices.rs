@@ -1,0 +1,76 @@
+//! Arguments of `prices`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
+
+#[derive(Debug, Subcommand)]
+pub enum Prices {
+    /// Print the prices of a model and where they come from.
+    ///
+    /// If a cluster is configured, this uses its price table and its guards. Otherwise it uses the
+    /// built-in table. The prices are in US dollars per million tokens, at the standard service
+    /// tier.
+    #[command(after_help = examples![
+        "haltgate prices show claude-sonnet-4-5",
+        "haltgate prices show gpt-5 --agent org/acme/agent/bot-1",
+        "haltgate prices show gpt-5 --table prices.json",
+    ])]
+    Show(ShowPrices),
+}
+
+#[derive(Debug, Args)]
+pub struct ShowPrices {
+    /// Name of the model, as a request or response gives it.
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub model: String,
+    /// Provider that serves the model, such as `openrouter`. By default, the name selects it.
+    #[arg(long)]
+    pub provider: Option<String>,
+    /// Also apply the guards of this agent (`org/ORG/agent/AGENT`) or organization (`org/ORG`).
+    #[arg(long, value_name = "SCOPE", conflicts_with_all = ["table", "built_in"])]
+    pub agent: Option<String>,
+    /// Use the price table in this file, and no cluster.
+    #[arg(long, value_name = "FILE", conflicts_with = "built_in")]
+    pub table: Option<PathBuf>,
+    /// Use the built-in price table, even if a cluster is configured.
+    #[arg(long)]
+    pub built_in: bool,
+    /// Comma-separated gRPC addresses of the nodes.
+    #[arg(long, env = "HALTGATE_ENDPOINTS", value_name = "HOST:PORT", help_heading = CONNECTION_HEADING)]
+    #[arg(value_delimiter = ',', default_value = "127.0.0.1:9000")]
+    endpoints: Vec<String>,
+    /// CA certificates for verifying the nodes (PEM).
+    #[arg(long, env = "HALTGATE_CA", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    ca: Option<PathBuf>,
+    /// Your client certificate (PEM). Without one, no cluster is used.
+    #[arg(long, env = "HALTGATE_CERT", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    #[arg(requires_all = ["ca", "key"])]
+    cert: Option<PathBuf>,
+    /// Private key of your client certificate (PEM).
+    #[arg(long, env = "HALTGATE_KEY", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    key: Option<PathBuf>,
+    /// Timeout for each request, such as `10s` or `250ms`.
+    #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
+    #[arg(default_value = "10s", value_parser = parse_duration)]
+    timeout: Duration,
+}
+
+impl ShowPrices {
+    /// Returns the connection options, or `None` if no cluster is to be used.
+    pub fn remote(&self) -> Option<RemoteArgs> {
+        if self.built_in || self.table.is_some() {
+            return None;
+        }
+        Some(RemoteArgs {
+            endpoints: self.endpoints.clone(),
+            ca: self.ca.clone()?,
+            cert: self.cert.clone()?,
+            key: self.key.clone()?,
+            timeout: self.timeout,
+        })
+    }
+}
