@@ -131,7 +131,7 @@ async fn report_is_charged_at_the_price_of_its_model() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_cannot_price_below_the_operator() {
     let (node, root, key) = start_with_api_key().await;
-    let tenant = node.connect("org/acme/admin/ada").await.unwrap();
+    let tenant = node.connect("org/acme/operator/olga").await.unwrap();
     let (org, agent) = ("org/acme", "org/acme/agent/bot-1");
     let usage = json!({ "model": "gpt-4o-2024-08-06", "tokens_cache_write": 1_000 });
     // Each row sets the price of `gpt-4o`, and has the resulting charge and source of the price.
