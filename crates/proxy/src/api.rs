@@ -18,6 +18,8 @@ mod messages;
 mod request;
 mod responses;
 mod sse;
+#[cfg(test)]
+mod tests;
 mod tool;
 mod usage;
 
@@ -88,9 +90,8 @@ pub fn route(method: &str, path: &str) -> Route {
         ("POST", ["v1", "embeddings"]) => Route::Metered(Api::Embeddings),
         ("POST", ["v1", "messages"]) => Route::Metered(Api::Messages),
         ("POST", ["v1", "messages", "count_tokens"] | ["v1", "responses", "input_tokens"])
-        | ("GET", ["v1" | "v1beta" | "v1alpha", "models"] | ["v1" | "v1beta" | "v1alpha", "models", _]) => {
-            Route::Free
-        }
+        | ("GET", ["v1" | "v1beta" | "v1alpha", "models"] | ["v1", "models", _]) => Route::Free,
+        ("GET", ["v1beta" | "v1alpha", "models", model]) if !model.contains(':') => Route::Free,
         ("POST", _) => match generate_content::split_path(path) {
             Some((_, "generateContent" | "streamGenerateContent")) => Route::Metered(Api::GenerateContent),
             Some((_, "countTokens")) => Route::Free,

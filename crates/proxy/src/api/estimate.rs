@@ -49,7 +49,11 @@ pub(super) fn value(json: &Json) -> u64 {
 pub(super) fn output(json: &Json) -> u64 {
     match json {
         Json::Null => 0,
-        Json::Raw(_) => value(json),
+        // Rounding up would nearly double a stream that has one token in each event.
+        Json::Raw(raw) => match text_cost(json.as_str().as_deref().unwrap_or(raw)) {
+            0 => 0,
+            cost => ((cost + 50) / 100).max(1),
+        },
         Json::Array(items) => items.iter().map(output).sum(),
         Json::Object(_) => media(json).unwrap_or_else(|| {
             let member = |(key, member): (&str, &Json)| match key {
@@ -106,8 +110,13 @@ fn media(part: &Json) -> Option<u64> {
     })
 }
 
-/// Estimates the tokens of a text. The costs in this function are in hundredths of a token.
+/// Estimates the tokens of a text.
 pub(super) fn text(text: &str) -> u64 {
+    text_cost(text).div_ceil(100)
+}
+
+/// Returns the cost of a text, in hundredths of a token.
+fn text_cost(text: &str) -> u64 {
     let mut cost = 0;
     let mut rest = text;
     let mut previous = '\n';
@@ -135,7 +144,7 @@ pub(super) fn text(text: &str) -> u64 {
         previous = next;
         rest = tail;
     }
-    cost.div_ceil(100)
+    cost
 }
 
 /// Returns the cost of a run of ASCII letters and digits, in hundredths of a token.
@@ -167,7 +176,7 @@ fn word(word: &str) -> u64 {
         };
         previous = byte;
     }
-    let looks_random = word.len() >= 12 && word.bytes().any(|byte| byte.is_ascii_digit());
+    let looks_random = word.len() >= 6 && word.bytes().any(|byte| byte.is_ascii_digit());
     if looks_random {
         cost.max(length(word) * 92)
     } else {
