@@ -384,6 +384,20 @@ def format_dollars(amount: Money) -> str:
     return format(rounded, "f")
 
 
+def run_limits(
+    budget: Money | float | None, limits: Mapping[str, Any] | None
+) -> dict[str, Any] | None:
+    """Combines the arguments `budget` and `limits` into the field `limits` of a session."""
+    combined = dict(limits or {})
+    if budget is not None:
+        if "budget_usd" in combined:
+            raise ValueError("set either budget or limits['budget_usd'], but not both")
+        combined["budget_usd"] = float(format_dollars(str(budget)))
+        if not combined["budget_usd"]:
+            raise ValueError("budget must be greater than zero; omit it for a run without a budget")
+    return combined or None
+
+
 def parse_wait(wait: Wait | None) -> float:
     """Converts a duration such as `30`, `"30s"` or `"5m"` to seconds. `None` means zero."""
     if not isinstance(wait, str):

@@ -14,7 +14,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Attempt, Money, Steps, Wait, parse_wait, run_async
+from haltgate._client_logic import Attempt, Money, Steps, Wait, parse_wait, run_async, run_limits
 from haltgate._guard import guard_decorator
 from haltgate._http import (
     Credentials,
@@ -78,11 +78,19 @@ class AsyncHaltgate:
         *,
         agent: str | None = None,
         guard: str | None = None,
+        budget: Money | float | None = None,
+        limits: Mapping[str, Any] | None = None,
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> AsyncSession:
         """Returns a session for one run of an agent. See `Haltgate.session`."""
-        options = {"agent": agent, "guard": guard, "framework": framework, "metadata": metadata}
+        options = {
+            "agent": agent,
+            "guard": guard,
+            "limits": run_limits(budget, limits),
+            "framework": framework,
+            "metadata": metadata,
+        }
         return AsyncSession(self, key, options)
 
     async def close(self, timeout: float = 2.0) -> None:

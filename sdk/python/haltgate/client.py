@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from haltgate._client_logic import Cluster, Money, Wait, parse_wait
+from haltgate._client_logic import Cluster, Money, Wait, parse_wait, run_limits
 from haltgate._guard import guard_decorator
 from haltgate._http import Credentials, StrPath, log
 from haltgate._params import encode_params
@@ -100,6 +100,8 @@ class Haltgate(Transport):
         *,
         agent: str | None = None,
         guard: str | None = None,
+        budget: Money | float | None = None,
+        limits: Mapping[str, Any] | None = None,
         framework: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Session:
@@ -111,10 +113,24 @@ class Haltgate(Transport):
             agent: The name of the agent. It can be omitted if the credentials belong to one agent.
             guard: The name of a guard to apply in addition to those of the agent and its
                 organization.
+            budget: The most that the run may spend, in US dollars, such as `"5.00"`. Using the
+                same `key` again can lower the budget, but neither raises nor resets it.
+            limits: Further limits and rules for the run, with the keys of a guard file, such as
+                `{"max_total_calls": 200}`. They can only make verdicts stricter. If a setting
+                could loosen a guard, opening the session fails with an error that names it.
             framework: The name of the agent framework. It is informational only.
             metadata: Up to 32 key-value pairs to store with the session.
+
+        Raises:
+            ValueError: `budget` is not a positive amount, or `limits` also has `budget_usd`.
         """
-        options = {"agent": agent, "guard": guard, "framework": framework, "metadata": metadata}
+        options = {
+            "agent": agent,
+            "guard": guard,
+            "limits": run_limits(budget, limits),
+            "framework": framework,
+            "metadata": metadata,
+        }
         return Session(self, key, options)
 
     def __enter__(self) -> Self:

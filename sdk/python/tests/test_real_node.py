@@ -86,6 +86,18 @@ def test_call_is_charged_its_reported_cost(real_node: Node, client: Haltgate) ->
     assert spent(real_node) - before == Decimal("0.008")
 
 
+def test_budget_and_limits_apply_to_every_session_of_the_run(client: Haltgate) -> None:
+    with client.session("limited", budget=0.5, limits={"allowed_tools": ["search"]}) as session:
+        assert session.ask("search", {"query": "raft"}, estimate="0.40").allowed
+    with client.session("limited", budget="5.00") as session:
+        assert session.ask("search", {"query": "zab"}, estimate="0.20").reason == "budget_overrun"
+        assert session.ask("send", {}).reason == "escalation:tool_not_allowed"
+    with pytest.raises(Unavailable, match=r"limits\.mode"):
+        client.session(limits={"mode": "observe"}).__enter__()
+    with pytest.raises(ValueError, match="greater than zero"):
+        client.session(budget=0)
+
+
 def test_unix_socket_needs_an_api_key_but_no_ca(real_node: Node) -> None:
     with (
         Haltgate(real_node.local_url, api_key=real_node.api_key, timeout=20) as client,

@@ -254,7 +254,7 @@ impl GuardPath {
         guard_limiting_subagents(self.enforced())
     }
 
-    /// Returns the individual guards, outermost first, followed by the ceiling and the run's limits.
+    /// Returns the individual guards, outermost first, then the ceiling and the run's limits.
     pub fn guards(&self) -> &[(GuardScope, SharedGuard)] {
         &self.guards
     }

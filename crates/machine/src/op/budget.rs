@@ -84,8 +84,8 @@ pub(crate) fn delete(ctx: &mut ApplyContext<'_>, delete: &DeleteBudget) -> Apply
 ///
 /// Deleting an account discards its spend, which is equivalent to raising its limit. A tenant
 /// therefore cannot delete its organization's account. Nobody can delete an allocation, or an
-/// account that has meters or reserved funds. Nor can an account be deleted while a guard or a run's
-/// limits set its budget, because that budget would no longer be enforced.
+/// account that has meters or reserved funds. Nor can an account be deleted while a guard or a
+/// run's limits set its budget, because that budget would no longer be enforced.
 pub(crate) fn check_deletion(
     rows: &(impl Rows + ?Sized),
     by: &Principal,

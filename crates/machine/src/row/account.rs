@@ -32,8 +32,8 @@ decision::stored! {
         /// The position in the audit log at which the account was opened. It distinguishes the
         /// account from an earlier one with the same ID that has been deleted.
         8 opened: u64,
-        /// Set if this is a session's account that enforces the budget of the session's run. `spent`
-        /// then includes the spend of the run's earlier sessions.
+        /// Set if this is a session's account that enforces the budget of the session's run.
+        /// `spent` then includes the spend of the run's earlier sessions.
         9 run_budget: Option<RunBudget>,
     }
 

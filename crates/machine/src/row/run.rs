@@ -26,8 +26,8 @@ pub const RUN_LABEL_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600
 /// How long the limits of a run, and what it has used of them, are retained after its session has
 /// ended.
 pub const RUN_LIMITS_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 3600);
-/// The number of runs per agent whose limits are retained for [`RUN_LIMITS_RETENTION`]. Further runs
-/// get [`RUN_RETENTION`] like any other run, so that the agent is never refused a new run.
+/// The number of runs per agent whose limits are retained for [`RUN_LIMITS_RETENTION`]. Further
+/// runs get [`RUN_RETENTION`] like any other run, so that the agent is never refused a new run.
 pub const LIMITED_RUNS_MAX: u32 = 50_000;
 /// The number of earlier session IDs that a run remembers. Half of them are its first sessions, and
 /// half are its latest ones.
