@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 import random
 import threading
-from collections.abc import Mapping
+import weakref
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
@@ -77,6 +78,8 @@ class ModelCall:
         """The cluster's verdict, or `None` until one has been received."""
         self._session, self._fields, self._request, self._wait = session, fields, request, wait
         self._outcome: dict[str, Any] | None = None
+        # A wrapped client sets this to a function that returns the usage of the response so far.
+        self._current_usage: Callable[[], Usage] | None = None
         self._pid = os.getpid()
         self._ignore_halts_until = 0.0
         self._entered, self._exited = threading.Lock(), threading.Lock()
@@ -102,11 +105,7 @@ class ModelCall:
         This method does not contact the cluster, so it can be called for each chunk of a stream.
         """
         if (reason := self._session.halted) and monotonic() >= self._ignore_halts_until:
-            raise RunStopped(
-                f"Haltgate stopped the run during a request to {self._fields['model']} ({reason})",
-                reason=reason,
-                model_message=f"Haltgate stopped this run ({reason}).",
-            )
+            raise stopped_error(reason)
 
     def __enter__(self) -> Self:
         self._claim()
@@ -198,12 +197,10 @@ class ModelCall:
         return self._report(allowed, error)
 
     def _report(self, allowed: CallRequest, error: BaseException | None) -> Request:
+        limit = self.max_output_tokens * self._request.get("candidates", 1)
+        held = Usage(self._request["input_tokens"], limit, estimated=True)
         outcome = self._outcome or self._usage_outcome(
-            Usage(
-                self._request["input_tokens"],
-                self.max_output_tokens * self._request.get("candidates", 1),
-                estimated=True,
-            )
+            self._current_usage() if self._current_usage else held
         )
         if isinstance(error, Exception) and "execution" not in outcome:
             # Only the type is reported, because a provider's message can quote the prompt.
@@ -292,6 +289,31 @@ class HoldRenewer:
                 )
             except Unavailable as error:
                 log.debug("cannot renew the holds of session %s: %s", session_id, error)
+
+
+class OpenStreams:
+    """The streamed responses of a session's wrapped clients, which a halt must cut."""
+
+    def __init__(self) -> None:
+        # Unlike a `WeakSet`, a dictionary can be copied while other threads change it.
+        self._streams: dict[weakref.ref[Any], None] = {}
+
+    def add(self, stream: Any) -> None:
+        self._streams[weakref.ref(stream, self._streams.pop)] = None
+
+    def cut(self, reason: str = "session_terminated") -> None:
+        for reference in self._streams.copy():
+            if stream := reference():
+                stream.cut(reason)
+
+
+def stopped_error(reason: str) -> RunStopped:
+    """Returns the error for a halt that the session learned of without asking for a verdict."""
+    return RunStopped(
+        f"Haltgate stopped the run during a model call ({reason})",
+        reason=reason,
+        model_message=f"Haltgate stopped this run ({reason}).",
+    )
 
 
 def _model_denial_error(verdict: Verdict) -> Denied:

@@ -44,7 +44,7 @@ from haltgate._client_logic import (
 )
 from haltgate._edits import apply_edit
 from haltgate._http import Request, log
-from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall
+from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
 from haltgate._outbox import Report
 from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
@@ -106,6 +106,9 @@ class BaseSession(Generic[CallType]):
         # Reports with labels that the cluster may not have accepted yet, by session and call ID.
         self._label_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
+        self._open_streams = OpenStreams()
+        self._halt_listeners.append(self._open_streams.cut)
+        self._exit_listeners.append(self._open_streams.cut)
 
     def __del__(self) -> None:
         self._watcher.stopped = True
@@ -174,6 +177,29 @@ class BaseSession(Generic[CallType]):
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         return self._call_type(self, params, id, estimate, wait, fields)
+
+    def wrap(self, client: T, *, subagent: str | None = None) -> T:
+        """Returns a copy of a provider's client whose requests count against this session.
+
+        The copy makes a `model_call` for each request, and raises the same exceptions. It lowers
+        the request's output limit if the budget requires that, and a halt cuts its streams. A
+        request that can cost money but cannot be metered raises `Denied` (`not_metered`).
+
+        The original client is not changed. The copy shares its connections and never closes them.
+
+        Args:
+            client: A synchronous or async client of the `openai`, `anthropic` or `google-genai`
+                package.
+            subagent: The name of the subagent that uses the client.
+
+        Raises:
+            TypeError: `client` is not supported.
+        """
+        # Most agents never need this module, so it does not add to the time of their import.
+        from haltgate._wrap import wrap_client
+
+        wrapped: T = wrap_client(client, self, subagent)
+        return wrapped
 
     def model_call(
         self,

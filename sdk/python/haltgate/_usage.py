@@ -22,6 +22,9 @@ _FILE_TOKENS = 20_000
 _FILE_BYTES_PER_TOKEN = 20
 _IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
 _FILE_TYPES = ("file", "input_file", "document", "audio", "input_audio", "video")
+# Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
+_ENCRYPTED_FIELDS = ("encrypted_content", "signature", "thoughtSignature", "thought_signature")
+_ENCRYPTED_BYTES_PER_TOKEN = 5
 _MAX_DEPTH = 64
 
 
@@ -88,7 +91,12 @@ def _count(value: Any, parents: tuple[int, ...]) -> int:
     if (media := _media_part_tokens(fields)) is not None:
         return media
     return _TOKENS_PER_OBJECT + sum(
-        _count(name, parents) + _count(item, parents)
+        _count(name, parents)
+        + (
+            len(str(item)) // _ENCRYPTED_BYTES_PER_TOKEN
+            if name in _ENCRYPTED_FIELDS
+            else _count(item, parents)
+        )
         for name, item in fields.items()
         if item is not None
     )

@@ -59,7 +59,14 @@ SECTIONS = [
     ("Microsoft Agent Framework", "haltgate.agent_framework", "agent_framework"),
 ]
 # Public functions and classes that only the package itself uses.
-INTERNAL = {"HoldRenewer", "estimate_text_tokens", "options_from_env", "stops_run"}
+INTERNAL = {
+    "HoldRenewer",
+    "OpenStreams",
+    "stopped_error",
+    "estimate_text_tokens",
+    "options_from_env",
+    "stops_run",
+}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

@@ -1,0 +1,132 @@
+"""Copies of the providers' clients that send their requests through a metered HTTP client.
+
+A copy is an ordinary instance of the client's own class, so type checks and frameworks accept it.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+from haltgate._metered_http import DenialInTransit, MeteringSession, metered_client
+from haltgate._model_apis import not_metered
+
+# WebSocket connections do not use the HTTP client. No library can connect to this URL.
+_WEBSOCKET_URL = "haltgate-cannot-meter-websockets://invalid"
+
+
+def wrap_client(client: Any, session: MeteringSession, subagent: str | None) -> Any:
+    """Returns a metered copy of `client`, or raises `TypeError` if it is not supported."""
+    for base in type(client).__mro__:
+        package = base.__module__.partition(".")[0]
+        if package in ("openai", "anthropic") and base.__name__ == "BaseClient":
+            return _meter_copy(type(client).copy(client), session, subagent)
+        if base.__module__ == "google.genai.client" and base.__name__.endswith("Client"):
+            return _wrap_google(client, base, session, subagent)
+    raise TypeError(
+        f"cannot wrap an object of type {type(client).__name__}; pass a client of the openai, "
+        "anthropic or google-genai package, such as openai.OpenAI(), or use session.model_call"
+    )
+
+
+def _meter_copy(client: Any, session: MeteringSession, subagent: str | None) -> Any:
+    """Changes a new OpenAI or Anthropic client, and all copies that are later made of it."""
+    client._client = metered_client(client._client, session, subagent, in_transit=True)
+    client.request = _raising_denials(client.request)
+
+    def copy_client(**options: Any) -> Any:
+        return _meter_copy(type(client).copy(client, **options), session, subagent)
+
+    client.copy = client.with_options = copy_client
+    if hasattr(client, "websocket_base_url"):
+        prepare_url = client._prepare_url
+
+        def refuse_websockets(url: str) -> Any:
+            return _refuse_websocket() if url.startswith(_WEBSOCKET_URL) else prepare_url(url)
+
+        client.websocket_base_url, client._prepare_url = _WEBSOCKET_URL, refuse_websockets
+    return client
+
+
+def _raising_denials(request: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps the SDK method that contains its retry loop, so that a denial arrives unchanged."""
+
+    @functools.wraps(request)
+    def sync_request(*args: Any, **kwargs: Any) -> Any:
+        with _receiving_denials():
+            return request(*args, **kwargs)
+
+    @functools.wraps(request)
+    async def async_request(*args: Any, **kwargs: Any) -> Any:
+        with _receiving_denials():
+            return await request(*args, **kwargs)
+
+    return async_request if inspect.iscoroutinefunction(request) else sync_request
+
+
+@contextmanager
+def _receiving_denials() -> Iterator[None]:
+    try:
+        yield
+    except DenialInTransit as transit:
+        raise transit.denial from transit.denial.__cause__
+
+
+def _wrap_google(client: Any, base: Any, session: MeteringSession, subagent: str | None) -> Any:
+    """Returns a metered copy of a `genai.Client`, or of its `aio` attribute."""
+    original = client._api_client
+    has_mtls = (
+        getattr(original, "_use_google_auth_sync", bool)() or not original._async_httpx_client
+    )
+    if has_mtls or getattr(original._http_options, "aiohttp_client", None):
+        raise TypeError(
+            "cannot wrap a google-genai client that uses aiohttp_client or automatic mutual TLS; "
+            "set httpx_client and httpx_async_client in its http_options instead"
+        )
+    api = copy.copy(original)
+    # The original closes the shared connections when it is garbage collected.
+    api._original_client = client
+    api._httpx_client, api._async_httpx_client = (
+        metered_client(inner, session, subagent, in_transit=False)
+        for inner in (original._httpx_client, original._async_httpx_client)
+    )
+    # With these options, the SDK uses neither aiohttp nor requests, and closes nothing.
+    api._http_options = original._http_options.model_copy(
+        update={"httpx_client": api._httpx_client, "httpx_async_client": api._async_httpx_client}
+    )
+    api._aiohttp_sessions, api._authorized_session = {}, None
+    api._websocket_ssl_ctx = _NoWebSockets()
+    wrapped = object.__new__(type(client))
+    if base.__name__ == "AsyncClient":
+        base.__init__(wrapped, api)
+    else:
+        wrapped._get_api_client = lambda **_: api
+        base.__init__(wrapped)
+    getattr(wrapped, "aio", wrapped)._live = _NoWebSockets()
+    return wrapped
+
+
+class _NoWebSockets(Mapping[str, Any]):
+    """Replaces the Live API and the WebSocket options of Google's SDK, and raises when used."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        _refuse_websocket()
+
+    def __getitem__(self, name: str) -> Any:
+        _refuse_websocket()
+
+    def __iter__(self) -> Iterator[str]:
+        _refuse_websocket()
+
+    def __len__(self) -> int:
+        return 1
+
+
+def _refuse_websocket() -> NoReturn:
+    raise not_metered("a request for a WebSocket connection")
