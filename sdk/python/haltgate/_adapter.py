@@ -31,7 +31,7 @@ from haltgate._edits import changed_names, describe_edit
 from haltgate._params import encode_params
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
-from haltgate.verdict import ApprovalPending, Denied, Unavailable
+from haltgate.verdict import ApprovalPending, Denied, RunStopped, Unavailable, stops_run
 
 AnySession = Session | AsyncSession
 """A session of either client. An agent that is run synchronously needs a `Session`."""
@@ -87,12 +87,22 @@ class Authorizer:
     Approvals are matched by tool, arguments and subagent instead (`follow_approval`).
 
     Denials are returned and not raised, because adapters pass them to the model as tool results.
+    The exception is a denial that ends the run, which is raised as `stop_type`. An adapter derives
+    that type from an exception that its framework neither retries nor shows to the model.
+
     A call whose arguments have no exact JSON form is denied. If `arguments` is a plain mapping, the
     tool must receive it without validation.
     """
 
-    def __init__(self, session: AnySession, estimate: Estimate | None, wait: Wait | None) -> None:
-        self._session, self._estimate, self._wait = session, estimate, wait
+    def __init__(
+        self,
+        session: AnySession,
+        estimate: Estimate | None,
+        wait: Wait | None,
+        stop_type: type[RunStopped] = RunStopped,
+    ) -> None:
+        self.session, self.wait = session, wait
+        self._estimate, self._stop_type = estimate, stop_type
         # Applications often create a new adapter to resume a run, so this state is in the session.
         created = _ResumableCalls()
         self._resumable: _ResumableCalls = vars(session).setdefault("_resumable_calls", created)
@@ -120,7 +130,7 @@ class Authorizer:
                         step = next(steps)
                 return step
             except Denied as denied:
-                return denied
+                return self._unless_stopped(denied)
 
     async def begin_async(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
@@ -138,7 +148,7 @@ class Authorizer:
                         step = next(steps)
                 return step
             except Denied as denied:
-                return denied
+                return self._unless_stopped(denied)
 
     @contextmanager
     def call(
@@ -146,7 +156,8 @@ class Authorizer:
     ) -> Iterator[Execution | Denied]:
         """Yields an allowed execution or the denial, and reports an execution on exit."""
         execution = self.begin(tool, arguments, origin)
-        with nullcontext() if isinstance(execution, Denied) else execution.running():
+        running = nullcontext() if isinstance(execution, Denied) else execution.running()
+        with self.stopping(), running:
             yield execution
 
     @asynccontextmanager
@@ -158,9 +169,35 @@ class Authorizer:
         if isinstance(execution, Denied):
             yield execution
             return
-        with execution.running():
-            async with _cancel_on_halt(self._session):
+        with self.stopping(), execution.running():
+            async with cancel_on_halt(self.session):
                 yield execution
+
+    @contextmanager
+    def stopping(self) -> Iterator[None]:
+        """Converts a `RunStopped` from the block to the type that ends the framework's run."""
+        try:
+            yield
+        except RunStopped as stop:
+            if isinstance(stop, self._stop_type):
+                raise
+            raise self._stop_type.from_denial(stop).with_traceback(stop.__traceback__) from None
+
+    def subagent_field(self, name: str | None) -> str | None:
+        """Returns the `subagent` of a model call that the agent `name` makes in this context."""
+        return _subagent_field(*self._subagent(Origin(name)))
+
+    def _unless_stopped(self, denied: Denied) -> Denied:
+        """Returns the denial of one call, and raises a denial that ends the run."""
+        verdict = denied.verdict
+        if verdict is None or verdict.verdict != "DENY" or not stops_run(verdict.reason):
+            return denied
+        # The money may only be held by other calls, or a meter may cover only this tool. If the
+        # agent really cannot continue, its next model call ends the run.
+        is_transient = verdict.retry_after_ms > 0 or "#" in (verdict.blocked_by or "")
+        if not (verdict.reason == "budget_exhausted" and is_transient):
+            raise self._stop_type.from_denial(denied) from None
+        return denied
 
     def _authorize(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin
@@ -227,11 +264,11 @@ class Authorizer:
         raise refusal(tool, "its arguments changed each time after they were authorized")
 
     def _new_call(self, tool: str, values: Mapping[str, Any], subagent: str | None) -> AnyCall:
-        call = self._session.call(
+        call = self.session.call(
             tool,
             values,
             estimate=self._price(tool, values),
-            wait=self._wait,
+            wait=self.wait,
             follow_approval=True,
             subagent=subagent,
         )
@@ -249,7 +286,7 @@ class Authorizer:
         time. The name stays the same when the tool is called again to retry a pending call.
         """
         names, instances, parent = [origin.subagent], [origin.instance], _running.get()
-        if parent and parent._has_started and parent._call._session is self._session:
+        if parent and parent._has_started and parent._call._session is self.session:
             names = [parent._key.subagent, parent._key.tool, *names]
             instances.append(parent._call.id)
         return "/".join(filter(None, names)), "/".join(filter(None, instances))
@@ -482,8 +519,8 @@ class _ResumableCalls:
 
 
 @asynccontextmanager
-async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
-    """Cancels the block and raises `Denied` if the session is halted. Requires Python 3.11."""
+async def cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
+    """Cancels the block and raises `RunStopped` if the session is halted. Requires Python 3.11."""
     if sys.version_info < (3, 11):
         yield
         return
@@ -516,7 +553,7 @@ async def _cancel_on_halt(session: AnySession) -> AsyncIterator[None]:
             f"Haltgate stopped this call while it was running ({reason}). It may have partly "
             f"completed. Do not repeat it{qualifier}; tell the user."
         )
-        raise Denied(message, reason=reason, model_message=message) from error
+        raise RunStopped(message, reason=reason, model_message=message) from error
 
 
 async def _send(request: _Request) -> None:

@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -43,6 +44,9 @@ _MAX_RENEWALS = 256
 _MAX_DETAILS = 32
 _MAX_PRICE_CONTEXT = 8
 _MAX_NAME_BYTES = 64
+
+enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
+"""The call that a framework adapter has opened for the request that this context is sending."""
 
 
 class _Session(Protocol):
@@ -139,6 +143,8 @@ class ModelCall:
 
     def _authorize(self) -> Steps[None]:
         """Returns if the request may be sent, and raises `Denied` otherwise."""
+        if (outer := enclosing_call.get()) and (yield from self._take_over(outer)):
+            return
         start, backoff = monotonic(), _MIN_BACKOFF
         request = None
         while True:
@@ -166,6 +172,29 @@ class ModelCall:
             self._session._transport._outbox.write_ahead(self._report(request, None))
         if verdict.hold_ttl_ms:
             self._session._renewer.add(self, request.session_id, verdict.hold_ttl_ms / 1000)
+
+    def _take_over(self, outer: ModelCall) -> Steps[bool]:
+        """Replaces an adapter's call for the same request, so that the request counts only once.
+
+        Returns whether the adapter's hold covers this call. If it does not, the hold is released.
+        """
+        if not outer._allowed or outer._outcome:
+            return False
+        is_covered = (
+            outer._session is self._session
+            and outer._fields["model"] == self._fields["model"]
+            and outer.max_output_tokens >= self.max_output_tokens
+            and not self._request.keys() & {"candidates", "hosted_tools", "price_context"}
+        )
+        if not is_covered:
+            outer.not_started()
+            yield from outer._settle(None)
+        elif outer._exited.acquire(blocking=False):
+            self.id, self.verdict = outer.id, outer.verdict
+            self._ignore_halts_until = outer._ignore_halts_until
+            self._allowed, outer._allowed = outer._allowed, None
+            return True
+        return False
 
     def _new_request(self, is_patient: bool) -> CallRequest:
         preferred = min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS) if is_patient else 0

@@ -5,12 +5,26 @@ Usage: `Agent(client, tools=[...], middleware=[HaltgateMiddleware(session)])`.
 
 from __future__ import annotations
 
+import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, aclosing
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from agent_framework import Content, FunctionInvocationContext, FunctionMiddleware, FunctionTool
+from agent_framework import (
+    ChatContext,
+    ChatMiddleware,
+    ChatMiddlewareLayer,
+    Content,
+    FunctionInvocationContext,
+    FunctionMiddleware,
+    FunctionTool,
+    MiddlewareFailure,
+    ResponseStream,
+    _agents,
+    _middleware,
+)
 from agent_framework._mcp import MCPTool
 from agent_framework.exceptions import ToolException, UserInputRequiredException
 
@@ -19,16 +33,22 @@ from haltgate._adapter import AnySession, Authorizer, Estimate, Origin, refusal
 from haltgate._arguments import Arguments, schema_validator, tool_name, with_defaults
 from haltgate._client_logic import Wait
 from haltgate._interception import assigned, intercept
-from haltgate.verdict import Denied
+from haltgate._metering import Meter, attribute, count
+from haltgate._usage import Usage
+from haltgate.verdict import Denied, RunStopped
 
 _INVOCATION_KEY = "haltgate_invocation"
 
 
-class HaltgateMiddleware(FunctionMiddleware):
-    """Middleware that authorizes each call to an agent's function tools.
+class _RunStopped(RunStopped, MiddlewareFailure):
+    """A `RunStopped` that the framework does not convert to the result of a tool."""
 
-    A call is authorized when its tool is about to start, after validation and all other middleware.
-    The tools of agents that run inside a tool are authorized in the same session.
+
+class HaltgateMiddleware(FunctionMiddleware):
+    """Middleware that meters an agent's model calls and authorizes the calls to its function tools.
+
+    A call is authorized when it is about to start, after validation and all other middleware. The
+    calls of agents that run inside a tool are authorized in the same session.
     """
 
     def __init__(
@@ -42,7 +62,8 @@ class HaltgateMiddleware(FunctionMiddleware):
             wait: How long a call waits for an approver. After that, the model receives a message
                 that approval is pending.
         """
-        self._authorizer = Authorizer(session, estimate, wait)
+        self._authorizer = Authorizer(session, estimate, wait, _RunStopped)
+        self._chat = _ChatMeter(self._authorizer)
 
     async def process(
         self, context: FunctionInvocationContext, call_next: Callable[[], Awaitable[None]]
@@ -62,10 +83,97 @@ class HaltgateMiddleware(FunctionMiddleware):
                 await call_next()
             if invocation.edit_notices and isinstance(context.result, list):
                 context.result = [*context.result, *map(Content.from_text, invocation.edit_notices)]
+        except RunStopped:
+            raise
         except Denied as denied:
             context.result = denied.model_message
         finally:
             context.metadata.pop(_INVOCATION_KEY, None)
+
+
+class _ChatMeter(ChatMiddleware):
+    """The part of `HaltgateMiddleware` that meters each request to a model."""
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+
+    async def process(self, context: ChatContext, call_next: Callable[[], Awaitable[None]]) -> None:
+        options = dict(context.options or {})
+        tools = [
+            tool.to_json_schema_spec() if isinstance(tool, FunctionTool) else tool
+            for tool in options.get("tools") or ()
+        ]
+        messages = [_contents(message) for message in context.messages]
+        meter = Meter(
+            self._authorizer,
+            options.get("model") or attribute(context.client, "model"),
+            [options.get("instructions"), messages, tools, options.get("response_format")],
+            limit=options.get("max_tokens"),
+            thinking=options.get("thinking"),
+            provider=attribute(context.client, "OTEL_PROVIDER_NAME"),
+            client=context.client,
+        )
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(meter)
+            if meter.limit:
+                context.options = {**options, "max_tokens": meter.limit}
+            try:
+                await meter.send(call_next)
+            finally:
+                # Other middleware can repeat the request, which then gets a new limit.
+                context.options = options
+            result = context.result
+            if not isinstance(result, ResponseStream):
+                meter.received([*map(_contents, attribute(result, "messages") or ())])
+                meter.done(_usage(result))
+                return
+            unfinished = stack.pop_all()
+
+        async def updates() -> AsyncIterator[Any]:
+            async with unfinished, aclosing(meter.stream(result, _contents)) as stream:
+                async for update in stream:
+                    yield update
+                meter.done(_usage(await result.get_final_response()))
+
+        context.result = ResponseStream(updates(), finalizer=lambda _: result.get_final_response())
+
+
+def _contents(message: Any) -> list[Any]:
+    """Returns the parts of a message or an update that a model reads or writes."""
+    fields = "text", "name", "arguments", "result", "uri"
+    return [[attribute(content, name) for name in fields] for content in message.contents]
+
+
+def _usage(response: Any) -> Usage:
+    usage = attribute(response, "usage_details")
+    return Usage(
+        count(usage, "input_token_count"),
+        count(usage, "output_token_count"),
+        cache_read_tokens=count(usage, "cache_read_input_token_count"),
+        cache_write_tokens=count(usage, "cache_creation_input_token_count"),
+        model=attribute(response, "model"),
+    )
+
+
+def _categorize(categorize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Adds the chat part of each `HaltgateMiddleware`, because an object has only one category."""
+    result = categorize(*args, **kwargs)
+    for each in result["function"]:
+        if isinstance(each, HaltgateMiddleware) and each._chat not in result["chat"]:
+            result["chat"].append(each._chat)
+    return result
+
+
+def _get_chat_pipeline(get: Callable[..., Any], client: Any, middleware: Any) -> Any:
+    """Puts one meter after all other chat middleware, also for an agent that runs inside a tool."""
+    everything = [*client.chat_middleware, *middleware]
+    meters = [each for each in everything if isinstance(each, _ChatMeter)]
+    if not meters and (invocation := _invocation.get()):
+        meters = [_ChatMeter(invocation.authorizer)]
+    if not meters:
+        return get(client, middleware)
+    others = [each for each in everything if not isinstance(each, _ChatMeter)]
+    return _middleware.ChatMiddlewarePipeline(*others, meters[-1])
 
 
 class _Invocation(NamedTuple):
@@ -99,7 +207,7 @@ async def _invoke_function(
     try:
         return await _run_authorized(run, tool, kwargs, invocation)
     except Denied as denied:
-        if tool is invocation.context.function:
+        if tool is invocation.context.function or isinstance(denied, RunStopped):
             raise
         # A nested agent has no middleware to convert the denial, and hides the text of exceptions.
         return denied.model_message
@@ -176,6 +284,11 @@ def _comparable(contents: list[Any]) -> list[Any]:
     return [getattr(item, "text", None) or item for item in contents]
 
 
+_middleware.categorize_middleware = functools.partial(
+    _categorize, _middleware.categorize_middleware
+)
+vars(_agents)["categorize_middleware"] = _middleware.categorize_middleware
+intercept(ChatMiddlewareLayer, "_get_chat_middleware_pipeline", _get_chat_pipeline)
 intercept(FunctionTool, "_prepare_arguments", _interception.record_validation)
 intercept(FunctionTool, "invoke", _invoke)
 intercept(FunctionTool, "_invoke_function", _invoke_function)

@@ -34,12 +34,15 @@ from claude_agent_sdk._internal.transport.subprocess_cli import (
 
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin
 from haltgate._arguments import Arguments, canonical, schema_validator
+from haltgate._claude_turn import Turn
 from haltgate._client_logic import Wait, parse_wait
 from haltgate._interception import assigned, intercept
-from haltgate.verdict import Denied
+from haltgate.verdict import Denied, RunStopped
 
 # Claude Code's timeout for the hook exceeds the approval wait by this many seconds.
 _HOOK_TIMEOUT_MARGIN = 15.0
+# A model call can wait this many seconds for other calls' holds and for a rate limit.
+_MODEL_CALL_WAIT = 120.0
 # This variable turns on bare mode, in which Claude Code runs no hooks.
 _NO_BARE_MODE = {"CLAUDE_CODE_SIMPLE": "0"}
 _CHANGED_INPUT = "A hook changed the arguments that Haltgate checked."
@@ -54,7 +57,8 @@ def guard(
 ) -> ClaudeAgentOptions:
     """Returns a copy of `options` with hooks that authorize each built-in and MCP tool call.
 
-    A call that Haltgate allows must still pass Claude Code's own permission rules.
+    A call that Haltgate allows must still pass Claude Code's own permission rules. The hooks also
+    check the run before each model call of the agent loop, and report the usage that the SDK sees.
 
     Args:
         options: The options to copy.
@@ -83,11 +87,13 @@ def guard(
             for other in hooks[event]
         ]
     timeout = parse_wait(wait) + _HOOK_TIMEOUT_MARGIN
+    blocking: dict[str, Any] = {"timeout": timeout + _MODEL_CALL_WAIT, "on_failure": "block"}
     for event, matcher in {
         "PreToolUse": HookMatcher(hooks=[guarded.before], timeout=timeout, on_failure="block"),
+        "UserPromptSubmit": HookMatcher(hooks=[guarded.before_model], **blocking),
         "PostToolUse": HookMatcher(hooks=[guarded.after]),
         "PostToolUseFailure": HookMatcher(hooks=[guarded.after]),
-        "PostToolBatch": HookMatcher(hooks=[guarded.after_batch]),
+        "PostToolBatch": HookMatcher(hooks=[guarded.after_batch], **blocking),
     }.items():
         hooks[event] = [matcher, *hooks.get(event, [])]
     can_use_tool = options.can_use_tool and guarded.wrap_permission_callback(options.can_use_tool)
@@ -95,6 +101,8 @@ def guard(
         options,
         hooks=hooks,
         can_use_tool=can_use_tool,
+        # Only stream events have the final usage of a response. `Turn` removes them again.
+        include_partial_messages=True,
         env={**options.env, **_NO_BARE_MODE},
         settings=_settings(options),
         extra_args={
@@ -140,12 +148,32 @@ class _Call:
 # Several processes can share one options object, so the calls are stored in the SDK's `Query`.
 _calls: ContextVar[dict[tuple[str | None, str | None], _Call]] = ContextVar("haltgate_calls")
 _CALLS_ATTRIBUTE = "_haltgate_calls"
+_turn: ContextVar[Turn] = ContextVar("haltgate_turn")
+_TURN_ATTRIBUTE = "_haltgate_turn"
 
 
 async def _start(start: Callable[..., Any], query: Query) -> Any:
     """Sets `_calls` for the task that reads from Claude Code, and for the hooks that it runs."""
-    with assigned(_calls, vars(query).setdefault(_CALLS_ATTRIBUTE, {})):
+    matchers = query.hooks.get("UserPromptSubmit", [])
+    owners = [getattr(hook, "__self__", None) for each in matchers for hook in each["hooks"]]
+    hooks = next((owner for owner in owners if isinstance(owner, _Hooks)), None)
+    if hooks and _TURN_ATTRIBUTE not in vars(query):
+        vars(query)[_TURN_ATTRIBUTE] = Turn(hooks.authorizer, hooks.options, query)
+    with (
+        assigned(_calls, vars(query).setdefault(_CALLS_ATTRIBUTE, {})),
+        assigned(_turn, vars(query).get(_TURN_ATTRIBUTE)),
+    ):
         return await start(query)
+
+
+async def _receive_frame(
+    receive: Callable[..., Any], query: Query, *args: Any, **kwargs: Any
+) -> Any:
+    """Raises the denial that ended a turn, in place of the turn's result."""
+    message = await receive(query, *args, **kwargs)
+    if message and (denial := message.get(Turn.DENIAL_KEY)):
+        raise denial
+    return message
 
 
 async def _close(close: Callable[..., Any], query: Query) -> Any:
@@ -153,6 +181,8 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
     try:
         return await close(query)
     finally:
+        if turn := vars(query).get(_TURN_ATTRIBUTE):
+            turn.abandon()
         for call in vars(query).pop(_CALLS_ATTRIBUTE, {}).values():
             if call.execution:
                 if call.is_deferred:
@@ -163,6 +193,7 @@ async def _close(close: Callable[..., Any], query: Query) -> Any:
 
 
 intercept(Query, "start", _start)
+intercept(Query, "receive_frame", _receive_frame)
 intercept(Query, "close", _close)
 
 
@@ -179,15 +210,23 @@ class _Hooks:
     """The hooks that authorize a call before it runs and report its outcome afterward."""
 
     def __init__(self, authorizer: Authorizer, options: ClaudeAgentOptions) -> None:
-        self._authorizer = authorizer
+        self.authorizer, self.options = authorizer, options
         self._servers = options.mcp_servers if isinstance(options.mcp_servers, dict) else {}
         # The input schemas of the tools of in-process MCP servers, by server and tool.
         self._schemas: dict[str, dict[str, Any]] = {}
 
+    async def before_model(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
+        """Ends the turn unless Claude Code may send its next request to the model."""
+        turn = _turn.get()
+        await turn.before_request(
+            event.get("prompt") or event.get("tool_calls"), event.get("agent_id")
+        )
+        return _end_turn(turn)
+
     async def before(self, event: Any, tool_use_id: str | None, context: HookContext) -> Any:
         execution = await self._begin(_call_for(event), event["tool_name"], event["tool_input"])
         if isinstance(execution, Denied):
-            return _deny(execution.model_message)
+            return {**_deny(execution.model_message), **_end_turn(_turn.get())}
         is_changed = canonical(execution.values) != canonical(event["tool_input"])
         return _hook_output(updatedInput=execution.values) if is_changed else {}
 
@@ -209,7 +248,7 @@ class _Hooks:
         for tool_call in event["tool_calls"]:
             if call := _calls.get().pop((event.get("agent_id"), tool_call["tool_use_id"]), None):
                 call.abandon()
-        return {}
+        return await self.before_model(event, tool_use_id, context)
 
     def wrap_hook(self, hook: HookCallback) -> HookCallback:
         """Wraps another hook so that the call is denied if the hook changes its arguments.
@@ -270,7 +309,11 @@ class _Hooks:
             return complete(edited)
 
         arguments = Arguments(raw, validate_edit, validated=complete(raw))
-        execution = await self._authorizer.begin_async(tool, arguments, call.origin)
+        try:
+            execution = await self.authorizer.begin_async(tool, arguments, call.origin)
+        except RunStopped as stop:
+            _turn.get().denial = stop
+            return stop
         if isinstance(execution, Execution):
             if call.execution:
                 # The model has used one ID for two calls, so their outcomes are ambiguous.
@@ -304,6 +347,10 @@ async def _list_schemas(name: str, server: Any) -> dict[str, Any]:
     finally:
         await bridge.aclose()
     return {_normalize(tool["name"]): tool["inputSchema"] for tool in response["result"]["tools"]}
+
+
+def _end_turn(turn: Turn) -> dict[str, Any]:
+    return {"continue_": False, "stopReason": str(turn.denial)} if turn.denial else {}
 
 
 def _deny(reason: str) -> dict[str, Any]:

@@ -9,12 +9,15 @@ import asyncio
 import functools
 import inspect
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from crewai.hooks.dispatch import InterceptionPoint, register, unregister
+from crewai import Agent
+from crewai.events import AgentExecutionErrorEvent, crewai_event_bus
+from crewai.hooks.dispatch import HookAborted, InterceptionPoint, register, unregister
 from crewai.llm import LLM
 from crewai.llms.base_llm import BaseLLM
 from crewai.mcp.client import MCPClient
@@ -23,6 +26,7 @@ from crewai.tools.mcp_native_tool import MCPNativeTool
 from crewai.tools.mcp_tool_wrapper import MCPToolWrapper
 from crewai.tools.structured_tool import CrewStructuredTool
 from crewai.tools.tool_failure import ToolFailure, detect_tool_failure, failure_from_exception
+from crewai.types.usage_metrics import UsageMetrics
 from crewai.utilities.string_utils import sanitize_tool_name
 
 from haltgate import _interception
@@ -30,28 +34,39 @@ from haltgate._adapter import Authorizer, Estimate, Execution, Origin
 from haltgate._arguments import Arguments, function_parameters, schema_validator, with_defaults
 from haltgate._client_logic import Wait
 from haltgate._interception import assigned, intercept
+from haltgate._metering import Meter, attribute
+from haltgate._usage import Usage
 from haltgate.client import Session
-from haltgate.verdict import Denied
+from haltgate.verdict import Denied, RunStopped
 
 # The attributes through which CrewAI starts a tool. Several of its callers run no hooks.
 _ENTRY_POINTS = frozenset({"func", "_run", "_arun", "run", "arun"})
 # These methods validate the arguments, and then use another entry point.
 _VALIDATING_METHODS = {BaseTool.run, BaseTool.arun, Tool.run, Tool.arun, CrewStructuredTool._run}
 _UNGUARDED_ATTRIBUTE = "_haltgate_unguarded"
+# The fields in which CrewAI's models keep their output limit, in order of precedence.
+_LIMIT_FIELDS = ("max_output_tokens", "max_completion_tokens", "max_tokens")
 
 # CrewAI has no object that is common to all the tools of a run, so a guard covers the process.
 _guard_lock = threading.Lock()
 _authorizer: Authorizer | None = None
+# CrewAI shows every exception of a tool to the model. A stop that a tool call discovers is
+# therefore kept here, and raised in place of the next model call or when the guard exits.
+_stops: deque[RunStopped] = deque(maxlen=1)
 # The role of the agent that is calling a tool, if it is known.
 _role: ContextVar[str | None] = ContextVar("haltgate_role", default=None)
 # The notices about edits that `_after_tool_call` appends to the text that the model receives.
 _notices: ContextVar[list[str] | None] = ContextVar("haltgate_notices", default=None)
 
 
+class _RunStopped(RunStopped, HookAborted):
+    """A `RunStopped` that CrewAI does not retry."""
+
+
 def guard(
     session: Session, *, estimate: Estimate | None = None, wait: Wait | None = None
 ) -> AbstractContextManager[object, None]:
-    """Authorizes every CrewAI tool call in this process until the returned context manager exits.
+    """Guards every CrewAI tool call and model call in this process until the context exits.
 
     The guard takes effect immediately. Only one guard can be active in a process at a time.
 
@@ -65,7 +80,7 @@ def guard(
         RuntimeError: Another guard is active.
     """
     global _authorizer
-    authorizer = Authorizer(session, estimate, wait)
+    authorizer = Authorizer(session, estimate, wait, _RunStopped)
     if not _guard_lock.acquire(blocking=False):
         raise RuntimeError(
             "a CrewAI guard is already active; a process can have only one at a time"
@@ -75,16 +90,25 @@ def guard(
     register(InterceptionPoint.PRE_TOOL_CALL, _before_tool_call)
     register(InterceptionPoint.POST_TOOL_CALL, _after_tool_call)
     stack: ExitStack[None] = ExitStack()
-    stack.callback(_uninstall)
+    stack.push(_uninstall)
     return stack
 
 
-def _uninstall() -> None:
+def _uninstall(kind: object, error: BaseException | None, trace: object) -> None:
     global _authorizer
     unregister(InterceptionPoint.PRE_TOOL_CALL, _before_tool_call)
     unregister(InterceptionPoint.POST_TOOL_CALL, _after_tool_call)
     _authorizer = None
+    stop = _take_stop()
     _guard_lock.release()
+    if stop and not error:
+        raise stop
+
+
+def _take_stop() -> RunStopped | None:
+    with suppress(IndexError):
+        return _stops.pop()
+    return None
 
 
 def _before_tool_call(context: Any) -> None:
@@ -251,6 +275,8 @@ class _ToolCall:
         try:
             yield
         except Denied as denied:
+            if isinstance(denied, RunStopped):
+                _stops.append(denied)
             self.result = ToolFailure(message=denied.model_message)
         except Exception as error:
             if not self._entry_point.returns_errors:
@@ -298,6 +324,116 @@ def _is_tool_method(function: Any) -> bool:
     return is_validating or hasattr(function, _UNGUARDED_ATTRIBUTE)
 
 
+class _ModelRequest:
+    """One call of a model's `call` or `acall` method."""
+
+    def __init__(self, authorizer: Authorizer, llm: Any, args: Any, kwargs: dict[str, Any]) -> None:
+        if stop := _take_stop():
+            raise stop
+        request = {**dict(zip(("messages", "tools"), args)), **kwargs}
+        fields = [name for name in _LIMIT_FIELDS if name in type(llm).model_fields]
+        own = next((name for name in fields if getattr(llm, name)), None)
+        # Only OpenAI's own server needs `max_completion_tokens`, and Gemini ignores `max_tokens`.
+        needs_first = fields[0] == "max_output_tokens" or (not own and llm.provider == "openai")
+        self.llm, self.limit_field = llm, fields[0] if needs_first else own or "max_tokens"
+        self.usage = UsageMetrics()
+        self.stop: RunStopped | None = None
+        thinking = attribute(llm, "thinking.budget_tokens")
+        self.meter = Meter(
+            authorizer,
+            llm.model,
+            [request.get(name) for name in ("messages", "tools", "response_model")],
+            limit=getattr(llm, own) if own else None,
+            thinking={"budget_tokens": thinking},
+            provider=llm.provider,
+            subagent=attribute(request, "from_agent.role"),
+            client=llm,
+        )
+
+    def finish(self, result: Any) -> Any:
+        self.meter.received(result)
+        # A model can catch the exception that cut its stream, and return the partial text.
+        if self.stop:
+            raise self.stop
+        return result
+
+
+_model_request: ContextVar[_ModelRequest | None] = ContextVar("haltgate_request", default=None)
+
+
+def _get_model_attribute(llm: Any, name: str) -> Any:
+    """Replaces `__getattribute__` for all models, so that their calls are metered and limited.
+
+    CrewAI's hooks receive neither the usage nor the output limit. A model can be shared between
+    threads, so its limit is replaced only for the context that is making the request.
+    """
+    value = object.__getattribute__(llm, name)
+    if name in _LIMIT_FIELDS and (request := _model_request.get()):
+        is_limit = request.llm is llm and request.limit_field == name
+        return request.meter.limit or value if is_limit else value
+    if name not in ("call", "acall") or _authorizer is None:
+        return value
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if (authorizer := _authorizer) is None:
+            return value(*args, **kwargs)
+        request = _ModelRequest(authorizer, llm, args, kwargs)
+        with request.meter, request.meter.sending(), assigned(_model_request, request):
+            return request.finish(value(*args, **kwargs))
+
+    async def acall(*args: Any, **kwargs: Any) -> Any:
+        if (authorizer := _authorizer) is None:
+            return await value(*args, **kwargs)
+        request = _ModelRequest(authorizer, llm, args, kwargs)
+        async with request.meter:
+            with assigned(_model_request, request):
+                return request.finish(await request.meter.send(lambda: value(*args, **kwargs)))
+
+    return functools.wraps(value)(call if name == "call" else acall)
+
+
+def _record_usage(track: Callable[..., Any], llm: Any, usage_data: Any) -> Any:
+    """Wraps the method to which a model passes the usage of each response."""
+    request = _model_request.get()
+    if request and request.llm is llm and (usage := UsageMetrics.from_provider_dict(usage_data)):
+        total = request.usage
+        total.add_usage_metrics(usage)
+        request.meter.done(
+            Usage(
+                total.prompt_tokens,
+                total.completion_tokens,
+                cache_read_tokens=total.cached_prompt_tokens,
+                cache_write_tokens=total.cache_creation_tokens,
+            )
+        )
+    return track(llm, usage_data)
+
+
+def _record_chunk(emit: Callable[..., Any], llm: Any, chunk: str, *args: Any, **kwargs: Any) -> Any:
+    """Wraps the method to which a model passes each chunk of a stream, and cuts it on a halt."""
+    if (request := _model_request.get()) and request.llm is llm:
+        request.meter.received(chunk)
+        try:
+            request.meter.raise_if_stopped()
+        except RunStopped as stop:
+            request.stop = stop
+            raise
+    return emit(llm, chunk, *args, **kwargs)
+
+
+def _end_execution(check: Callable[..., Any], agent: Any, error: Exception, task: Any) -> Any:
+    """Emits the event that CrewAI omits for `HookAborted`, and whose absence it warns about."""
+    if isinstance(error, _RunStopped):
+        crewai_event_bus.emit(
+            agent, AgentExecutionErrorEvent(agent=agent, task=task, error=str(error))
+        )
+    return check(agent, error, task)
+
+
+intercept(Agent, "_check_execution_error", _end_execution)
+BaseLLM.__getattribute__ = _get_model_attribute  # type: ignore[method-assign]
+intercept(BaseLLM, "_track_token_usage_internal", _record_usage)
+intercept(BaseLLM, "_emit_stream_chunk_event", _record_chunk)
 BaseTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 CrewStructuredTool.__getattribute__ = _get_attribute  # type: ignore[method-assign]
 intercept(BaseTool, "_validate_kwargs", _interception.record_validation)

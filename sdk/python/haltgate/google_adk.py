@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import functools
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any
 
 from google.adk.code_executors.code_execution_utils import CodeExecutionInput, CodeExecutionResult
+from google.adk.flows.llm_flows.base_llm_flow import BaseLlmFlow
 from google.adk.flows.llm_flows.tools import _caller
 from google.adk.plugins import BasePlugin
 from google.adk.tools import _node_tool
@@ -25,7 +27,9 @@ from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origi
 from haltgate._arguments import Arguments, schema_validator, with_defaults
 from haltgate._client_logic import Wait
 from haltgate._interception import assigned, intercept
-from haltgate.verdict import Denied
+from haltgate._metering import Meter, attribute, check_run, count
+from haltgate._usage import Usage
+from haltgate.verdict import Denied, RunStopped
 
 _PLUGIN_NAME = "haltgate"
 # The attribute of a tool context that holds the authorizer of the app's plugin.
@@ -36,9 +40,9 @@ _CODE_TOOL_NAME = "execute_code"
 
 
 class HaltgatePlugin(BasePlugin):
-    """A plugin that authorizes each tool call and code execution of an app's agents.
+    """A plugin that meters an app's model calls, and authorizes its tool calls and code executions.
 
-    A call is authorized when its tool is about to start, after all plugins and callbacks and after
+    A tool call is authorized when its tool is about to start, after all plugins and callbacks and after
     ADK's own confirmation.
     """
 
@@ -104,6 +108,8 @@ class _Run:
                 if execution.edit_notice and type(result) is not str:
                     setattr(self.context, _NOTICE_ATTRIBUTE, execution.edit_notice)
                 return execution.with_edit_notice(result)
+        except RunStopped:
+            raise
         except Denied as denied:
             return {"error": denied.model_message}
 
@@ -317,6 +323,91 @@ def _execute_code(
         return dataclasses.replace(result, stdout=execution.with_edit_notice(result.stdout or ""))
 
 
+async def _run_model(
+    run: Callable[..., Any],
+    flow: Any,
+    responses: Any,
+    context: Any,
+    request: Any,
+    *args: Any,
+    **kwargs: Any,
+) -> AsyncGenerator[Any, None]:
+    """Wraps the method that consumes `responses`, which sends the request when it is first read.
+
+    A plugin's callbacks are unsuitable: other callbacks can change or skip the request afterward,
+    and ADK converts their exceptions to `RuntimeError`.
+    """
+    plugin = context.plugin_manager.get_plugin(_PLUGIN_NAME)
+    denials: list[Denied] = []
+
+    async def metered(authorizer: Authorizer, source: Any) -> AsyncGenerator[Any, None]:
+        try:
+            async with aclosing(_meter(authorizer, source, context, request)) as stream:
+                async for response in stream:
+                    yield response
+        except Denied as denied:
+            # An error callback must not see the denial, because it could try another model.
+            denials.append(denied)
+
+    if isinstance(plugin, HaltgatePlugin) and context.run_config.support_cfc:
+        # This option uses the Live API, whose connection is not a sequence of requests.
+        await plugin._authorizer.session._run_async(check_run(plugin._authorizer))
+    elif isinstance(plugin, HaltgatePlugin):
+        responses = metered(plugin._authorizer, responses)
+    async with aclosing(run(flow, responses, context, request, *args, **kwargs)) as stream:
+        async for response in stream:
+            yield response
+    if denials:
+        raise denials[0]
+
+
+async def _meter(
+    authorizer: Authorizer, responses: Any, context: Any, request: Any
+) -> AsyncGenerator[Any, None]:
+    config = request.config
+    meter = Meter(
+        authorizer,
+        request.model,
+        [config.system_instruction, request.contents, config.tools, config.response_schema],
+        limit=config.max_output_tokens,
+        thinking={"budget_tokens": max(0, count(config, "thinking_config.thinking_budget"))},
+        subagent=context.agent.name,
+        client=attribute(context.agent, "canonical_model"),
+    )
+    # ADK runs a response's tools before it reads on. Complete responses are therefore held back
+    # until the usage has been reported, or the tools would find the budget still held.
+    complete: list[Any] = []
+    async with meter, aclosing(meter.stream(responses, lambda each: each.content)) as stream:
+        config.max_output_tokens = meter.limit or config.max_output_tokens
+        usage = Usage(0, 0)
+        async for response in stream:
+            if response.usage_metadata:
+                usage = _usage(response)
+            complete.append(response)
+            while response.partial and complete:
+                yield complete.pop(0)
+        meter.done(usage)
+    for response in complete:
+        yield response
+
+
+def _usage(response: Any) -> Usage:
+    usage = response.usage_metadata
+    input = count(usage, "prompt_token_count") + count(usage, "tool_use_prompt_token_count")
+    output = count(usage, "candidates_token_count")
+    # Some models include their thoughts in the candidates' count and others do not.
+    total = count(usage, "total_token_count") or input + output + count(
+        usage, "thoughts_token_count"
+    )
+    return Usage(
+        input,
+        max(output, total - input),
+        cache_read_tokens=count(usage, "cached_content_token_count"),
+        cache_write_tokens=count(response, "cache_creation_token_count"),
+        model=response.model_version,
+    )
+
+
 def _add_edit_notice(
     build: Callable[..., Any], tool: Any, result: Any, tool_context: Any, invocation_context: Any
 ) -> Any:
@@ -328,6 +419,7 @@ def _add_edit_notice(
     return event
 
 
+intercept(BaseLlmFlow, "_run_and_handle_error", _run_model)
 intercept(FunctionTool, "_invoke_callable", _invoke_callable)
 intercept(FunctionTool, "_run_generator_as_node", _run_generator)
 _caller._build_response_event = functools.partial(_add_edit_notice, _caller._build_response_event)

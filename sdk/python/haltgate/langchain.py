@@ -10,13 +10,18 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, NoReturn
+from uuid import UUID
 
 from langchain.agents.middleware import AgentMiddleware
-from langchain.agents.middleware.types import ToolCallRequest
-from langchain_core.messages import ToolMessage
+from langchain.agents.middleware.types import ModelRequest, ModelResponse, ToolCallRequest
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.outputs import LLMResult
 from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import _get_runnable_config_param, _is_tool_call
+from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.errors import GraphBubbleUp, ParentCommand, is_invalid_resume
 from langgraph.prebuilt.tool_node import _get_all_injected_args
 from langgraph.types import Command
@@ -31,17 +36,29 @@ from haltgate._arguments import (
     with_defaults,
 )
 from haltgate._client_logic import Wait
+from haltgate._interception import assigned
 from haltgate._langgraph import ToolStep
-from haltgate.verdict import ApprovalPending, Denied
+from haltgate._metering import Meter, attribute, count
+from haltgate._usage import Usage
+from haltgate.verdict import ApprovalPending, Denied, RunStopped
 
 Result = ToolMessage | Command[Any]
 
+# The names under which chat models accept an output limit.
+_LIMIT_FIELDS = ("max_tokens", "max_output_tokens", "max_completion_tokens")
+# Whether the middleware is metering the model call that runs in this context.
+_is_metered: ContextVar[bool] = ContextVar("haltgate_is_metered", default=False)
+
+
+class _RunStopped(RunStopped, GraphBubbleUp):
+    """A `RunStopped` that retry policies, fallbacks and tool error handlers let through."""
+
 
 class HaltgateMiddleware(AgentMiddleware[Any, Any]):
-    """Middleware that authorizes each tool call of an agent.
+    """Middleware that authorizes each tool call and meters each model call of an agent.
 
     Put it last in the middleware list. In a custom graph, pass its `wrap_tool_call` and
-    `awrap_tool_call` methods to `ToolNode`.
+    `awrap_tool_call` methods to `ToolNode`, and add its `callback` to the graph's callbacks.
     """
 
     def __init__(
@@ -64,7 +81,52 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
                 verdict.
         """
         super().__init__()
-        self._authorizer, self._suspend = Authorizer(session, estimate, wait), suspend
+        self._authorizer, self._suspend = Authorizer(session, estimate, wait, _RunStopped), suspend
+        self.callback: BaseCallbackHandler = _ModelCallback(self._authorizer)
+        """A callback handler that meters the model calls that do not pass through the middleware."""
+
+    def wrap_model_call(
+        self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
+    ) -> ModelResponse[Any]:
+        with self._meter(request) as meter, meter.sending(), assigned(_is_metered, True):
+            response = handler(_with_limit(request, meter.limit))
+            _record_usage(meter, response.result)
+            return response
+
+    async def awrap_model_call(
+        self,
+        request: ModelRequest[Any],
+        handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]],
+    ) -> ModelResponse[Any]:
+        async with self._meter(request) as meter:
+            with assigned(_is_metered, True):
+                limited = _with_limit(request, meter.limit)
+                response: ModelResponse[Any] = await meter.send(lambda: handler(limited))
+            _record_usage(meter, response.result)
+            return response
+
+    def _meter(self, request: ModelRequest[Any]) -> Meter:
+        model, settings = request.model, request.model_settings
+        describe = attribute(model, "_get_ls_params")
+        params = describe(**settings) if describe else {}
+        field = _limit_field(request)
+        tools = [
+            convert_to_openai_tool(tool) if isinstance(tool, BaseTool) else tool
+            for tool in request.tools
+        ]
+        schema = attribute(request.response_format, "schema")
+        return Meter(
+            self._authorizer,
+            params.get("ls_model_name"),
+            [_contents([request.system_message, *request.messages]), tools, schema],
+            limit=field
+            and (settings.get(field) or attribute(model, field))
+            or params.get("ls_max_tokens"),
+            can_limit=field is not None,
+            thinking=settings.get("thinking") or attribute(model, "thinking"),
+            provider=params.get("ls_provider"),
+            client=model,
+        )
 
     def wrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Result]
@@ -98,6 +160,108 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         if getattr(runtime, "tools", None):
             runtime = dataclasses.replace(runtime, tools=[guard(tool) for tool in runtime.tools])
         return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
+
+
+class _ModelCallback(BaseCallbackHandler):
+    """Meters the model calls of a custom graph, a tool or other middleware.
+
+    A callback cannot change a request, so it cannot lower the output limit.
+    """
+
+    raise_error = True
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+        self._meters: dict[UUID, Meter] = {}
+
+    def on_chat_model_start(
+        self, serialized: Any, messages: Any, *, run_id: UUID, **kwargs: Any
+    ) -> None:
+        self.on_llm_start(serialized, [*map(_contents, messages)], run_id=run_id, **kwargs)
+
+    def on_llm_start(self, serialized: Any, prompts: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        if not _is_metered.get():
+            self._meters[run_id] = Meter(
+                self._authorizer,
+                attribute(kwargs, "metadata.ls_model_name"),
+                [prompts, attribute(kwargs, "invocation_params.tools")],
+                limit=attribute(kwargs, "metadata.ls_max_tokens"),
+                can_limit=False,
+                provider=attribute(kwargs, "metadata.ls_provider"),
+            ).__enter__()
+
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        if meter := self._meters.get(run_id):
+            meter.received(token)
+            meter.raise_if_stopped()
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if meter := self._meters.pop(run_id, None):
+            generations = [each for group in response.generations for each in group]
+            messages = [
+                getattr(each, "message", None) or AIMessage(each.text) for each in generations
+            ]
+            _record_usage(meter, messages)
+            meter.__exit__(None, None, None)
+
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if meter := self._meters.pop(run_id, None):
+            meter.__exit__(type(error), error, None)
+
+
+def _limit_field(request: ModelRequest[Any]) -> str | None:
+    """Returns the name under which the model accepts an output limit, if it is known."""
+    names = [name for name in _LIMIT_FIELDS if name in request.model_settings]
+    return next(
+        iter(names or [name for name in _LIMIT_FIELDS if hasattr(request.model, name)]), None
+    )
+
+
+def _with_limit(request: ModelRequest[Any], limit: int | None) -> ModelRequest[Any]:
+    """Returns a request that has the output limit, and that asks for the usage of a stream."""
+    model = request.model
+    # `ChatOpenAI` does not ask for it by default if it has a custom base URL.
+    if (
+        "stream_usage" in getattr(type(model), "model_fields", ())
+        and attribute(model, "stream_usage") is None
+    ):
+        request = request.override(model=model.model_copy(update={"stream_usage": True}))
+    if limit and (field := _limit_field(request)):
+        request = request.override(model_settings={**request.model_settings, field: limit})
+    return request
+
+
+def _contents(messages: Any) -> list[Any]:
+    """Returns the parts of messages that a model reads or writes, without their metadata."""
+    return [
+        {"content": message.content, "tool_calls": attribute(message, "tool_calls") or None}
+        for message in messages
+        if message is not None
+    ]
+
+
+def _record_usage(meter: Meter, messages: Any) -> None:
+    replies = [message for message in messages if isinstance(message, AIMessage)]
+    meter.received(_contents(replies))
+    # Each candidate of a response has the usage of the whole response.
+    for reply in replies[:1]:
+        usage, metadata = reply.usage_metadata, reply.response_metadata
+        details = attribute(usage, "input_token_details") or {}
+        # OpenAI's integration prefixes the keys with the service tier.
+        reads = sum(count(details, key) for key in details if key.endswith("cache_read"))
+        long_writes = count(details, "ephemeral_1h_input_tokens")
+        writes = long_writes + count(details, "ephemeral_5m_input_tokens")
+        meter.done(
+            Usage(
+                count(usage, "input_tokens"),
+                count(usage, "output_tokens"),
+                cache_read_tokens=reads,
+                cache_write_tokens=max(writes, count(details, "cache_creation")),
+                details={"cache_write_1h_tokens": long_writes},
+                model=metadata.get("model_name"),
+                price_context={"service_tier": metadata.get("service_tier") or ""},
+            )
+        )
 
 
 class _GuardedTool(BaseTool):
@@ -280,6 +444,8 @@ def _recording_pauses(execution: Execution) -> Iterator[None]:
     """Keeps the exceptions with which LangGraph controls a graph from counting as failures."""
     try:
         yield
+    except RunStopped:
+        raise
     except ParentCommand:
         # The tool has finished by passing control to another part of the graph.
         execution.finish()

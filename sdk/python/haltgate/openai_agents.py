@@ -11,14 +11,17 @@ import functools
 import inspect
 import json
 import weakref
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import aclosing
 from contextvars import ContextVar
 from typing import Any, ClassVar, TypeVar, cast
 
 from agents import (
     Agent,
+    AgentsException,
     FunctionTool,
     Handoff,
+    Model,
     ModelBehaviorError,
     RunContextWrapper,
     Tool,
@@ -27,6 +30,7 @@ from agents import (
 from agents._function_tool_arguments import PreparedFunctionArguments
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.mcp.util import _MCPPolicyInvoker
+from agents.run_internal import run_loop, turn_preparation
 from agents.run_internal.tool_execution import _FunctionToolBatchExecutor
 from agents.tool import (
     _DEFAULT_FAILURE_HANDLED_ATTR,
@@ -41,7 +45,9 @@ from haltgate._adapter import AnySession, Estimate, Origin
 from haltgate._arguments import Arguments, opaque_defaults, schema_validator, tool_name
 from haltgate._client_logic import Wait
 from haltgate._interception import intercept
-from haltgate.verdict import Denied
+from haltgate._metering import Meter, attribute, count
+from haltgate._usage import Usage
+from haltgate.verdict import Denied, RunStopped
 
 _Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
 # Collects the results in which an MCP server reported that the current call failed.
@@ -49,6 +55,8 @@ _mcp_errors: ContextVar[list[Any] | None] = ContextVar("haltgate_mcp_errors", de
 
 # The attribute of a tool context that holds the notice about an edit, if the result is not text.
 _NOTICE_ATTRIBUTE = "_haltgate_edit_notice"
+# The attribute of a tool context that holds the exception that must end the run.
+_STOP_ATTRIBUTE = "_haltgate_stop"
 
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
@@ -61,7 +69,7 @@ def guard(
     wait: Wait | None = None,
     unguarded: Collection[str] = (),
 ) -> AnyAgent:
-    """Returns a copy of `agent` that authorizes each call to its function tools and MCP tools.
+    """Returns a copy of `agent` that meters its model calls and authorizes its tool calls.
 
     Agents that it hands off to are guarded in the same way. The original agent is not changed and
     remains unguarded. A run fails with `UserError` if the agent has a tool that cannot be guarded
@@ -82,6 +90,10 @@ def guard(
     return _AgentWrapper(session, estimate, wait, unguarded).agent(agent)
 
 
+class _RunStopped(RunStopped, AgentsException):
+    """A `RunStopped` that the SDK does not convert to a `UserError`."""
+
+
 class _AgentWrapper(_adapter.Authorizer):
     """Creates guarded copies of agents, tools and handoffs."""
 
@@ -92,7 +104,7 @@ class _AgentWrapper(_adapter.Authorizer):
         wait: Wait | None,
         unguarded: Collection[str],
     ) -> None:
-        super().__init__(session, estimate, wait)
+        super().__init__(session, estimate, wait, _RunStopped)
         self._unguarded = unguarded
         # Maps an agent's id to the agent and its copy. Keeping the original alive prevents its id
         # from being reused.
@@ -189,6 +201,106 @@ class _GuardedAgent(Agent[Any]):
         return [self._haltgate.tool(tool) for tool in await super().get_all_tools(run_context)]
 
 
+class _MeteredModel:
+    """Meters the requests to a model, and passes everything else through.
+
+    The SDK's hooks cannot change a request, and see neither retries nor failures.
+    """
+
+    def __init__(self, model: Model, agent: _GuardedAgent) -> None:
+        self._model, self._agent = model, agent
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> Any:
+        request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
+        async with self._meter(request.arguments) as meter:
+            kwargs["model_settings"] = _with_limit(kwargs["model_settings"], meter.limit)
+            try:
+                response = await meter.send(lambda: self._model.get_response(*args, **kwargs))
+            except ModelBehaviorError as error:
+                # A response that reached its output limit is an error, but it is billed.
+                meter.done(_usage(attribute(error, "_terminal_usage")))
+                raise
+            meter.received(response.output)
+            meter.done(_usage(response.usage))
+            return response
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
+        async with self._meter(request.arguments) as meter:
+            settings = _with_limit(request.arguments["model_settings"], meter.limit)
+            # By default, the SDK asks only OpenAI's own server for the usage of a stream.
+            if settings.include_usage is None:
+                settings = dataclasses.replace(settings, include_usage=True)
+            request.arguments["model_settings"] = settings
+            events = self._model.stream_response(*request.args[1:], **request.kwargs)
+            async with aclosing(
+                meter.stream(events, lambda each: attribute(each, "delta"))
+            ) as stream:
+                async for event in stream:
+                    if response := attribute(event, "response"):
+                        meter.done(_usage(response.usage, response))
+                    yield event
+
+    def _meter(self, request: dict[str, Any]) -> Meter:
+        settings, schema = request["model_settings"], request["output_schema"]
+        tools = [
+            [attribute(tool, name) for name in _TOOL_FIELDS]
+            for tool in (*request["tools"], *request["handoffs"])
+        ]
+        output = schema.json_schema() if schema and not schema.is_plain_text() else None
+        extra = {**(settings.extra_args or {}), **(settings.extra_body or {})}
+        # The SDK rejects a request that has a limit in two places.
+        other_limit = next(filter(None, map(extra.get, _LIMIT_FIELDS)), None)
+        return Meter(
+            self._agent._haltgate,
+            attribute(self._model, "model"),
+            [request["system_instructions"], request["input"], tools, output],
+            limit=other_limit or settings.max_tokens,
+            can_limit=not other_limit,
+            thinking=extra.get("thinking"),
+            subagent=self._agent.name,
+            client=self._model,
+        )
+
+
+_MODEL_SIGNATURE = inspect.signature(Model.get_response)
+_LIMIT_FIELDS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+# The attributes of a tool or a handoff that the model reads.
+_TOOL_FIELDS = (
+    "name",
+    "description",
+    "params_json_schema",
+    "tool_description",
+    "input_json_schema",
+)
+
+
+def _with_limit(settings: Any, limit: int | None) -> Any:
+    return dataclasses.replace(settings, max_tokens=limit) if limit else settings
+
+
+def _usage(usage: object, response: object = None) -> Usage:
+    return Usage(
+        count(usage, "input_tokens"),
+        count(usage, "output_tokens"),
+        cache_read_tokens=count(usage, "input_tokens_details.cached_tokens"),
+        cache_write_tokens=count(usage, "input_tokens_details.cache_write_tokens"),
+        price_context={"service_tier": attribute(response, "service_tier") or ""},
+    )
+
+
+def _get_model(get_model: Callable[..., Model], agent: Agent[Any], run_config: Any) -> Any:
+    """Meters the model that a guarded agent uses, which the run's configuration can replace."""
+    model = get_model(agent, run_config)
+    return _MeteredModel(model, agent) if isinstance(agent, _GuardedAgent) else model
+
+
+vars(run_loop)["get_model"] = functools.partial(_get_model, turn_preparation.get_model)
+
+
 class _GuardedInvoker:
     """An `on_invoke_tool` callback that runs the tool only if Haltgate allows the call."""
 
@@ -211,6 +323,14 @@ class _GuardedInvoker:
             self._schema, self._prepare = closure["schema"], closure["_prepare_arguments"]
 
     async def __call__(self, context: ToolContext[Any], input: str) -> Any:
+        try:
+            return await self._authorize_and_invoke(context, input)
+        except RunStopped as stop:
+            # The SDK would convert the exception to a result. `_finish_tool_call` raises it.
+            setattr(context, _STOP_ATTRIBUTE, stop)
+            return _error(context, stop.model_message)
+
+    async def _authorize_and_invoke(self, context: ToolContext[Any], input: str) -> Any:
         try:
             raw = json.loads(input or "{}")
         except ValueError:
@@ -274,9 +394,11 @@ class _GuardedInvoker:
         return self._schema.to_call_args(model.model_copy(update=defaults))
 
 
-async def _add_edit_notice(invoke: Callable[..., Any], executor: Any, **call: Any) -> Any:
-    """Adds the notice to the model's copy of a result. The application's object is unchanged."""
+async def _finish_tool_call(invoke: Callable[..., Any], executor: Any, **call: Any) -> Any:
+    """Ends a stopped run, or adds the notice about an edit to the model's copy of a result."""
     result = await invoke(executor, **call)
+    if stop := getattr(call["tool_context"], _STOP_ATTRIBUTE, None):
+        raise stop
     notice = getattr(call["tool_context"], _NOTICE_ATTRIBUTE, "")
     # The result of a programmatic call is parsed by a program, and not read by the model.
     if not notice or _is_programmatic_tool_call(call["tool_call"]):
@@ -291,7 +413,7 @@ async def _add_edit_notice(invoke: Callable[..., Any], executor: Any, **call: An
     return result
 
 
-intercept(_FunctionToolBatchExecutor, "_invoke_tool_and_run_post_invoke", _add_edit_notice)
+intercept(_FunctionToolBatchExecutor, "_invoke_tool_and_run_post_invoke", _finish_tool_call)
 
 
 def _error(context: ToolContext[Any], message: str) -> str:

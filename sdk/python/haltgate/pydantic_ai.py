@@ -6,14 +6,16 @@ Usage: `Agent(model, tools=[...], capabilities=[HaltgateCapability(session)])`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic_ai import ApprovalRequired, CallDeferred, RunContext, ToolFailed, UserError
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.messages import ModelResponse
+from pydantic_ai.models import Model, ModelRequestContext, StreamedResponse
+from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 from pydantic_ai.toolsets.function import FunctionToolsetTool
 
@@ -26,6 +28,8 @@ from haltgate._arguments import (
     tool_name,
 )
 from haltgate._client_logic import Wait
+from haltgate._metering import Meter, attribute, count
+from haltgate._usage import Usage
 from haltgate.verdict import ApprovalPending, Denied
 
 _ToolFunction = Callable[[dict[str, Any], RunContext[Any]], Awaitable[Any]]
@@ -37,7 +41,7 @@ _MAX_REMEMBERED_SUSPENSIONS = 1_000
 
 
 class HaltgateCapability(AbstractCapability[Any]):
-    """A capability that authorizes each call to an agent's function, toolset and MCP tools."""
+    """A capability that meters an agent's model calls and authorizes its tool calls."""
 
     def __init__(
         self,
@@ -67,6 +71,110 @@ class HaltgateCapability(AbstractCapability[Any]):
         # `wrap_tool_execute` is unsuitable, because other capabilities can change the arguments
         # after it.
         return _GuardedToolset(toolset, self._authorizer, self._suspend, self._suspensions)
+
+    async def prepare_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        # `wrap_model_request` is unsuitable, because it surrounds all attempts and fallbacks.
+        agent = ctx.agent.name if ctx.agent else None
+        request_context.model = _MeteredModel(request_context.model, self._authorizer, agent)
+        return request_context
+
+
+class _MeteredModel(WrapperModel):
+    """A model wrapper that sends a request only if Haltgate allows it, and reports its usage."""
+
+    def __init__(self, wrapped: Model, authorizer: Authorizer, agent: str | None) -> None:
+        super().__init__(wrapped)
+        self._authorizer, self._agent = authorizer, agent
+
+    async def request(
+        self, messages: Any, model_settings: Any, model_request_parameters: Any
+    ) -> ModelResponse:
+        async with self._meter(messages, model_settings, model_request_parameters) as meter:
+            settings = _with_limit(model_settings, meter.limit)
+            response: ModelResponse = await meter.send(
+                lambda: self.wrapped.request(messages, settings, model_request_parameters)
+            )
+            meter.received(response.parts)
+            meter.done(_usage(response))
+            return response
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: Any,
+        model_settings: Any,
+        model_request_parameters: Any,
+        run_context: Any = None,
+    ) -> AsyncIterator[StreamedResponse]:
+        meter = self._meter(messages, model_settings, model_request_parameters)
+        async with meter, AsyncExitStack() as stack:
+            settings = _with_limit(model_settings, meter.limit)
+            request = self.wrapped.request_stream(
+                messages, settings, model_request_parameters, run_context
+            )
+            with meter.sending():
+                stream = await stack.enter_async_context(request)
+            events = aiter(stream)
+            is_complete = False
+
+            async def metered_events() -> AsyncIterator[Any]:
+                nonlocal is_complete
+                async for event in meter.stream(events, lambda event: None):
+                    yield event
+                is_complete = True
+
+            stream._event_iterator = metered_events()
+            try:
+                yield stream
+            finally:
+                response = stream.get()
+                meter.received(response.parts)
+                # The usage of an unfinished stream lacks most of its output.
+                if is_complete:
+                    meter.done(_usage(response))
+
+    def _meter(self, messages: Any, model_settings: Any, parameters: Any) -> Meter:
+        settings = {**(self.wrapped.settings or {}), **(model_settings or {})}
+        parts = [
+            [attribute(part, name) for name in ("content", "tool_name", "args")]
+            for message in messages
+            for part in message.parts
+        ]
+        tools = [
+            [tool.name, tool.description, tool.parameters_json_schema]
+            for tool in (*parameters.function_tools, *parameters.output_tools)
+        ]
+        instructions = attribute(messages[-1], "instructions") if messages else None
+        return Meter(
+            self._authorizer,
+            self.wrapped.model_name,
+            [instructions, parts, tools, parameters.output_object],
+            limit=settings.get("max_tokens"),
+            thinking=settings.get("anthropic_thinking"),
+            provider=self.wrapped.system,
+            subagent=self._agent,
+            client=self.wrapped,
+        )
+
+
+def _with_limit(settings: Any, limit: int | None) -> Any:
+    return {**(settings or {}), "max_tokens": limit} if limit else settings
+
+
+def _usage(response: ModelResponse) -> Usage:
+    usage = response.usage
+    details = "cache_write_1h_tokens", "input_audio_tokens", "output_audio_tokens"
+    return Usage(
+        usage.input_tokens,
+        usage.output_tokens,
+        cache_read_tokens=usage.cache_read_tokens,
+        cache_write_tokens=usage.cache_write_tokens,
+        details={name: count(usage, name) for name in details},
+        model=response.model_name,
+        price_context={"service_tier": attribute(response, "provider_details.service_tier") or ""},
+    )
 
 
 @dataclass

@@ -28,7 +28,8 @@ ScriptedVerdict = Mapping[str, Any]
 class Scripted(Haltgate):
     """A fake `Haltgate` client that returns a fixed verdict for each tool and needs no node.
 
-    For example, `Scripted({"pay": deny()})` denies `pay` and allows every other tool.
+    For example, `Scripted({"pay": deny()})` denies `pay` and allows every other tool. It allows
+    every model call, and lists those in neither `asked` nor `outcomes`.
     """
 
     def __init__(self, tools: Mapping[str, ScriptedVerdict] | None = None) -> None:
@@ -46,6 +47,9 @@ class Scripted(Haltgate):
         """The tool name and parameters of each verdict request, in order."""
         self.outcomes: list[dict[str, Any]] = []
         """The reported outcomes. The list is complete after the client has been closed."""
+        self.usage: list[dict[str, Any]] = []
+        """The reported usage of each model call."""
+        self._model_calls: set[str] = set()
         # The attempt token with which each call was allowed, by session and call ID.
         self._attempts: dict[str, dict[str, str]] = {}
 
@@ -59,11 +63,15 @@ class Scripted(Haltgate):
         session = request.path.split("/")[3]
         if request.path.endswith("/outcome"):
             body.pop("attempt", None)
-            self.outcomes.append(body)
+            is_model_call = request.path.split("/")[-2] in self._model_calls
+            (self.usage if is_model_call else self.outcomes).append(body)
         if request.path.endswith("/end"):
             self._attempts.pop(session, None)
         if not request.path.endswith("/calls"):
             return _json_response({"session": session, "halted": False, "status": "pending"})
+        if "model_call" in body:
+            self._model_calls.add(request.id)
+            return _verdict_response(request.id, session, allow())
         self.asked.append((body["tool"], body["params"]))
         verdict = self.tools.get(body["tool"], allow())
         if not verdict:

@@ -22,6 +22,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy, interrupt
 from pydantic import BaseModel, Field
 
+from haltgate import RunStopped
 from haltgate.langchain import HaltgateMiddleware
 from haltgate.testing.conformance import Scenario
 from haltgate.testing.conformance.langchain import START, THREAD, model_kwargs
@@ -378,7 +379,8 @@ def pause_after_approval(session: Any, cluster: Any) -> Any:
 def test_halt_stops_an_approved_call_that_is_paused(session: Any, cluster: Any) -> None:
     graph = pause_after_approval(session, cluster)
     cluster.halt(session.id)
-    assert graph.invoke(Command(resume="yes"), THREAD)["messages"][2].status == "error"
+    with pytest.raises(RunStopped):
+        graph.invoke(Command(resume="yes"), THREAD)
 
 
 def test_abandoned_question_is_not_charged(session: Any, client: Any, cluster: Any) -> None:

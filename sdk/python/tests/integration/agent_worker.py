@@ -15,15 +15,16 @@ import threading
 import time
 from contextlib import suppress
 from itertools import count
+from typing import Any
 
-from haltgate import Haltgate
+from haltgate import Haltgate, RunStopped
 from haltgate.testing.conformance import SLOW_AMOUNT, Scenario, Tools
 
 
 class LoggingTools(Tools):
-    def _record(self, name: str, amount: int) -> int:
+    def record(self, name: str, **arguments: Any) -> Any:
         os.write(1, f"{time.monotonic()}\n".encode())
-        return super()._record(name, amount)
+        return super().record(name, **arguments)
 
 
 def exit_when_stdin_closes() -> None:
@@ -41,6 +42,7 @@ if agent == "slow":
     sys.exit()
 # Start at 100, because some smaller amounts make the test tool fail or sleep.
 for amount in count(100):
-    driver.run_sync(Scenario(session, [("free", amount)], LoggingTools()))
+    with suppress(RunStopped):
+        driver.run_sync(Scenario(session, [("free", amount)], LoggingTools()))
     # Pause as a real model would, which also leaves CPU time for other agents to start.
     time.sleep(0.5)

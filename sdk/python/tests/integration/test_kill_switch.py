@@ -27,6 +27,7 @@ FRAMEWORKS = {
     "google_adk": "google-adk",
 }
 AGENTS_PER_FRAMEWORK = 4
+FREE_MODELS = 'model_prices = [{ model = "*", price = { input_usd = 0, output_usd = 0 } }]'
 ENVIRONMENTS = Path(sys.prefix).parent
 pytestmark = pytest.mark.skipif(
     not all((ENVIRONMENTS / name).exists() for name in FRAMEWORKS.values()),
@@ -96,6 +97,7 @@ def agents(dev_node: DevNode) -> Iterator[list[Agent]]:
 
 
 def test_running_tools_are_canceled_if_possible_and_reported(dev_node: DevNode) -> None:
+    dev_node.put_guard(FREE_MODELS)
     with ExitStack() as stack:
         slow = [stack.enter_context(Agent(dev_node, framework, "slow")) for framework in FRAMEWORKS]
         until(lambda: all(agent.started for agent in slow), 180)

@@ -38,6 +38,10 @@ FAILURE_RESULT_AMOUNT = 14
 """A tool that is called with this amount returns the driver's `failure_result`."""
 MAX_RUNS = 10
 """How often a driver starts or resumes a run before it gives up."""
+MODEL = "gpt-4o"
+"""The name of every scripted model."""
+INPUT_TOKENS, CACHED_TOKENS, OUTPUT_TOKENS = 1_000, 400, 70
+"""The usage that a scripted model reports for each response. The input includes the cached part."""
 QUESTION = "Really pay?"
 """The question that a tool asks its user. See `Scenario.on_question`."""
 
@@ -134,6 +138,10 @@ class Scenario:
     """One of the driver's `VARIANTS`, or `None` for the usual kind of agent."""
     tampered_amount: int | None = None
     """If set, a hook after the adapter replaces the call's amount with this one."""
+    stream: bool = False
+    """Whether the application streams the model's responses."""
+    model_calls: list[int | None] = field(default_factory=list)
+    """The output limit of each request that the model received. The driver fills in this list."""
     model_saw: list[str] = field(default_factory=list)
     """The tool results that the model received. The driver fills in this list."""
 

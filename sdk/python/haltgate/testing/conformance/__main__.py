@@ -18,6 +18,7 @@ from types import ModuleType
 
 from haltgate.testing.conformance import _basic_checks as basic
 from haltgate.testing.conformance import _execution_checks as exact
+from haltgate.testing.conformance import _model_checks as model
 from haltgate.testing.conformance._cluster import Cluster, FakeCluster, RealCluster
 from haltgate.testing.conformance._fault_injection import instrument
 from haltgate.testing.conformance._trial import CheckFailed, CheckSkipped, Target
@@ -47,6 +48,10 @@ CHECKS: dict[str, Callable[[Target], None]] = {
     "interrupt": exact.check_interrupt,
     "cancel": exact.check_cancel,
     "failure-result": exact.check_failure_result,
+    "metering": model.check_metering,
+    "model-budget": model.check_model_budget,
+    "model-halt": model.check_model_halt,
+    "counted-once": model.check_counted_once,
 }
 # The feature that a check also tests if the framework supports it.
 OPTIONAL_FEATURES = {
@@ -56,6 +61,7 @@ OPTIONAL_FEATURES = {
     "aliases": "schema",
     "similar-names": "namespace",
     "parallel-pending": "suspend",
+    "model-budget": "output limit",
 }
 
 
@@ -85,7 +91,7 @@ def main() -> int:
         default=os.environ.get("HALTGATE_CA"),
         help="the CA certificate for --url (default: HALTGATE_CA)",
     )
-    parser.add_argument("--only", choices=CHECKS, help="run only this check")
+    parser.add_argument("--only", choices=CHECKS, nargs="+", help="run only these checks")
     parser.add_argument(
         "--record", type=Path, help="if no check fails, record the versions in this Markdown file"
     )
@@ -107,7 +113,7 @@ def main() -> int:
     versions = ", ".join(f"{package} {version(package)}" for package in driver.PACKAGES)
     backend = "fake cluster" if isinstance(cluster, FakeCluster) else "real node"
     print(f"Testing {versions} against a {backend}")
-    passed = [run_check(check, driver, cluster) for check in CHECKS if args.only in (None, check)]
+    passed = [run_check(check, driver, cluster) for check in args.only or CHECKS]
     if all(passed) and args.record and not args.only:
         record_versions(args.record, args.adapter, versions, backend)
     return 0 if all(passed) else 1

@@ -195,7 +195,9 @@ def check_kill_switch(target: Target) -> None:
         trial.halt()
         trial.run(("free", 6))
         trial.expect_runs([("free", 5)])
+        trial.expect_stop("run_halted")
     if target.mode != "sync" and "cancel on halt" not in target.driver.UNSUPPORTED:
         with target.trial(needs_admin=True) as trial:
             # Unless the halt cancels it, the tool outlasts the time limit of `Trial.run`.
             trial.run(("free", SLOW_AMOUNT), while_running=trial.halt)
+            trial.expect_stop("run_halted")

@@ -77,7 +77,10 @@ class FakeCluster:
                 return _json_response({"status": self._approvals[resource_id]["status"]})
             if not request.path.endswith("/calls"):
                 return _json_response({"session": "ses", "halted": False, "halt_reason": None})
-            verdict = self._evaluate(resource_id, request.id, json.loads(request.body))
+            body = json.loads(request.body)
+            verdict = self._evaluate(resource_id, request.id, body)
+            if body.get("dry_run"):
+                verdict = deny(f"dry_run:{verdict['reason']}")
             if verdict["verdict"] == "ALLOW" and verdict["reason"].startswith("hitl_transition:"):
                 self._approved_calls[request.id] = verdict
             return _verdict_response(request.id, resource_id, verdict)
@@ -93,6 +96,8 @@ class FakeCluster:
         """Returns the verdict that a real node with `RULES` would return for a call."""
         if session in self._halted:
             return deny("run_halted:session")
+        if "model_call" in body:
+            return {**allow(), "max_output_tokens": body["model_call"].get("max_output_tokens")}
         if request_id in self._approved_calls:
             return self._approved_calls[request_id]
         # Remove any prefix from the tool's name, as in `mcp.conformance.gated`.
@@ -165,6 +170,13 @@ class RealCluster:
 
     def halt(self, session: str) -> None:
         self._cli("admin", "kill", "engage", f"session/{session}", "--reason", "conformance")
+
+    def cap_tokens(self, session: str, limit: int) -> None:
+        """Gives a session a meter of `limit` tokens."""
+        options = "--unit", "tokens", "--period", "total"
+        self._cli(
+            "admin", "budget", "meter", "set", f"session/{session}", "cap", str(limit), *options
+        )
 
     def _put_guard(self, name: str, seconds: int) -> str:
         with tempfile.NamedTemporaryFile("w", suffix=".toml") as file:

@@ -23,6 +23,7 @@ from haltgate.aio import AsyncHaltgate
 from haltgate.client import Haltgate
 from haltgate.testing.conformance import Scenario, Tools, short_name
 from haltgate.testing.conformance._cluster import Cluster, FakeCluster
+from haltgate.verdict import RunStopped
 
 # A function that replaces the cluster's response to a verdict request, or raises a network error.
 Fault = Callable[[Attempt], Response]
@@ -63,17 +64,29 @@ class RecordingClient(Haltgate):
         self.pending_approvals: queue.Queue[str] = queue.Queue()
         self.outcomes: dict[str, list[dict[str, Any]]] = {}
         """The reports for each call, by call ID."""
+        self.model_calls: dict[str, dict[str, Any]] = {}
+        """The verdict of each model call, by call ID. The fields above cover only tool calls."""
+        self.usage: dict[str, dict[str, Any]] = {}
+        """The report for each model call, by call ID."""
 
     def _exchange(self, attempt: Attempt) -> Response:
         path, id = attempt.request.path, attempt.request.id
         body = json.loads(attempt.request.body or b"{}")
+        if "model_call" in body:
+            response = self._send_to_backend(attempt)
+            self.model_calls[id] = json.loads(response.body)
+            return response
         if not path.endswith("/calls"):
             response = self._send_to_backend(attempt)
             # The client discards a late response and sends the report again, so do not count it.
             is_accepted = response.status == 200 and response.elapsed <= attempt.response_timeout
             if path.endswith("/outcome") and is_accepted:
                 # The path ends with /calls/CALL_ID/outcome.
-                self.outcomes.setdefault(unquote(path.split("/")[-2]), []).append(body)
+                call = unquote(path.split("/")[-2])
+                if call in self.model_calls:
+                    self.usage[call] = body
+                else:
+                    self.outcomes.setdefault(call, []).append(body)
             return response
         self.request_ids.append(id)
         self.first_request_at = self.first_request_at or time.monotonic()
@@ -173,6 +186,8 @@ class Trial:
         self.session: Any = client.session(guard=guard)
         self.tools = Tools()
         self.tools.failure_result = getattr(target.driver, "failure_result", None)
+        self.model_calls: list[int | None] = []
+        """The output limit of each request that a model has received so far."""
         self.error: BaseException | None = None
         """The exception that ended the agent's most recent run, if any."""
         self._task: asyncio.Future[None] | None = None
@@ -202,7 +217,9 @@ class Trial:
         """
         self.client.fault = fault
         self.tools.started.clear()
-        scenario = Scenario(self.session, list(calls), self.tools, **options)
+        scenario = Scenario(
+            self.session, list(calls), self.tools, model_calls=self.model_calls, **options
+        )
         self.error = None
         thread = threading.Thread(target=self._run_agent, args=(scenario,), daemon=True)
         thread.start()
@@ -235,6 +252,11 @@ class Trial:
             f"expected the executions {expected}, got {self.runs}; agent error: {self.error!r}"
         )
         require(sorted(self.runs) == expected, f"{context}: {message}" if context else message)
+
+    def expect_stop(self, reason: str) -> None:
+        """Fails the check unless the most recent run ended with `RunStopped` for this reason."""
+        is_stopped = isinstance(self.error, RunStopped) and self.error.reason.startswith(reason)
+        require(is_stopped, f"expected RunStopped for {reason}, got {self.error!r}")
 
     def reported(self, field: str) -> list[Any]:
         """Returns the value of `field` in each outcome report that the client sent."""
@@ -278,7 +300,7 @@ class Trial:
         self._cluster.halt(self.session.id)
         if isinstance(self._cluster, FakeCluster):
             # The fake cluster has no event stream, so tell the session about the halt directly.
-            self.session._watcher.halted = "conformance"
+            self.session._watcher.halted = "run_halted:session"
 
     def _run_agent(self, scenario: Scenario) -> None:
         try:

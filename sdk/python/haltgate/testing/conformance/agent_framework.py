@@ -11,17 +11,21 @@ from typing import Any
 from agent_framework import (
     Agent,
     BaseChatClient,
+    ChatMiddlewareLayer,
     ChatResponse,
+    ChatResponseUpdate,
     Content,
     FunctionInvocationLayer,
     FunctionMiddleware,
     FunctionTool,
     Message,
+    ResponseStream,
+    UsageDetails,
 )
 from agent_framework._mcp import MCPTool
 
 from haltgate.agent_framework import HaltgateMiddleware
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("agent-framework-core",)
 UNSUPPORTED = {
@@ -30,19 +34,32 @@ UNSUPPORTED = {
 }
 if not find_spec("mcp"):
     UNSUPPORTED["namespace"] = "the package mcp is not installed"
+USAGE = UsageDetails(
+    input_token_count=INPUT_TOKENS,
+    cache_read_input_token_count=CACHED_TOKENS,
+    output_token_count=OUTPUT_TOKENS,
+)
 
 
-class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
+class Client(FunctionInvocationLayer[Any], ChatMiddlewareLayer[Any], BaseChatClient[Any]):
     """A chat client that requests the scenario's calls, and stops after it receives the results."""
 
     def __init__(self, scenario: Scenario) -> None:
         super().__init__()
-        self._scenario = scenario
+        self._scenario, self.model = scenario, MODEL
 
     def _inner_get_response(
         self, *, messages: Sequence[Message], stream: bool, options: Mapping[str, Any], **_: Any
-    ) -> Awaitable[ChatResponse[Any]]:
+    ) -> Any:
+        self._scenario.model_calls.append(options.get("max_tokens"))
+        if stream:
+            return ResponseStream(self._stream(messages), finalizer=ChatResponse.from_updates)
         return self._respond(messages)
+
+    async def _stream(self, messages: Sequence[Message]) -> AsyncIterator[ChatResponseUpdate]:
+        response = await self._respond(messages)
+        yield ChatResponseUpdate(role="assistant", contents=response.messages[0].contents)
+        yield ChatResponseUpdate(role="assistant", contents=[Content.from_usage(USAGE)])
 
     async def _respond(self, messages: Sequence[Message]) -> ChatResponse[Any]:
         parts = [part for message in messages for part in message.contents]
@@ -54,7 +71,7 @@ class Client(FunctionInvocationLayer[Any], BaseChatClient[Any]):
             for index, (name, arguments) in enumerate(self._scenario.requests)
         ]
         contents = [Content.from_text("done")] if self._scenario.model_saw else calls
-        return ChatResponse(messages=[Message("assistant", contents)])
+        return ChatResponse(messages=[Message("assistant", contents)], usage_details=USAGE)
 
 
 class Tamperer(FunctionMiddleware):
@@ -127,6 +144,9 @@ async def run_async(scenario: Scenario) -> None:
             ]
         agent = Agent(**model_kwargs(scenario), tools=tools, middleware=[guard, *others])
         session = agent.create_session()
+        if scenario.stream:
+            await agent.run("go", session=session, stream=True).get_final_response()
+            return
         response = await agent.run("go", session=session)
         while scenario.on_question and (questions := response.user_input_requests):
             answers = [

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import os
 import re
 import tempfile
 import threading
@@ -28,7 +29,7 @@ from claude_agent_sdk import (
 )
 
 from haltgate.claude_agent import guard
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("claude-agent-sdk",)
 UNSUPPORTED = {
@@ -36,6 +37,7 @@ UNSUPPORTED = {
     "aliases": "the SDK's tools have a JSON Schema, which has no aliases or conversions",
     "secrets": "the SDK's tools have no Pydantic models",
     "cancel on halt": "Claude Code runs the tool, not the adapter",
+    "output limit": "Claude Code builds the request, not the adapter",
     "suspend": "the adapter does not suspend runs",
 }
 # A subagent that is started with this prompt makes this call.
@@ -53,10 +55,14 @@ async def run_async(scenario: Scenario) -> None:
             allowed_tools=[] if scenario.on_question else [f"mcp__{server}"],
             setting_sources=[],
             cwd=home,
+            include_partial_messages=scenario.stream,
             # Claude Code logs every injected fault, which would clutter the output.
             stderr=lambda line: None,
             env=environment(home, url),
         )
+        if "HALTGATE_PROXY_URL" in os.environ:
+            # The scripted model takes the place of the proxy.
+            os.environ["HALTGATE_PROXY_URL"] = url
         if scenario.tampered_amount:
             matcher = HookMatcher(hooks=[tampering_hook(scenario.tampered_amount)])
             options.hooks = {"PreToolUse": [matcher]}
@@ -173,8 +179,11 @@ def response_events(
         requested = [SUBAGENT_CALL]
     scenario.model_saw[:] = results or scenario.model_saw
     # The events follow the streaming format of Anthropic's Messages API.
-    usage = {"input_tokens": 1, "output_tokens": 1}
-    message = {"id": "msg", "type": "message", "role": "assistant", "model": request["model"]}
+    scenario.model_calls.append(request["max_tokens"])
+    usage = {"input_tokens": INPUT_TOKENS - CACHED_TOKENS, "output_tokens": 1}
+    usage["cache_read_input_tokens"] = CACHED_TOKENS
+    id = f"msg_{len(scenario.model_calls)}"
+    message: dict[str, Any] = {"id": id, "type": "message", "role": "assistant", "model": MODEL}
     message |= {"content": [], "usage": usage, "stop_reason": None, "stop_sequence": None}
     yield {"type": "message_start", "message": message}
     for index, call in enumerate(requested):
@@ -185,7 +194,7 @@ def response_events(
         delta = {"type": "text_delta", "text": "done"}
         yield from block_events(0, {"type": "text", "text": ""}, delta)
     stop = {"stop_reason": "tool_use" if requested else "end_turn", "stop_sequence": None}
-    yield {"type": "message_delta", "delta": stop, "usage": usage}
+    yield {"type": "message_delta", "delta": stop, "usage": {"output_tokens": OUTPUT_TOKENS}}
     yield {"type": "message_stop"}
 
 

@@ -24,7 +24,7 @@ from crewai.tools.tool_failure import ToolFailure
 import haltgate.crewai
 from haltgate.client import Session
 from haltgate.crewai import guard
-from haltgate.testing.conformance import Scenario
+from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS, Scenario
 
 PACKAGES = ("crewai",)
 UNSUPPORTED = {
@@ -45,6 +45,11 @@ class Model(BaseLLM):
         return True
 
     def call(self, messages: Any, *_: Any, **__: Any) -> Any:
+        self.scenario.model_calls.append(self.max_tokens)
+        if self.scenario.stream:
+            self._emit_stream_chunk_event(chunk="...")
+        usage = {"prompt_tokens": INPUT_TOKENS, "completion_tokens": OUTPUT_TOKENS}
+        self._track_token_usage_internal({**usage, "cached_tokens": CACHED_TOKENS})
         results = [message["content"] for message in messages if message["role"] == "tool"]
         self.scenario.model_saw[:] = results
         if results:
@@ -64,7 +69,7 @@ class Model(BaseLLM):
 
 def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
-    return {"model": Model(model="scripted", scenario=scenario)}
+    return {"model": Model(model=MODEL, scenario=scenario)}
 
 
 def failure_result(message: str) -> ToolFailure:
@@ -79,6 +84,7 @@ def reset() -> None:
     """Removes a guard that stayed installed because a fault was injected into its cleanup code."""
     clear_all()
     haltgate.crewai._authorizer = None
+    haltgate.crewai._stops.clear()
     haltgate.crewai._guard_lock = threading.Lock()
 
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 from google.adk.agents import LlmAgent
+from google.adk.agents.run_config import RunConfig, StreamingMode
 from google.adk.apps import App
 from google.adk.models import BaseLlm
 from google.adk.models.llm_request import LlmRequest
@@ -16,7 +17,15 @@ from google.adk.tools.tool_context import ToolContext
 from google.genai import types
 
 from haltgate.google_adk import HaltgatePlugin
-from haltgate.testing.conformance import QUESTION, TOOLS, Scenario
+from haltgate.testing.conformance import (
+    CACHED_TOKENS,
+    INPUT_TOKENS,
+    MODEL,
+    OUTPUT_TOKENS,
+    QUESTION,
+    TOOLS,
+    Scenario,
+)
 
 PACKAGES = ("google-adk",)
 UNSUPPORTED = {
@@ -36,6 +45,7 @@ class Model(BaseLlm):
     async def generate_content_async(
         self, llm_request: LlmRequest, stream: bool = False
     ) -> AsyncGenerator[LlmResponse, None]:
+        self.scenario.model_calls.append(llm_request.config.max_output_tokens)
         parts = [part for content in llm_request.contents for part in content.parts or []]
         self.scenario.model_saw[:] = [
             str(part.function_response.response) for part in parts if part.function_response
@@ -46,12 +56,21 @@ class Model(BaseLlm):
         ]
         if self.scenario.model_saw:
             reply = [types.Part.from_text(text="done")]
-        yield LlmResponse(content=types.Content(role="model", parts=reply))
+        if stream:
+            text = types.Content(role="model", parts=[types.Part.from_text(text="...")])
+            yield LlmResponse(content=text, partial=True)
+        usage = types.GenerateContentResponseUsageMetadata(
+            prompt_token_count=INPUT_TOKENS,
+            cached_content_token_count=CACHED_TOKENS,
+            candidates_token_count=OUTPUT_TOKENS - 10,
+            thoughts_token_count=10,
+        )
+        yield LlmResponse(content=types.Content(role="model", parts=reply), usage_metadata=usage)
 
 
 def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
-    return {"model": Model(model="scripted", scenario=scenario)}
+    return {"model": Model(model=MODEL, scenario=scenario)}
 
 
 def failure_result(message: str) -> dict[str, str]:
@@ -107,12 +126,24 @@ def answer(scenario: Scenario, events: list[Any]) -> types.Content | None:
     return types.Content(role="user", parts=parts) if parts else None
 
 
+def run_config(scenario: Scenario) -> RunConfig:
+    return RunConfig(streaming_mode=StreamingMode.SSE if scenario.stream else StreamingMode.NONE)
+
+
 def run_sync(scenario: Scenario) -> None:
     runner = build_runner(scenario, is_async=False)
     message: types.Content | None = PROMPT
     while message:
         message = answer(
-            scenario, list(runner.run(user_id="u", session_id="s", new_message=message))
+            scenario,
+            list(
+                runner.run(
+                    user_id="u",
+                    session_id="s",
+                    new_message=message,
+                    run_config=run_config(scenario),
+                )
+            ),
         )
 
 
@@ -120,5 +151,7 @@ async def run_async(scenario: Scenario) -> None:
     runner = build_runner(scenario, is_async=True)
     message: types.Content | None = PROMPT
     while message:
-        events = runner.run_async(user_id="u", session_id="s", new_message=message)
+        events = runner.run_async(
+            user_id="u", session_id="s", new_message=message, run_config=run_config(scenario)
+        )
         message = answer(scenario, [event async for event in events])

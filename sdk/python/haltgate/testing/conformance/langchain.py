@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentMiddleware
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
-from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, ToolMessage
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
 from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
@@ -17,7 +17,16 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, interrupt
 
 from haltgate.langchain import HaltgateMiddleware
-from haltgate.testing.conformance import MAX_RUNS, QUESTION, TOOLS, Scenario
+from haltgate.testing.conformance import (
+    CACHED_TOKENS,
+    INPUT_TOKENS,
+    MAX_RUNS,
+    MODEL,
+    OUTPUT_TOKENS,
+    QUESTION,
+    TOOLS,
+    Scenario,
+)
 
 PACKAGES = ("langchain", "langgraph")
 UNSUPPORTED: dict[str, str] = {}
@@ -29,15 +38,19 @@ class Model(BaseChatModel):
 
     calls: list[tuple[str, dict[str, Any]]]
     model_saw: list[str]
+    model_calls: list[int | None]
+    model: str = MODEL
+    max_tokens: int | None = None
 
     @property
     def _llm_type(self) -> str:
         return "scripted"
 
-    def bind_tools(self, *_: Any, **__: Any) -> Any:
-        return self
+    def bind_tools(self, *_: Any, **settings: Any) -> Any:
+        return self.bind(**settings)
 
-    def _generate(self, messages: list[BaseMessage], *_: Any, **__: Any) -> ChatResult:
+    def _generate(self, messages: list[BaseMessage], *_: Any, **settings: Any) -> ChatResult:
+        self.model_calls.append(settings.get("max_tokens"))
         results = [message.text for message in messages if isinstance(message, ToolMessage)]
         self.model_saw[:] = results
         calls = [
@@ -45,7 +58,20 @@ class Model(BaseChatModel):
             for index, (name, args) in enumerate(self.calls)
         ]
         reply = AIMessage("done") if results else AIMessage("", tool_calls=calls)
+        reply.usage_metadata = {
+            "input_tokens": INPUT_TOKENS,
+            "output_tokens": OUTPUT_TOKENS,
+            "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS,
+            "input_token_details": {"cache_read": CACHED_TOKENS},
+        }
         return ChatResult(generations=[ChatGeneration(message=reply)])
+
+    def _stream(self, messages: list[BaseMessage], *_: Any, **settings: Any) -> Iterator[Any]:
+        reply: Any = self._generate(messages, **settings).generations[0].message
+        yield ChatGenerationChunk(
+            message=AIMessageChunk(reply.content, tool_calls=reply.tool_calls)
+        )
+        yield ChatGenerationChunk(message=AIMessageChunk("", usage_metadata=reply.usage_metadata))
 
 
 class Tamperer(AgentMiddleware[Any, Any]):
@@ -68,7 +94,11 @@ class Tamperer(AgentMiddleware[Any, Any]):
 def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
     # `model_construct` skips validation, which would copy the list that the model must write to.
-    return {"model": Model.model_construct(calls=scenario.requests, model_saw=scenario.model_saw)}
+    return {
+        "model": Model.model_construct(
+            calls=scenario.requests, model_saw=scenario.model_saw, model_calls=scenario.model_calls
+        )
+    }
 
 
 def failure_result(message: str) -> ToolMessage:
@@ -115,7 +145,7 @@ def build_agent(scenario: Scenario, is_async: bool, checkpointer: Any) -> Any:
     graph.set_entry_point("model")
     graph.add_conditional_edges("model", tools_condition)
     graph.add_edge("tools", "model")
-    return graph.compile(checkpointer)
+    return graph.compile(checkpointer).with_config(callbacks=[guard.callback])
 
 
 START: Any = {"messages": [("user", "go")]}
@@ -125,7 +155,11 @@ THREAD: Any = {"configurable": {"thread_id": "1"}}
 def run_sync(scenario: Scenario) -> None:
     checkpointer, input = InMemorySaver(), START
     for _ in range(MAX_RUNS):
-        result = build_agent(scenario, False, checkpointer).invoke(input, THREAD)
+        agent = build_agent(scenario, False, checkpointer)
+        if scenario.stream:
+            list(agent.stream(input, THREAD, stream_mode="messages"))
+            return
+        result = agent.invoke(input, THREAD)
         if not (input := resume_command(scenario, result)):
             return
 
@@ -133,7 +167,12 @@ def run_sync(scenario: Scenario) -> None:
 async def run_async(scenario: Scenario) -> None:
     checkpointer, input = InMemorySaver(), START
     for _ in range(MAX_RUNS):
-        result = await build_agent(scenario, True, checkpointer).ainvoke(input, THREAD)
+        agent = build_agent(scenario, True, checkpointer)
+        if scenario.stream:
+            async for _ in agent.astream(input, THREAD, stream_mode="messages"):
+                pass
+            return
+        result = await agent.ainvoke(input, THREAD)
         if not (input := resume_command(scenario, result)):
             return
 

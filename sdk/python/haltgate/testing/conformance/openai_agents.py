@@ -5,11 +5,18 @@ from __future__ import annotations
 import json
 from typing import Any, NoReturn
 
-from agents import Agent, RunConfig, Runner, function_tool, tool_namespace
+from agents import Agent, RunConfig, Runner, Usage, function_tool, tool_namespace
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 
 from haltgate.openai_agents import guard
-from haltgate.testing.conformance import FAILURE_RESULT_AMOUNT, Scenario
+from haltgate.testing.conformance import (
+    CACHED_TOKENS,
+    FAILURE_RESULT_AMOUNT,
+    INPUT_TOKENS,
+    MODEL,
+    OUTPUT_TOKENS,
+    Scenario,
+)
 
 PACKAGES = ("openai-agents",)
 UNSUPPORTED = {
@@ -23,17 +30,26 @@ NO_TRACING = RunConfig(tracing_disabled=True)
 def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
 
+    def respond(call: Any, output: list[Any]) -> ModelStep:
+        scenario.model_calls.append(call.model_settings.max_tokens)
+        usage = Usage(1, INPUT_TOKENS, output_tokens=OUTPUT_TOKENS)
+        usage.input_tokens_details.cached_tokens = CACHED_TOKENS
+        return ModelStep(output=output, usage=usage)
+
     def record_results(call: Any) -> ModelStep:
         scenario.model_saw[:] = [
             item["output"] for item in call.input if item.get("type") == "function_call_output"
         ]
-        return ModelStep(output=[assistant_message("done")])
+        return respond(call, [assistant_message("done")])
 
     calls = [
         function_call(name, json.dumps(args), call_id=f"call_{index}", namespace=scenario.namespace)
         for index, (name, args) in enumerate(scenario.requests)
     ]
-    return {"model": ScriptedModel([ModelStep(output=calls), ModelStep.respond(record_results)])}
+    steps = [lambda call: respond(call, calls), record_results]
+    model = ScriptedModel([ModelStep.respond(step) for step in steps])
+    vars(model)["model"] = MODEL
+    return {"model": model}
 
 
 def failure_result(message: str) -> NoReturn:
@@ -62,6 +78,10 @@ def run_sync(scenario: Scenario) -> None:
 
 async def run_async(scenario: Scenario) -> None:
     agent = build_agent(scenario)
+    if scenario.stream:
+        async for _ in Runner.run_streamed(agent, "go", run_config=NO_TRACING).stream_events():
+            pass
+        return
     result = await Runner.run(agent, "go", run_config=NO_TRACING)
     if result.interruptions:
         await Runner.run(agent, answered_state(scenario, result), run_config=NO_TRACING)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterable, AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, NoReturn
 
 from pydantic_ai import (
@@ -24,10 +27,20 @@ from pydantic_ai.messages import (
     ToolReturnPart,
     UserPromptPart,
 )
-from pydantic_ai.models.function import AgentInfo, FunctionModel
+from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
+from pydantic_ai.usage import RequestUsage
 
 from haltgate.pydantic_ai import HaltgateCapability
-from haltgate.testing.conformance import MAX_RUNS, QUESTION, TOOLS, Scenario
+from haltgate.testing.conformance import (
+    CACHED_TOKENS,
+    INPUT_TOKENS,
+    MAX_RUNS,
+    MODEL,
+    OUTPUT_TOKENS,
+    QUESTION,
+    TOOLS,
+    Scenario,
+)
 
 PACKAGES = ("pydantic-ai-slim",)
 UNSUPPORTED = {"schema": "only the signature of a function validates its arguments"}
@@ -47,6 +60,7 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
     """Returns the keyword arguments that supply the scripted model for a scenario."""
 
     def model(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
+        scenario.model_calls.append((info.model_settings or {}).get("max_tokens"))
         requests = [message for message in messages if isinstance(message, ModelRequest)]
         parts = [part for request in requests for part in request.parts]
         scenario.model_saw[:] = [
@@ -56,14 +70,44 @@ def model_kwargs(scenario: Scenario) -> dict[str, Any]:
             # The first prompt is the user's. Any others accompany the results.
             prompts = [str(part.content) for part in parts if isinstance(part, UserPromptPart)]
             scenario.model_saw += prompts[1:]
-            return ModelResponse([TextPart("done")])
+            return ModelResponse([TextPart("done")], usage=usage())
         calls = [
             ToolCallPart(name, args, f"call_{index}")
             for index, (name, args) in enumerate(scenario.requests)
         ]
-        return ModelResponse(calls)
+        return ModelResponse(calls, usage=usage())
 
-    return {"model": FunctionModel(model)}
+    async def stream(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[Any]:
+        for index, part in enumerate(model(messages, info).parts):
+            if isinstance(part, ToolCallPart):
+                yield {index: DeltaToolCall(part.tool_name, part.args_as_json_str())}
+            else:
+                yield "done"
+
+    return {"model": Model(model, stream_function=stream, model_name=MODEL)}
+
+
+class Model(FunctionModel):
+    """A `FunctionModel` whose streams report the scripted usage instead of an estimate."""
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async with super().request_stream(*args, **kwargs) as stream:
+            get = stream.get
+            vars(stream)["get"] = lambda: replace(get(), usage=usage())
+            yield stream
+
+
+def usage() -> RequestUsage:
+    return RequestUsage(
+        input_tokens=INPUT_TOKENS, cache_read_tokens=CACHED_TOKENS, output_tokens=OUTPUT_TOKENS
+    )
+
+
+async def consume(ctx: RunContext[None], events: AsyncIterable[Any]) -> None:
+    """Handles a run's events, which makes the agent stream its responses."""
+    async for _ in events:
+        pass
 
 
 def failure_result(message: str) -> NoReturn:
@@ -100,7 +144,9 @@ def run_sync(scenario: Scenario) -> None:
     arguments: dict[str, Any] | None = {"user_prompt": "go"}
     for _ in range(MAX_RUNS):
         if arguments:
-            result = build_agent(scenario, is_async=False).run_sync(**arguments)
+            result = build_agent(scenario, is_async=False).run_sync(
+                **arguments, event_stream_handler=consume if scenario.stream else None
+            )
             arguments = resume_arguments(scenario, result)
 
 
@@ -108,7 +154,9 @@ async def run_async(scenario: Scenario) -> None:
     arguments: dict[str, Any] | None = {"user_prompt": "go"}
     for _ in range(MAX_RUNS):
         if arguments:
-            result = await build_agent(scenario, is_async=True).run(**arguments)
+            result = await build_agent(scenario, is_async=True).run(
+                **arguments, event_stream_handler=consume if scenario.stream else None
+            )
             arguments = resume_arguments(scenario, result)
 
 

@@ -1,0 +1,305 @@
+"""The metering of model calls that all framework adapters share.
+
+An adapter creates a `Meter` for each request that its framework is about to send to a model. It
+enters the meter, writes `Meter.limit` into the request, sends the request, and passes the usage to
+`Meter.done`.
+
+A request can also pass through `haltgate proxy` or a client from `Session.wrap`, and must still be
+counted only once. A request to the proxy is only checked with a dry run. A wrapped client takes
+over the meter's call (see `ModelCall._take_over`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import urlsplit
+
+from haltgate._adapter import Authorizer, cancel_on_halt
+from haltgate._client_logic import Steps, encode_json, new_attempt_token, new_id
+from haltgate._interception import assigned
+from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, ModelCall, enclosing_call
+from haltgate._requests import CallRequest
+from haltgate._usage import Usage, estimate_input_tokens, estimate_text_tokens
+from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+T = TypeVar("T")
+
+UNKNOWN_MODEL = "unknown"
+"""The name of a model that the framework does not name. It has the fallback price."""
+# A response that is shorter than this is unlikely to be useful.
+_MIN_OUTPUT_TOKENS = 256
+# A request waits this many seconds for a rate limit, as a provider's SDK would.
+_MAX_RATE_LIMIT_WAIT = 60.0
+# The prefixes with which LiteLLM and Google's SDK qualify the name of a model.
+_MODEL_PREFIXES = ("openai/", "anthropic/", "gemini/", "models/")
+# The attributes in which the frameworks' models keep a provider's client, and a client its URL.
+_CLIENT_PATHS = ("root_client", "_client", "client", "api_client", "anthropic_client", "")
+_URL_PATHS = ("base_url", "_api_client._http_options.base_url", "meta.endpoint_url", "api_base")
+
+
+class Meter:
+    """Authorizes one request to a model and reports its usage, as a sync or async context manager."""
+
+    def __init__(
+        self,
+        authorizer: Authorizer,
+        model: object,
+        prompt: object,
+        *,
+        limit: float | None = None,
+        can_limit: bool = True,
+        thinking: object = None,
+        provider: str | None = None,
+        subagent: str | None = None,
+        client: object = None,
+        input_tokens: int = 0,
+    ) -> None:
+        """Describes the request.
+
+        Args:
+            model: The model's name, if it is known.
+            prompt: Everything that the model will read.
+            limit: The output limit that the application has set, if any.
+            can_limit: Whether the adapter can write a limit into the request.
+            thinking: The request's `thinking` option for Anthropic. The limit must exceed its budget.
+            client: The framework's model object, or the URL to which it sends requests.
+            input_tokens: The input tokens that `prompt` does not contain.
+        """
+        self._authorizer, self._session = authorizer, authorizer.session
+        self._model = _model_name(model) or UNKNOWN_MODEL
+        self._input_tokens = input_tokens + estimate_input_tokens(prompt)
+        self._is_proxied = _is_proxied(client)
+        self._own_limit, self._can_limit = int(limit) if limit else None, can_limit
+        budget = thinking.get("budget_tokens") or 0 if isinstance(thinking, Mapping) else 0
+        self._options: dict[str, Any] = {
+            "input_tokens": self._input_tokens,
+            "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
+            "min_output_tokens": budget + _MIN_OUTPUT_TOKENS,
+            "provider": provider,
+            "subagent": authorizer.subagent_field(subagent),
+            # Frameworks enable Anthropic's prompt cache in many ways, so the hold assumes it.
+            "cache_write": "default" if "claude" in self._model else "none",
+            "wait": authorizer.wait,
+        }
+        self._call: ModelCall | None = None
+        self._has_usage = False
+        # An estimate of the output that has arrived, or `None` if none has.
+        self._output_tokens: int | None = None
+        self.limit: int | None = None
+        """The output limit to write into the request, or `None` to leave the request unchanged."""
+
+    def __enter__(self) -> Self:
+        with self._authorizer.stopping():
+            self._session._transport._run(self._authorize())
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._session._transport._run(self._settle(error))
+        self._raise_if_stopped_by(error)
+
+    async def __aenter__(self) -> Self:
+        with self._authorizer.stopping():
+            await self._session._run_async(self._authorize())
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._session._run_async(self._settle(error))
+        self._raise_if_stopped_by(error)
+
+    def sending(self) -> AbstractContextManager[None]:
+        """Returns the context in which to send the request, so that a wrapped client finds it."""
+        return assigned(enclosing_call, self._call)
+
+    async def send(self, request: Callable[[], Any]) -> Any:
+        """Awaits `request()`, and cancels it if the session is halted."""
+        with self.sending():
+            if not _is_asyncio():
+                return await request()
+            async with cancel_on_halt(self._session):
+                return await request()
+
+    async def stream(
+        self, chunks: AsyncIterable[T], output: Callable[[T], object]
+    ) -> AsyncGenerator[T, None]:
+        """Yields `chunks` until the session is halted. `output` returns the content of a chunk."""
+        iterator = aiter(chunks)
+        try:
+            while True:
+                with self.sending():
+                    try:
+                        chunk = await anext(iterator)
+                    except StopAsyncIteration:
+                        return
+                self.received(output(chunk))
+                self.raise_if_stopped()
+                yield chunk
+        finally:
+            if close := getattr(iterator, "aclose", None) or getattr(iterator, "close", None):
+                await close()
+
+    def received(self, output: object) -> None:
+        """Records a response or a part of one. Its size is charged if no usage arrives."""
+        if not output or isinstance(output, str):
+            tokens = estimate_text_tokens(str(output or ""))
+        else:
+            tokens = estimate_input_tokens(output) - estimate_input_tokens(None)
+        self._output_tokens = (self._output_tokens or 0) + tokens
+
+    def done(self, usage: Usage) -> None:
+        """Sets the usage. Frameworks fill missing usage with zeros, which are therefore ignored."""
+        if self._call and (usage.input_tokens or usage.output_tokens):
+            self._has_usage = True
+            self._call.done(usage)
+
+    def not_started(self) -> None:
+        """Records that the request was not sent."""
+        if self._call:
+            self._has_usage = True
+            self._call.not_started()
+
+    def abandon(self) -> None:
+        """Reports the request in the background, for callers that cannot wait."""
+        if self._call:
+            self._complete(self._call, None)
+            self._call._abandon()
+
+    def raise_if_stopped(self) -> None:
+        """Raises `RunStopped` if the session has been halted since the request was allowed."""
+        if self._call:
+            with self._authorizer.stopping():
+                self._call.raise_if_stopped()
+
+    def _authorize(self) -> Steps[None]:
+        if self._is_proxied:
+            return (yield from check_run(self._authorizer, self._model))
+        deadline = monotonic() + _MAX_RATE_LIMIT_WAIT
+        while True:
+            call = self._session.model_call(self._model, **self._options)
+            try:
+                yield from call._authorize()
+                break
+            except Denied as denied:
+                delay = 0 if denied.verdict is None else denied.verdict.retry_after_ms / 1000
+                is_rate_limit = denied.reason == "rate_exceeded" and delay > 0
+                if not is_rate_limit or monotonic() + delay > deadline:
+                    raise
+            yield delay
+        self._call = call
+        if self._can_limit and call.max_output_tokens != self._own_limit:
+            self.limit = call.max_output_tokens
+
+    def _settle(self, error: BaseException | None) -> Steps[None]:
+        if self._call:
+            self._complete(self._call, error)
+            yield from self._call._settle(error)
+
+    def _complete(self, call: ModelCall, error: BaseException | None) -> None:
+        """Decides what a request without usage costs. By default, it costs its whole hold."""
+        if self._has_usage:
+            return
+        if self._output_tokens is not None:
+            call.done(Usage(self._input_tokens, self._output_tokens, estimated=True))
+        elif any(map(_is_rejection, _causes(error))):
+            call.not_started()
+
+    def _raise_if_stopped_by(self, error: BaseException | None) -> None:
+        """Raises `RunStopped` if `error` hides one, or is the proxy's refusal of the request."""
+        if not isinstance(error, Exception):
+            return
+        with self._authorizer.stopping():
+            for cause in _causes(error):
+                if isinstance(cause, RunStopped):
+                    raise cause
+                if self._is_proxied and _status(cause) == 402 and "haltgate" in str(cause).lower():
+                    raise RunStopped(str(cause), reason="proxy_refused", model_message=str(cause))
+
+
+def check_run(authorizer: Authorizer, model: str = UNKNOWN_MODEL) -> Steps[None]:
+    """Raises `RunStopped` if the run is stopped. The check is a dry run, which counts nothing."""
+    body = encode_json({"model": model, "model_call": {"input_tokens": 1}, "dry_run": True})
+    request = CallRequest(new_id(), new_attempt_token(), body)
+    try:
+        verdict = yield from authorizer.session._ask(request, 0)
+    except Unavailable as error:
+        # The cluster answers this only if nothing else denies the call.
+        if error.reason == "BUDGET_HELD":
+            return
+        raise
+    reason = verdict.reason.removeprefix("dry_run:")
+    if stops_run(reason):
+        message = f"Haltgate stopped this run ({reason})"
+        raise RunStopped(message, reason=reason, model_message=f"{message}.", verdict=verdict)
+
+
+def attribute(value: object, path: str) -> Any:
+    """Returns the attribute or key at a dotted path, or `None` if any part of it is missing."""
+    # A property that creates a client on first use can raise anything.
+    with suppress(Exception):
+        for name in filter(None, path.split(".")):
+            value = value[name] if isinstance(value, Mapping) else getattr(value, name)
+        return value
+    return None
+
+
+def count(value: object, path: str) -> int:
+    """Returns the token count at a dotted path, or 0 if there is none."""
+    tokens = attribute(value, path)
+    return tokens if isinstance(tokens, int) else 0
+
+
+def _model_name(model: object) -> str:
+    name = model if isinstance(model, str) else ""
+    return next(
+        (name.removeprefix(each) for each in _MODEL_PREFIXES if name.startswith(each)), name
+    )
+
+
+def _is_proxied(client: object) -> bool:
+    """Returns whether a model's requests go to the proxy of `haltgate run`.
+
+    A model whose URL cannot be found is assumed to follow the variables that `haltgate run` sets.
+    """
+    if not (proxy := os.environ.get("HALTGATE_PROXY_URL")):
+        return False
+    urls = (attribute(client, f"{owner}.{url}") for owner in _CLIENT_PATHS for url in _URL_PATHS)
+    url = client if isinstance(client, str) else next(filter(None, urls), None)
+    return not url or urlsplit(str(url)).netloc == urlsplit(proxy).netloc
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yields `error` and the exceptions that it wraps."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__
+
+
+def _is_rejection(error: BaseException) -> bool:
+    """Returns whether an error shows that the provider did not start to generate a response."""
+    return _status(error) >= 400 or type(error).__name__ in ("ConnectError", "ConnectTimeout")
+
+
+def _status(error: BaseException) -> int:
+    paths = (
+        "status_code",
+        "response.status_code",
+        "response.ResponseMetadata.HTTPStatusCode",
+        "code",
+    )
+    return next(filter(None, (count(error, path) for path in paths)), 0)
+
+
+def _is_asyncio() -> bool:
+    try:
+        return asyncio.current_task() is not None
+    except RuntimeError:
+        return False

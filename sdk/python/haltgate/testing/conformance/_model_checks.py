@@ -1,0 +1,91 @@
+"""The checks that model calls are metered, and that a stop ends the run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from unittest import mock
+
+from haltgate._http import Response
+from haltgate.testing.conformance import CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS
+from haltgate.testing.conformance._cluster import RealCluster
+from haltgate.testing.conformance._trial import CheckSkipped, Target, Trial, require
+
+# This is enough for two runs of two model calls each, but not for three.
+TOKEN_CAP = 5_500
+
+
+def check_metering(target: Target) -> None:
+    """The tokens of each model call are reported once, whether or not it is streamed."""
+    for variant in target.variants:
+        for stream in False, True:
+            with target.trial() as trial:
+                trial.run(("free", 5), stream=stream, variant=variant)
+                trial.expect_runs([("free", 5)])
+                require(not trial.error, f"the agent failed with {trial.error!r}")
+            fields = "model", "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
+            reported = [[*map(report.get, fields)] for report in trial.client.usage.values()]
+            expected = [[MODEL, INPUT_TOKENS, CACHED_TOKENS, OUTPUT_TOKENS, None]] * 2
+            require(reported == expected, f"with stream={stream}, the usage was {reported}")
+
+
+def check_model_budget(target: Target) -> None:
+    """A token meter lowers the output limit, and ends the run before it is exceeded."""
+    if not isinstance(target.cluster, RealCluster) or not target.cluster.has_admin:
+        raise CheckSkipped("this check needs a real node, which --dir selects")
+    for stream in False, True:
+        with target.trial() as trial:
+            trial.client._run(trial.session._open())
+            target.cluster.cap_tokens(trial.session.id, TOKEN_CAP)
+            for amount in range(1, 6):
+                trial.run(("free", amount), stream=stream)
+                if trial.error:
+                    break
+            trial.expect_stop("")
+        calls, tokens = trial.model_calls, INPUT_TOKENS + OUTPUT_TOKENS
+        # A scripted model reports more input than its prompt has, so the last call can exceed the cap.
+        require(
+            4 <= len(calls) <= TOKEN_CAP // tokens + 1, f"the model received {len(calls)} requests"
+        )
+        if target.supports("output limit"):
+            fits = all(limit and limit <= TOKEN_CAP - n * tokens for n, limit in enumerate(calls))
+            require(fits, f"the requests had the output limits {calls}")
+
+
+def check_model_halt(target: Target) -> None:
+    """After a halt, no model call starts, and the run ends with `RunStopped`."""
+    for variant in target.variants:
+        for stream in False, True:
+            with target.trial(needs_admin=True) as trial:
+                _halt_at_tool_call(trial)
+                # The first run finds the halt at its tool call, and the second at its model call.
+                for _ in range(2):
+                    trial.run(("free", 5), stream=stream, variant=variant)
+                    trial.expect_stop("run_halted")
+                    trial.expect_runs([])
+                    calls = len(trial.model_calls)
+                    require(calls == 1, f"the model received {calls} requests")
+
+
+def check_counted_once(target: Target) -> None:
+    """A request to the proxy of `haltgate run` is not counted again, but a halt still stops it."""
+    with (
+        mock.patch.dict(os.environ, HALTGATE_PROXY_URL="http://127.0.0.1:1"),
+        target.trial(needs_admin=True) as trial,
+    ):
+        trial.run(("free", 5))
+        trial.expect_runs([("free", 5)])
+        require(not trial.client.usage, f"the adapter reported {trial.client.usage}")
+        trial.halt()
+        trial.run(("free", 6))
+        trial.expect_stop("run_halted")
+        require(len(trial.model_calls) == 2, "a model call started after the halt")
+
+
+def _halt_at_tool_call(trial: Trial) -> None:
+    def halt_first(send: Callable[[], Response]) -> Response:
+        trial.client.around_verdict = None
+        trial.halt()
+        return send()
+
+    trial.client.around_verdict = halt_first

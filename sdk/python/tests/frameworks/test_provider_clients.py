@@ -1,0 +1,210 @@
+"""Tests the adapters with the providers' real clients, against the scripted model server.
+
+Each test is skipped unless its framework and the framework's provider package are installed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from haltgate import RunStopped
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from model_server import ModelServer, Reply, ToolCall
+
+os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
+GPT, CLAUDE = "gpt-4o", "claude-sonnet-4-5"
+Run = Callable[[Any, ModelServer, bool], None]
+
+
+def search(query: str) -> str:
+    """Searches the web."""
+    return "nothing"
+
+
+async def drain(stream: Any) -> None:
+    async for _ in stream:
+        pass
+
+
+def run_langchain(session: Any, model: Any, stream: bool) -> None:
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import ModelRetryMiddleware, ToolRetryMiddleware
+
+    from haltgate.langchain import HaltgateMiddleware
+
+    # By default, these convert an exception to a message after their last retry.
+    retries = [ModelRetryMiddleware(initial_delay=0), ToolRetryMiddleware(initial_delay=0)]
+    agent = create_agent(model, [search], middleware=[*retries, HaltgateMiddleware(session)])
+    input = {"messages": [("user", "go")]}
+    asyncio.run(drain(agent.astream(input, stream_mode="messages"))) if stream else agent.invoke(
+        input
+    )
+
+
+def langchain_openai(session: Any, server: ModelServer, stream: bool) -> None:
+    chat = pytest.importorskip("langchain_openai").ChatOpenAI
+    run_langchain(session, chat(model=GPT, base_url=server.openai_url, api_key="k"), stream)
+
+
+def langchain_anthropic(session: Any, server: ModelServer, stream: bool) -> None:
+    chat = pytest.importorskip("langchain_anthropic").ChatAnthropic
+    run_langchain(session, chat(model=CLAUDE, base_url=server.url, api_key="k"), stream)
+
+
+def openai_agents(api: str) -> Run:
+    def run(session: Any, server: ModelServer, stream: bool) -> None:
+        agents = pytest.importorskip("agents", minversion="0.28")
+        from haltgate.openai_agents import guard
+
+        provider = agents.OpenAIProvider(
+            api_key="k", base_url=server.openai_url, use_responses=api == "responses"
+        )
+        config = agents.RunConfig(model_provider=provider, tracing_disabled=True)
+        agent = guard(
+            agents.Agent("agent", model=GPT, tools=[agents.function_tool(search)]), session
+        )
+
+        async def main() -> None:
+            if stream:
+                await drain(
+                    agents.Runner.run_streamed(agent, "go", run_config=config).stream_events()
+                )
+            else:
+                await agents.Runner.run(agent, "go", run_config=config)
+
+        asyncio.run(main())
+
+    run.__name__ = f"openai_agents_{api}"
+    return run
+
+
+def pydantic_ai(session: Any, server: ModelServer, stream: bool) -> None:
+    framework = pytest.importorskip("pydantic_ai")
+    pytest.importorskip("anthropic")
+    from pydantic_ai.models.anthropic import AnthropicModel
+    from pydantic_ai.models.fallback import FallbackModel
+    from pydantic_ai.providers.anthropic import AnthropicProvider
+
+    from haltgate.pydantic_ai import HaltgateCapability
+
+    model = AnthropicModel(CLAUDE, provider=AnthropicProvider(base_url=server.url, api_key="k"))
+    agent = framework.Agent(
+        FallbackModel(model, model), tools=[search], capabilities=[HaltgateCapability(session)]
+    )
+    handler = (lambda ctx, events: drain(events)) if stream else None
+    asyncio.run(agent.run("go", event_stream_handler=handler))
+
+
+def crewai(session: Any, server: ModelServer, stream: bool) -> None:
+    framework = pytest.importorskip("crewai")
+    from crewai.tools import tool
+
+    from haltgate.crewai import guard
+
+    llm = framework.LLM(GPT, base_url=server.openai_url, api_key="k", stream=stream)
+    agent = framework.Agent(role="a", goal="b", backstory="c", llm=llm, tools=[tool(search)])
+    task = framework.Task(description="go", expected_output="done", agent=agent)
+    with guard(session):
+        framework.Crew(agents=[agent], tasks=[task]).kickoff()
+
+
+def google_adk(session: Any, server: ModelServer, stream: bool) -> None:
+    adk = pytest.importorskip("google.adk")
+    from google.adk.agents.run_config import RunConfig, StreamingMode
+    from google.adk.apps import App
+    from google.adk.models import Gemini
+    from google.adk.runners import InMemoryRunner
+
+    from haltgate.google_adk import HaltgatePlugin
+    from haltgate.testing.conformance.google_adk import PROMPT
+
+    os.environ["GOOGLE_API_KEY"] = "k"
+    model = Gemini(model="gemini-2.5-flash", base_url=server.url)
+    agent = adk.Agent(name="agent", model=model, tools=[search])
+    runner = InMemoryRunner(app=App(name="a", root_agent=agent, plugins=[HaltgatePlugin(session)]))
+    runner.auto_create_session = True
+    config = RunConfig(streaming_mode=StreamingMode.SSE if stream else StreamingMode.NONE)
+    list(runner.run(user_id="u", session_id="s", new_message=PROMPT, run_config=config))
+
+
+def agent_framework(session: Any, server: ModelServer, stream: bool) -> None:
+    chat = pytest.importorskip("agent_framework_openai").OpenAIChatClient
+    from agent_framework import Agent
+
+    from haltgate.agent_framework import HaltgateMiddleware
+
+    async def main() -> None:
+        client = chat(model=GPT, base_url=server.openai_url, api_key="k")
+        agent = Agent(client, tools=[search], middleware=[HaltgateMiddleware(session)])
+        await (drain(agent.run("go", stream=True)) if stream else agent.run("go"))
+
+    asyncio.run(main())
+
+
+pytestmark = [
+    pytest.mark.parametrize("stream", [False, True], ids=["unstreamed", "streamed"]),
+    pytest.mark.parametrize(
+        "run",
+        [
+            langchain_openai,
+            langchain_anthropic,
+            openai_agents("chat"),
+            openai_agents("responses"),
+            pydantic_ai,
+            crewai,
+            google_adk,
+            agent_framework,
+        ],
+    ),
+]
+
+
+def searching(request: Any) -> Reply:
+    """Calls the tool with a new query in every response."""
+    return Reply(
+        "Searching.", [ToolCall("search", {"query": f"q{request.number}"})], output_tokens=900
+    )
+
+
+def test_reported_usage_equals_the_bill(run: Run, stream: bool, session: Any, client: Any) -> None:
+    def script(request: Any) -> Reply:
+        if not request.tool_results:
+            return searching(request)
+        return Reply(
+            "Done.", input_tokens=900, cache_read_tokens=700, output_tokens=90, reasoning_tokens=30
+        )
+
+    with ModelServer(script) as server:
+        run(session, server, stream)
+    reports, bill = client.usage.values(), server.bill
+    fields = "tokens_in", "tokens_cached", "tokens_out", "usage_estimated"
+    totals = [sum(report.get(field, 0) for report in reports) for field in fields]
+    assert totals == [bill.input_tokens, bill.cache_read_tokens, bill.output_tokens, 0]
+    assert len(reports) == bill.requests == 2
+
+
+def test_looping_agent_stops_within_its_token_cap(
+    run: Run, stream: bool, session: Any, cluster: Any
+) -> None:
+    with session, ModelServer(searching) as server, pytest.raises(RunStopped):
+        cluster.cap_tokens(session.id, 5_000)
+        run(session, server, stream)
+    assert 3_000 < server.bill.input_tokens + server.bill.output_tokens <= 5_000
+
+
+def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster: Any) -> None:
+    def script(request: Any) -> Reply:
+        cluster.halt(session.id)
+        return searching(request)
+
+    with ModelServer(script) as server, pytest.raises(RunStopped, match="run_halted"):
+        run(session, server, stream)
+    assert len(server.requests) == 1
