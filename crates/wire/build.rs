@@ -20,7 +20,7 @@ const FILES: [&str; 5] = [
 ];
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
-const GUARD_MESSAGES: [(&str, MissingKeys); 16] = [
+const GUARD_MESSAGES: [(&str, MissingKeys); 17] = [
     ("GuardConfig", MissingKeys::Zero),
     ("Breakers", MissingKeys::Zero),
     ("ToolPrice", MissingKeys::Rejected),
@@ -38,6 +38,7 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 16] = [
     // In a guard file, these messages are plain lists and not tables that contain one.
     ("ToolList", MissingKeys::Transparent),
     ("RuleList", MissingKeys::Transparent),
+    ("ModelList", MissingKeys::Transparent),
 ];
 
 /// The handling of keys that a guard file omits.

@@ -71,6 +71,16 @@ pub struct CallMetadata<'f> {
     pub exceeded_meter: Option<&'f str>,
     /// The subagent that the agent named for the call.
     pub subagent: Option<&'f str>,
+    /// For a model call, the caller's estimate of the input tokens.
+    pub input_tokens: Option<u64>,
+    /// For a model call, the output limit for which the estimate was computed.
+    pub max_output_tokens: Option<u64>,
+    /// For a model call, the version of the price table with which it was priced.
+    pub price_table: Option<&'f str>,
+    /// Whether a model call was priced with the fallback price.
+    pub fallback_price: bool,
+    /// The tools that the provider may run during a model call.
+    pub hosted_tools: Vec<String>,
 }
 
 /// The resource usage of a call, as recorded in its settlement.
@@ -213,7 +223,8 @@ macro_rules! maps {
 maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
-        16 exceeded_meter, 17 subagent,
+        16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
+        22 hosted_tools,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {
@@ -223,7 +234,7 @@ maps! {
         23 tool_not_allowed, 24 policy_denied, 25 call_limit_exceeded, 26 params_missing, 27 ancestor_denied,
         28 ancestor_observed, 29 organization_exceeded, 30 timed_out, 31 rate_exceeded, 32 window_exceeded,
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
-        39 type_not_allowed, 40 operation_not_allowed,
+        39 type_not_allowed, 40 operation_not_allowed, 41 model_not_allowed,
         48 meter,
     }
     Usage<'f> {

@@ -28,7 +28,7 @@ crate::numbers! {
         5 R4,
         /// A delegation or ticket check failed.
         6 P1,
-        /// The guard does not allow the tool, its type or its operation.
+        /// The guard does not allow the model, the tool, its type or its operation.
         7 P2,
         /// A policy rule matched, required arguments are missing, or the call costs too much.
         8 P3,

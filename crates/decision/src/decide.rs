@@ -69,7 +69,10 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if let Some(check) = facts.delegation_failed {
         builder.deny(Rule::P1, Reason::Delegation(check.to_owned()));
     }
-    // P2: the guard does not allow the tool, its type or its operation.
+    // P2: the guard does not allow the model, the tool, its type or its operation.
+    if facts.model_not_allowed {
+        builder.deny(Rule::P2, Reason::ModelNotAllowed);
+    }
     if facts.tool_not_allowed {
         builder.deny(Rule::P2, Reason::ToolNotAllowed);
     }

@@ -45,8 +45,10 @@ pub struct Facts<'a> {
     pub transition: Option<Transition>,
     /// P1: the name of the delegation or ticket check that failed.
     pub delegation_failed: Option<&'a str>,
-    /// P2: the tool is not in `allowed_tools`.
+    /// P2: the tool, or a hosted tool of a model call, is not in `allowed_tools`.
     pub tool_not_allowed: bool,
+    /// P2: the model of a model call is not in `allowed_models`.
+    pub model_not_allowed: bool,
     /// P2: one of the tool's types is not in `allowed_types`.
     pub type_not_allowed: bool,
     /// P2: none of the tool's types allows its operation.

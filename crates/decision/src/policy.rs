@@ -344,6 +344,16 @@ impl Rule {
             .map(|test| &test.label)
     }
 
+    /// Returns whether the rule is evaluated for model calls. Its expression must read `model`, and
+    /// none of its conditions may concern a tool or its arguments.
+    fn applies_to_model_calls(&self) -> bool {
+        self.expr.as_ref().is_some_and(Expr::is_about_model)
+            && self.tools.is_empty()
+            && self.when.is_empty()
+            && self.signals.is_none()
+            && !self.given.as_ref().is_some_and(StateCondition::tests_tool)
+    }
+
     /// Returns whether the rule denies a call or requires approval for it.
     fn stops_calls(&self) -> bool {
         matches!(self.effect, Effect::Deny { .. } | Effect::Ask)
@@ -381,6 +391,9 @@ impl Rule {
         context: &CallContext<'_>,
         fuel: &mut Fuel,
     ) -> Option<bool> {
+        if call.tool.is_model_call() && !self.applies_to_model_calls() {
+            return Some(false);
+        }
         // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
         // changing the case of a tool name.
         let matches_tool = |pattern: &ToolPattern| pattern.matches_ignore_case(call.tool);

@@ -249,6 +249,8 @@ reasons! {
     47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
     48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
         "The guard does not allow this operation for tools of this type.";
+    // Model calls
+    49 ModelNotAllowed: "escalation:model_not_allowed", PolicyViolation, "The guard does not allow this model.";
 }
 
 impl Reason {

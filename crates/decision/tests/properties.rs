@@ -253,6 +253,7 @@ impl Call {
             tool_not_allowed: flag(6),
             type_not_allowed: flag(6) && flag(19),
             operation_not_allowed: flag(6) && flag(18),
+            model_not_allowed: flag(6) && flag(17),
             policy_denied: flag(7).then_some("p1"),
             call_limit_exceeded: false,
             params_missing: flag(8),

@@ -355,6 +355,11 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
             D::PolicyViolation,
         ),
         (
+            Reason::ModelNotAllowed,
+            "escalation:model_not_allowed",
+            DenyReason::PolicyViolation,
+        ),
+        (
             Reason::OperationNotAllowed,
             "escalation:operation_not_allowed",
             D::PolicyViolation,

@@ -87,6 +87,11 @@ const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
             "Too many requests",
             "Retry after the number of seconds in the `Retry-After` header.",
         ),
+        Code::BudgetHeld => (
+            StatusCode::TOO_MANY_REQUESTS,
+            "Budget reserved by other calls",
+            "Calls that are still running have reserved the budget that this model call needs. Send the request again after a short delay.",
+        ),
         Code::DaemonUnavailable => (
             StatusCode::SERVICE_UNAVAILABLE,
             "Cluster unavailable",

@@ -114,6 +114,7 @@ pub fn is_from_halted_agent(rows: &(impl Rows + ?Sized), command: &Command) -> R
         Command::PostExec(report) => &report.session,
         Command::EndSession(end) => &end.session,
         Command::Redeem(redeem) => &redeem.session,
+        Command::RenewHolds(renew) => &renew.session,
         Command::Register(register) => {
             if is_new_session_halted(rows, register)? {
                 return Ok(true);

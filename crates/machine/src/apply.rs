@@ -120,6 +120,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::PreExec(call) => op::pre_exec::apply(ctx, call),
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
+        Command::RenewHolds(renew) => op::session::renew_holds(ctx, renew),
         Command::EndSession(end) => op::session::end(ctx, end),
         Command::FireTimers => op::fire_timers::apply(ctx),
         Command::SetBudget(set) => op::budget::set(ctx, set),

@@ -145,6 +145,8 @@ decision::stored! {
         43 DeleteBudget(DeleteBudget),
         /// Records that an approver requested the secret parameters of a call.
         50 RevealSecrets(RevealSecrets),
+        /// Postpones the expiry of the holds of calls that are still running.
+        51 RenewHolds(RenewHolds),
     }
 }
 
@@ -176,7 +178,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    EndConsole DeleteBudget RevealSecrets SetAuthorities;
+    EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
@@ -186,7 +188,12 @@ impl Command {
     pub const fn is_agent_request(&self) -> bool {
         matches!(
             self,
-            Self::Register(_) | Self::PreExec(_) | Self::PostExec(_) | Self::EndSession(_) | Self::Redeem(_)
+            Self::Register(_)
+                | Self::PreExec(_)
+                | Self::PostExec(_)
+                | Self::EndSession(_)
+                | Self::Redeem(_)
+                | Self::RenewHolds(_)
         )
     }
 }
@@ -245,7 +252,7 @@ decision::stored! {
         1 payload: Digest,
     }
 
-    /// Requests a verdict for one tool call.
+    /// Requests a verdict for one tool call or model call.
     pub struct PreExec {
         /// The authenticated caller.
         0 by: Principal,
@@ -254,7 +261,7 @@ decision::stored! {
         /// The call's number within the session. If it is 0 and `request` is set, the next free
         /// number is assigned.
         2 call_number: u64,
-        /// The name of the tool.
+        /// The name of the tool, or [`ToolName::for_model_call`] for a model call.
         3 tool: ToolName,
         /// The digest of the canonical parameters, or `None` if they are malformed.
         4 digest: Option<Digest>,
@@ -291,6 +298,41 @@ decision::stored! {
         18 has_error_signal: bool,
         /// The digest of the call's tags, or `None` if it has none. The tags never enter the log.
         19 tags: Option<Digest>,
+        /// The details of a model call. It is `None` for a tool call.
+        20 model_call: Option<Box<ModelCall>>,
+    }
+
+    /// A request to a language model. The output limits apply to each candidate, and are in
+    /// ascending order.
+    pub struct ModelCall {
+        /// An upper estimate of the input tokens.
+        0 input_tokens: u64,
+        /// The lowest output limit that is useful.
+        1 min_output_tokens: u64,
+        /// The output limit that is worth waiting for while other calls have holds.
+        2 preferred_output_tokens: u64,
+        /// The output limit that the caller wants.
+        3 max_output_tokens: u64,
+        /// The number of candidate responses, which is at least 1.
+        4 candidates: u32,
+        /// The tools that the provider may run while it answers.
+        5 hosted_tools: Vec<ToolName>,
+        /// The prices that the proposing node found in its price table.
+        6 quote: Quote,
+        /// Whether the provider may write the input to its prompt cache.
+        7 writes_cache: bool,
+        /// Whether those entries may have a lifetime of an hour or more.
+        8 writes_long_cache: bool,
+    }
+
+    /// Postpones the expiry of the holds of calls that are still running.
+    pub struct RenewHolds {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The session that the command applies to.
+        1 session: SessionId,
+        /// The request IDs of the calls.
+        2 calls: Vec<RequestId>,
     }
 }
 
@@ -323,6 +365,7 @@ impl PreExec {
             model: None,
             tokens: None,
             has_error_signal: false,
+            model_call: None,
             tags: None,
         }
     }

@@ -6,5 +6,6 @@ pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod evaluate;
 mod inheritance;
+pub(crate) mod model_cost;
 pub mod model_price;
 pub mod run_limits;

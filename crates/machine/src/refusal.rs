@@ -73,6 +73,11 @@ pub enum Refusal {
         #[from]
         PreconditionError,
     ),
+    /// A model call does not fit now, but more would be available without the holds of other calls.
+    /// The value names the budget or limit.
+    #[error("other calls have reserved what is left of {0}; retry when they have finished")]
+    #[n(8)]
+    BudgetHeld(#[n(0)] String),
 }
 
 decision::stored! {

@@ -156,6 +156,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::RevealSecrets(_)
+        | Command::RenewHolds(_)
         | Command::AdvanceChannelCursor(_) => return None,
     })
 }

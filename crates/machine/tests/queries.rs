@@ -546,6 +546,7 @@ fn open_holds_are_counted_on_every_account_of_their_path() {
     let hold = |open| {
         Row::Hold(Hold {
             model: None,
+            model_tokens: None,
             amount: NanoUsd::new(3),
             open: NanoUsd::new(open),
             charged: NanoUsd::ZERO,

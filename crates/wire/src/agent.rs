@@ -13,6 +13,7 @@
 //! match.
 
 pub mod labels;
+pub mod model_call;
 pub mod report;
 pub mod session;
 pub mod ticket;
@@ -26,7 +27,7 @@ use decision::params::json::Value;
 use decision::params::secret::{self, POINTER_BYTES_MAX, POINTERS_MAX};
 use decision::{
     AgentId, ApprovalId, AttemptToken, Digest, DurationNs, GuardId, NanoUsd, Number, OrganizationId, Reason,
-    SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
+    RequestId, SessionId, SessionKey, Timestamp, ToolName, Verdict, params,
 };
 use machine::command::{AgentPattern, EndSession, Params, PreExec, Principal, Register};
 use machine::reply::{Registered, VerdictReply};
@@ -41,11 +42,13 @@ use crate::proto::shackle::v1 as proto;
 use crate::protocol_version::{Version, negotiate};
 use crate::request_fingerprint::{Fingerprint, optional_request, request_id};
 use crate::validate::{
-    ValidationError, bounded, bounded_pairs, id, is_visible, optional, reject, visible_name,
+    ValidationError, bounded, bounded_pairs, id, is_visible, max_items, optional, reject, visible_name,
 };
 
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
+/// The maximum number of holds that one heartbeat renews, which bounds the work of its command.
+const RENEWED_HOLDS_MAX: usize = 256;
 
 /// Parses a Register request and negotiates the protocol version.
 ///
@@ -180,7 +183,11 @@ pub fn pre_exec(
         above_zero("call_number", message.call_number)?;
         above_zero("nonce", message.nonce)?;
     }
-    let tool = tool_name(&message.tool_name)?;
+    let model_call = model_call::parse(message)?;
+    let (tool, params_json) = match model_call {
+        Some(_) => (ToolName::for_model_call(&message.model), model_call::PARAMS_JSON),
+        None => (tool_name(&message.tool_name)?, message.params_json.as_slice()),
+    };
     let estimate = money::amount(
         "estimated_cost_usd",
         message.estimated_cost_usd,
@@ -193,11 +200,7 @@ pub fn pre_exec(
         params,
         numbers,
         value,
-    } = inspect(
-        &message.tool_params_hash,
-        &message.params_json,
-        &message.secret_params,
-    )?;
+    } = inspect(&message.tool_params_hash, params_json, &message.secret_params)?;
     check_secret_params(&message.secret_params, value.as_ref())?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
@@ -214,6 +217,7 @@ pub fn pre_exec(
             .flag(params == Params::HashOnly)
             .optional_text("model", &message.model)
             .optional_text("subagent", &message.subagent);
+        let fingerprint = model_call::fingerprint(fingerprint, message.model_call.as_ref());
         match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
@@ -244,6 +248,7 @@ pub fn pre_exec(
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
+        model_call,
     };
     Ok(ParsedPreExec {
         call,
@@ -359,6 +364,8 @@ pub struct ParsedHeartbeat {
     /// The remaining budget according to the agent. It is used only to detect a difference (drift)
     /// from the cluster's balance.
     pub reported_remaining: NanoUsd,
+    /// The request IDs of the calls whose holds are to be renewed.
+    pub renew_holds: Vec<RequestId>,
 }
 
 /// Parses a tool name, and rejects names that could be confused with another name.
@@ -369,6 +376,13 @@ pub struct ParsedHeartbeat {
 pub(crate) fn tool_name(text: &str) -> Result<ToolName, ValidationError> {
     const FIELD: &str = "tool_name";
     let name = id(FIELD, ToolName::parse(text))?;
+    if name.is_model_call() {
+        let prefix = ToolName::MODEL_CALL_PREFIX;
+        return reject(
+            FIELD,
+            format!("must not start with {prefix:?}, which identifies model calls"),
+        );
+    }
     if text.is_ascii() && text.trim() == text {
         return Ok(name);
     }
@@ -411,11 +425,17 @@ fn mixes_look_alikes(word: &str) -> bool {
 /// Parses a heartbeat.
 ///
 /// # Errors
-/// Fails if the session ID or the amount is invalid.
+/// Fails if the session ID, the amount or a request ID is invalid.
 pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, ValidationError> {
+    max_items("renew_holds", message.renew_holds.len(), RENEWED_HOLDS_MAX)?;
+    let renewed = message
+        .renew_holds
+        .iter()
+        .map(|text| id("renew_holds", RequestId::parse(text)));
     Ok(ParsedHeartbeat {
         session: session_id(&message.session_id)?,
         reported_remaining: money::signed("local_budget_remaining", message.local_budget_remaining)?,
+        renew_holds: renewed.collect::<Result<_, _>>()?,
     })
 }
 
@@ -483,6 +503,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         }
         .into(),
         human_readable_reason: match &reply.blocked_by {
+            _ if let Some(explanation) = &reply.explanation => explanation.clone(),
             // A meter is a usage limit per calendar period. Only the name of a meter contains `#`.
             Some(meter) if meter.contains('#') => {
                 format!("This call would exceed the limit of the meter {meter}.")
@@ -512,6 +533,8 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
+        max_output_tokens: reply.max_output_tokens.unwrap_or(0),
+        hold_ttl_ms: reply.hold_ttl.map_or(0, DurationNs::millis_rounded_up),
         rule_message: text_or_empty(
             reply
                 .findings

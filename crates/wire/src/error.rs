@@ -34,6 +34,9 @@ pub enum Code {
     PermissionDenied,
     /// The caller exceeded a rate limit.
     RateLimited,
+    /// The holds of other calls reserve the budget that a model call needs. Nothing was recorded,
+    /// and the client can send the request again after a delay.
+    BudgetHeld,
     /// The request exceeds a size limit.
     MessageTooLarge,
     /// The cluster cannot process the request now. The client can retry it with the same request
@@ -53,12 +56,13 @@ pub enum Code {
 
 impl Code {
     /// All error codes.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::ProtocolVersionMismatch,
         Self::SessionNotFound,
         Self::Unauthenticated,
         Self::PermissionDenied,
         Self::RateLimited,
+        Self::BudgetHeld,
         Self::MessageTooLarge,
         Self::DaemonUnavailable,
         Self::RequestConflict,
@@ -76,6 +80,7 @@ impl Code {
             Self::Unauthenticated => ("AUTHENTICATION_FAILED", Grpc::Unauthenticated),
             Self::PermissionDenied => ("AUTHENTICATION_FAILED", Grpc::PermissionDenied),
             Self::RateLimited => ("RATE_LIMITED", Grpc::ResourceExhausted),
+            Self::BudgetHeld => ("BUDGET_HELD", Grpc::ResourceExhausted),
             Self::MessageTooLarge => ("MESSAGE_TOO_LARGE", Grpc::ResourceExhausted),
             Self::DaemonUnavailable => ("DAEMON_UNAVAILABLE", Grpc::Unavailable),
             Self::RequestConflict => ("REQUEST_CONFLICT", Grpc::AlreadyExists),
@@ -250,6 +255,7 @@ impl From<Refusal> for RpcError {
             Refusal::Conflict(_) => Code::RequestConflict,
             Refusal::Invalid(_) => Code::InvalidRequest,
             Refusal::NotFound(_) => Code::NotFound,
+            Refusal::BudgetHeld(_) => Code::BudgetHeld,
         };
         let field = match &refusal {
             Refusal::Invalid(error) => error.field(),
@@ -297,6 +303,7 @@ mod tests {
                 Grpc::PermissionDenied,
             ),
             (Code::RateLimited, "RATE_LIMITED", Grpc::ResourceExhausted),
+            (Code::BudgetHeld, "BUDGET_HELD", Grpc::ResourceExhausted),
             (
                 Code::MessageTooLarge,
                 "MESSAGE_TOO_LARGE",

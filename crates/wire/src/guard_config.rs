@@ -133,6 +133,7 @@ settings! {
     agents = agents;
     mode = mode;
     allowed_tools = allowed_tools;
+    allowed_models = allowed_models;
     rate = rate_window_seconds, rate_max_calls;
     max_tokens = max_tokens;
     max_cost = max_cost_usd;

@@ -536,6 +536,9 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         warnings: Vec::new(),
         authorization: None,
         retry_after: None,
+        hold_ttl: None,
+        max_output_tokens: None,
+        explanation: None,
         replayed: false,
         position: CommitPosition {
             log_index: 8,
@@ -668,6 +671,7 @@ fn drift_requires_difference_above_one_nano_usd() {
             // Any session ID works here.
             session: SessionId::below_all(),
             reported_remaining: NanoUsd::new(reported),
+            renew_holds: Vec::new(),
         };
         let ack = agent::heartbeat_ack(&heartbeat, available.map(NanoUsd::new), None, Timestamp::ZERO);
         assert_eq!(ack.drift_detected, drift, "{available:?} {reported}");

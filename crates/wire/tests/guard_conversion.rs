@@ -128,6 +128,7 @@ fn fully_configured_guard() -> Guard {
         ],
         mode: Mode::Observe,
         allowed_tools: Some(vec![tool("db.read"), tool("web.*")]),
+        allowed_models: Some(vec![decision::Pattern::parse("gpt-*").unwrap()]),
         rate: Some(Rate {
             calls: 30,
             span: DurationNs::from_secs(60),

@@ -64,7 +64,7 @@ fn values(key: &str) -> (Combination, Value) {
             json!(["per_session", "per_agent", "per_organization"]),
         ),
         "mode" => (Independent, json!(["enforce", "observe"])),
-        "allowed_tools" => (Independent, json!([null, [], ["a"], ["a", "b"]])),
+        "allowed_tools" | "allowed_models" => (Independent, json!([null, [], ["a"], ["a", "b"]])),
         "tool_prices" => (Independent, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
         "model_prices" => (
             Independent,

@@ -7,7 +7,7 @@ use cluster::{Entropy as _, SystemEntropy};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
     Engage, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem,
-    Register, Release, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential,
+    Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential,
     SetAuthorities, SetBudget, SetMeter, SetRevocation,
 };
 use machine::reply::{
@@ -85,6 +85,7 @@ proposals! {
                                                                                target |_| Target::CheckedLater;
     PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled,        target |_| Target::CheckedLater;
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus, target |_| Target::CheckedLater;
+    RenewHolds  => RenewHolds  { Reply::Done(value) => value } -> CommitPosition,    target |_| Target::CheckedLater;
     Redeem      => Redeem      { Reply::Redeemed(value) => value } -> Redeemed,      target |_| Target::CheckedLater;
     Decide      => Decide      { Reply::Approval(value) => value } -> ApprovalReply, target |_| Target::CheckedLater;
     ControlSession  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition),

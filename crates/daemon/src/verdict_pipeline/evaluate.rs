@@ -59,6 +59,8 @@ pub async fn dry_run(
     reply.reason = Reason::DryRun(Box::new(reply.reason));
     reply.approval_id = None;
     reply.authorization = None;
+    reply.hold_ttl = None;
+    reply.max_output_tokens = None;
     // No audit entry was written.
     reply.position.sequence = 0;
     Ok(reply)

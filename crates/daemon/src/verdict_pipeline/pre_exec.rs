@@ -38,7 +38,7 @@ use crate::verdict_pipeline::evaluate;
 /// change rarely, so a few attempts are enough.
 const MAX_REEVALUATIONS: usize = 4;
 
-/// Decides whether one tool call may run. Every failure is returned as an error, never as a
+/// Decides whether one tool call or model call may run. Every failure is returned as an error, never as a
 /// verdict.
 pub async fn pre_exec(
     state: &Arc<ServerState>,
@@ -52,7 +52,10 @@ pub async fn pre_exec(
         .reserve_params_memory(ctx, message.params_json.len())?;
     // The parameters stay on this node. The parsed command contains only data that may be written
     // to the log.
-    let request = wire::agent::pre_exec(&message, ctx.principal())?;
+    let mut request = wire::agent::pre_exec(&message, ctx.principal())?;
+    if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
+        parsed.quote = state.prices.quote(&message.model, model_call);
+    }
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {
@@ -246,7 +249,11 @@ async fn store_pending_params(
     ) else {
         return Ok(());
     };
-    if message.params_json.is_empty() {
+    let params_json = match call.model_call {
+        Some(_) => wire::agent::model_call::PARAMS_JSON,
+        None => message.params_json.as_slice(),
+    };
+    if params_json.is_empty() {
         return Ok(());
     }
     state.cluster.wait_applied(ctx, reply.position.log_index).await;
@@ -267,7 +274,7 @@ async fn store_pending_params(
             .await
             .is_none()
     {
-        let params = marked_params(&message.params_json, &message.secret_params);
+        let params = marked_params(params_json, &message.secret_params);
         stored
             .put(organization.clone(), id.clone(), ParamsKind::Call, &params)
             .await;

@@ -15,6 +15,7 @@ mod guard_inheritance;
 mod guards;
 mod http_api;
 mod large_arguments;
+mod model_calls;
 mod model_prices;
 mod notification_channels;
 mod oidc;

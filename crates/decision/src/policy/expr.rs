@@ -9,7 +9,7 @@ mod parse;
 mod syntax_tree;
 
 pub use parse::ExprError;
-use syntax_tree::Node;
+use syntax_tree::{Node, Variable};
 
 use crate::policy::input::{CallContext, CallInput};
 use crate::work_limit::Fuel;
@@ -42,6 +42,18 @@ impl Expr {
     /// because a field is missing or the work limit (`fuel`) is exhausted.
     pub fn evaluate(&self, call: &CallInput<'_>, context: &CallContext<'_>, fuel: &mut Fuel) -> Option<bool> {
         eval::evaluate(&self.nodes, Some((call, context)), fuel)
+    }
+
+    /// Returns whether the expression reads `model` and nothing that only a tool call has.
+    pub(crate) fn is_about_model(&self) -> bool {
+        let reads = |variable| self.nodes.contains(&Node::Variable(variable));
+        let tool_variables = [
+            Variable::Tool,
+            Variable::Args,
+            Variable::Signals,
+            Variable::Target,
+        ];
+        reads(Variable::Model) && !tool_variables.into_iter().any(reads)
     }
 
     /// Returns `false` if the expression can be shown never to be true, without evaluating it for a

@@ -37,6 +37,14 @@ crate::stored! {
 }
 
 impl StateCondition {
+    /// Returns whether a condition tests the tool's catalog entries.
+    pub(super) fn tests_tool(&self) -> bool {
+        !self.sinks.is_empty()
+            || !self.types.is_empty()
+            || self.blast_radius_at_least.is_some()
+            || self.irreversible
+    }
+
     pub(super) fn is_met(&self, tool: &Tool<'_>, labels: &Labels) -> bool {
         let has_label = |test: &LabelTest| labels.count(&test.label) >= test.at_least;
         self.labels.iter().all(has_label)

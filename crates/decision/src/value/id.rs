@@ -163,6 +163,25 @@ id!(
     Keyword, "name", 32, "1 to 32 characters from [A-Za-z0-9._-], not starting with a dot", is_name
 );
 
+impl ToolName {
+    /// The prefix of the name under which a model call is stored and displayed. The API layer
+    /// rejects tool calls whose names have this prefix.
+    pub const MODEL_CALL_PREFIX: &str = "(model) ";
+
+    /// Returns the name that takes the place of a tool name in a call to `model`. No tool pattern
+    /// matches it. A long model name is truncated.
+    pub fn for_model_call(model: &str) -> ToolName {
+        let name = Self::MODEL_CALL_PREFIX.chars().chain(model.chars());
+        let name: String = name.filter(|c| !c.is_control()).take(Self::LEN_MAX).collect();
+        ToolName(name.into())
+    }
+
+    /// Returns whether this is the name of a model call.
+    pub fn is_model_call(&self) -> bool {
+        self.0.starts_with(Self::MODEL_CALL_PREFIX)
+    }
+}
+
 impl Keyword {
     /// The label under which a full [`Labels`](crate::Labels) set counts additional labels.
     pub const OVERFLOW: &str = "overflow";

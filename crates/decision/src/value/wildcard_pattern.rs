@@ -85,7 +85,8 @@ impl fmt::Display for Pattern {
     }
 }
 
-/// An exact tool name, or a pattern with `*` that matches several tools.
+/// An exact tool name, or a pattern with `*` that matches several tools. It never matches a model
+/// call.
 #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cbor(transparent)]
 pub struct ToolPattern(#[n(0)] Pattern);
@@ -112,10 +113,11 @@ impl ToolPattern {
     /// Returns whether the tool name matches, case-sensitively. The name of an MCP tool also
     /// matches in its other spelling, unless that spelling could refer to a different tool.
     pub fn matches(&self, tool: &ToolName) -> bool {
-        self.0.matches(tool.as_str())
-            || tool
-                .unambiguous_spelling()
+        let matches_spelling = || {
+            tool.unambiguous_spelling()
                 .is_some_and(|spelling| self.0.matches(&spelling))
+        };
+        !tool.is_model_call() && (self.0.matches(tool.as_str()) || matches_spelling())
     }
 
     /// Returns whether a restriction on the matching tools applies to a call.
@@ -123,7 +125,7 @@ impl ToolPattern {
     /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
     /// letters are always compared exactly. The name of an MCP tool matches in every spelling.
     pub fn matches_ignore_case(&self, tool: &ToolName) -> bool {
-        tool.any_spelling(|spelling| self.0.matches_ignore_case(spelling))
+        !tool.is_model_call() && tool.any_spelling(|spelling| self.0.matches_ignore_case(spelling))
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
@@ -31,16 +31,18 @@ use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
 use crate::rpc_client::CallerClient;
 
-/// A tool call that the agent wants to run.
+/// A call that the agent wants to make. A tool call has `tool` and `params`. A model call has
+/// `model` and `model_call` instead.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Call {
     /// The name of the tool.
-    tool: String,
+    tool: Option<String>,
     /// The arguments. They must be a JSON object, or the call is denied. Rules evaluate the exact
     /// bytes that are sent.
-    #[schema(value_type = serde_json::Value)]
-    params: Box<RawValue>,
+    #[schema(value_type = serde_json::Value, required = false)]
+    #[serde(default, deserialize_with = "deserialize_present")]
+    params: Option<Box<RawValue>>,
     /// The JSON Pointers of the values in `params` that approvers and notifications see masked,
     /// such as `/auth/token`. Rules and approvals use the real values.
     #[serde(default)]
@@ -52,6 +54,7 @@ pub struct Call {
     /// The model that the call uses. Rules and meters can match on it.
     #[serde(default)]
     model: String,
+    model_call: Option<ModelCall>,
     /// The subagent that makes the call, as `NAME` or `NAME#INSTANCE`. Repeats and loops are
     /// detected separately for each value, and an approval is valid only for the same `NAME`.
     #[serde(default)]
@@ -104,7 +107,100 @@ pub struct Call {
     metadata: HashMap<String, String>,
 }
 
+/// A request to a language model. The cluster reserves its highest possible cost.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ModelCall {
+    /// An upper estimate of the input tokens, including those that may be read from a cache.
+    #[serde(default)]
+    input_tokens: Count,
+    /// The output limit that the caller wants for each candidate. It is 0 for a request without
+    /// output, such as one for embeddings.
+    #[serde(default)]
+    max_output_tokens: Count,
+    /// The lowest output limit that is useful. If it is omitted, the limit is never lowered.
+    #[serde(default)]
+    min_output_tokens: Count,
+    /// The output limit that is worth waiting for while other calls have reserved the budget. The
+    /// default is `min_output_tokens`.
+    #[serde(default)]
+    preferred_output_tokens: Count,
+    /// The number of candidate responses. The default is 1.
+    #[serde(default)]
+    candidates: Count,
+    #[serde(default)]
+    cache_write: CacheWrite,
+    /// The provider's ID in the price table, such as `openai`.
+    #[serde(default)]
+    provider: String,
+    /// Up to 8 options of the request that select a price, such as `service_tier`.
+    #[serde(default, deserialize_with = "deserialize_unique_map")]
+    price_context: HashMap<String, String>,
+    /// Up to 64 tools that the provider may run, such as `web_search`. The guard's `allowed_tools`
+    /// must allow each one.
+    #[serde(default)]
+    hosted_tools: Vec<String>,
+    /// Upper estimates of up to 32 other billed units, such as `web_searches`.
+    #[serde(default)]
+    usage_details: HashMap<String, Count>,
+}
+
+/// The most expensive way in which the provider may store the input in its prompt cache: not at
+/// all, for its default lifetime, or for an hour or more.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum CacheWrite {
+    #[default]
+    None,
+    Default,
+    Long,
+}
+
+impl From<ModelCall> for proto::ModelCall {
+    fn from(call: ModelCall) -> Self {
+        let usage_details = call.usage_details.into_iter();
+        Self {
+            input_tokens: call.input_tokens.0,
+            max_output_tokens: call.max_output_tokens.0,
+            min_output_tokens: call.min_output_tokens.0,
+            preferred_output_tokens: call.preferred_output_tokens.0,
+            candidates: u32::try_from(call.candidates.0).unwrap_or(u32::MAX),
+            cache_write: match call.cache_write {
+                CacheWrite::None => proto::CacheWrite::None,
+                CacheWrite::Default => proto::CacheWrite::Default,
+                CacheWrite::Long => proto::CacheWrite::Long,
+            }
+            .into(),
+            provider: call.provider,
+            price_context: call.price_context,
+            hosted_tools: call.hosted_tools,
+            usage_details: usage_details.map(|(unit, count)| (unit, count.0)).collect(),
+        }
+    }
+}
+
+/// Deserializes any JSON value, including `null`, which would otherwise be treated as absent.
+fn deserialize_present<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
+    Box::<RawValue>::deserialize(deserializer).map(Some)
+}
+
 impl Call {
+    /// Checks that the body is either a tool call or a model call.
+    fn check_kind(&self) -> Result<(), ValidationError> {
+        let is_model_call = self.model_call.is_some();
+        for (field, is_set) in [("tool", self.tool.is_some()), ("params", self.params.is_some())] {
+            if is_set && is_model_call {
+                return Err(ValidationError::new(field, "must be omitted from a model call"));
+            }
+            if !is_set && !is_model_call {
+                return Err(ValidationError::new("body", format!("missing field `{field}`")));
+            }
+        }
+        Ok(())
+    }
+
     /// Moves the fields that describe the session out of the call.
     fn take_session_fields(&mut self) -> Run {
         Run {
@@ -123,10 +219,12 @@ impl Call {
         proto::PreExecRequest {
             session_id,
             call_number: self.call_number.0,
-            tool_name: self.tool,
+            tool_name: self.tool.unwrap_or_default(),
             nonce: self.nonce.0,
             tags: self.tags,
-            params_json: self.params.get().as_bytes().to_vec(),
+            params_json: self
+                .params
+                .map_or(Vec::new(), |params| params.get().as_bytes().to_vec()),
             secret_params: self.secret_params,
             estimated_cost_nanos: self.estimate.map(|amount| amount.0.nanos()),
             request_id,
@@ -134,6 +232,7 @@ impl Call {
             approval_id: self.approval,
             estimated_tokens: self.estimated_tokens.0,
             model: self.model,
+            model_call: self.model_call.map(Into::into),
             follow_approval: self.follow_approval,
             subagent: self.subagent,
             attempt: self.attempt,
@@ -170,6 +269,12 @@ pub struct Decision {
     budget: Option<Budget>,
     /// The number of milliseconds after which a retry may succeed, or 0 if that is unknown.
     pub retry_after_ms: u64,
+    /// For an allowed model call, the output limit that the hold covers. Do not request more from
+    /// the provider.
+    max_output_tokens: Option<u64>,
+    /// For an allowed call, the number of milliseconds after which its hold expires unless a
+    /// heartbeat renews it.
+    hold_ttl_ms: Option<u64>,
     warnings: Vec<String>,
     /// The scope of the halt, guard or account that blocked the call.
     blocked_by: Option<String>,
@@ -196,7 +301,7 @@ pub struct Budget {
     remaining_nanos: String,
 }
 
-/// Decide a tool call
+/// Decide a tool call or model call
 ///
 /// Finds or opens the session for `session_key`, and decides whether the call may run.
 #[utoipa::path(
@@ -209,6 +314,7 @@ pub async fn decide_call(
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
+    call.check_kind()?;
     let request_id = client.required_request_id()?;
     let wait = wait.duration()?;
     let session = sessions::find_or_open(&client, call.take_session_fields()).await?;
@@ -216,7 +322,7 @@ pub async fn decide_call(
     Ok(Json(decide(&client, wait, request).await?))
 }
 
-/// Decide a tool call in an existing session
+/// Decide a tool call or model call in an existing session
 #[utoipa::path(
     post, path = "/v1/sessions/{session}/calls", request_body = Call,
     params(("session" = String, Path), Wait,
@@ -229,6 +335,7 @@ pub async fn decide_session_call(
     Query(wait): Query<Wait>,
     Body(mut call): Body<Call>,
 ) -> Result<Json<Decision>, Problem> {
+    call.check_kind()?;
     reject_session_fields(&call.take_session_fields())?;
     let request = call.into_request(session, client.required_request_id()?);
     Ok(Json(decide(&client, wait.duration()?, request).await?))
@@ -261,7 +368,7 @@ pub async fn decide(
         // can retry.
         if !is_decided {
             let approval = approval_details(client, &response).await?;
-            return Ok(to_decision(response, approval));
+            return Ok(to_decision(response, approval, request.model_call.is_some()));
         }
         // With `follow_approval`, the cluster finds the approval by tool and arguments, because a
         // different request may have opened it.
@@ -345,9 +452,14 @@ fn model_message(
     Some(text)
 }
 
-fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalResponse) -> Decision {
+fn to_decision(
+    response: proto::PreExecResponse,
+    approval: proto::WaitApprovalResponse,
+    is_model_call: bool,
+) -> Decision {
     let verdict = response.verdict();
     let is_pending = verdict == proto::Verdict::Hitl;
+    let is_allowed = verdict == proto::Verdict::Allow;
     Decision {
         verdict: verdict.as_str_name(),
         model_message: model_message(&response, &approval),
@@ -369,6 +481,8 @@ fn to_decision(response: proto::PreExecResponse, approval: proto::WaitApprovalRe
             remaining_nanos: nanos.to_string(),
         }),
         retry_after_ms: response.retry_after_ms,
+        max_output_tokens: (is_allowed && is_model_call).then_some(response.max_output_tokens),
+        hold_ttl_ms: is_allowed.then_some(response.hold_ttl_ms),
         warnings: response.warnings,
         blocked_by: non_empty(response.blocked_by_scope),
         ticket: non_empty(tickets::encode(&response.authorization)),

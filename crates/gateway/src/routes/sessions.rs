@@ -75,6 +75,15 @@ pub struct SessionState {
     limits: Vec<proto::GuardConfig>,
 }
 
+/// A heartbeat. The body can be omitted.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct Heartbeat {
+    /// The `Idempotency-Key` of up to 256 calls that are still running. Their holds get a new
+    /// lifetime. A key without an open hold is ignored.
+    renew_holds: Vec<String>,
+}
+
 /// The response to a heartbeat.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct HeartbeatResponse {
@@ -179,15 +188,17 @@ pub async fn get_session(
 ///
 /// Send one every 30 seconds to prevent the session from becoming stale.
 #[utoipa::path(
-    post, path = "/v1/sessions/{session}/heartbeat", params(("session" = String, Path)),
+    post, path = "/v1/sessions/{session}/heartbeat", request_body = Option<Heartbeat>, params(("session" = String, Path)),
     responses((status = OK, body = HeartbeatResponse), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
 )]
 pub async fn heartbeat(
     Path(session_id): Path<String>,
     client: CallerClient,
+    Body(heartbeat): Body<Heartbeat>,
 ) -> Result<Json<HeartbeatResponse>, Problem> {
     let request = proto::Heartbeat {
         session_id,
+        renew_holds: heartbeat.renew_holds,
         ..proto::Heartbeat::default()
     };
     let response = client.call(request).await?;

@@ -13,6 +13,7 @@ use decision::breaker::session_limits::Rate;
 use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
+use crate::command::PreExec;
 use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeats, lowest_budget};
 use crate::guard::run_limits;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
@@ -365,13 +366,22 @@ impl GuardPath {
         self.named().any(|(named, _)| named.as_str() == id)
     }
 
-    /// Returns whether every guard allows the tool. If `enforcing` is set, guards in observe mode
-    /// are ignored.
-    pub fn allows(&self, tool: &ToolName, enforcing: bool) -> bool {
-        self.guards
+    /// Returns the call's tool, or the first hosted tool of a model call, if some guard does not
+    /// allow it. `Mode::Observe` includes the guards in observe mode.
+    pub(crate) fn refused_tool<'c>(&self, call: &'c PreExec, mode: Mode) -> Option<&'c ToolName> {
+        let tools = match &call.model_call {
+            Some(model_call) => model_call.hosted_tools.as_slice(),
+            None => std::slice::from_ref(&call.tool),
+        };
+        tools
             .iter()
-            .filter(|(_, guard)| !enforcing || guard.mode == Mode::Enforce)
-            .all(|(_, guard)| guard.allows(tool))
+            .find(|tool| !self.in_mode(mode).all(|guard| guard.allows(tool)))
+    }
+
+    /// Returns whether this is a model call whose model some guard does not allow.
+    pub(crate) fn refuses_model(&self, call: &PreExec, mode: Mode) -> bool {
+        let model = call.model.as_deref().unwrap_or_default();
+        call.model_call.is_some() && !self.in_mode(mode).all(|guard| guard.allows_model(model))
     }
 
     /// Returns the digest of all guards on the path. Rule results and tickets are valid only for

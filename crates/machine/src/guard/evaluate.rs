@@ -36,6 +36,7 @@ use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::model_cost::ModelCost;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
 
 /// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no
@@ -60,7 +61,10 @@ pub fn evaluate_arguments(
     if path.requires_inspection() {
         let context = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
-            estimate: path.price(&call.tool, call.estimate),
+            estimate: match &call.model_call {
+                Some(model_call) => ModelCost::new(path, call, model_call).cost(model_call.max_output_tokens),
+                None => path.price(&call.tool, call.estimate),
+            },
             agent: session.agent.as_str(),
             organization: session.organization.as_str(),
             guard: session.guard.as_ref().map_or("", GuardId::as_str),
@@ -144,7 +148,7 @@ fn inspect_in_mode<'p>(
             context.signals = inspection
                 .as_mut()
                 .map_or(Signals::NONE, |inspection| inspection.run(new_inspections));
-            if !tool.is_listed {
+            if !tool.is_listed && !input.tool.is_model_call() {
                 context.signals |= Signal::ToolUnlisted;
             }
             context.target = tool.target;
@@ -299,6 +303,9 @@ impl RuleEvaluation {
     /// operations against those guards.
     fn describe_tool<'p>(&mut self, path: &'p GuardPath, mode: Mode, call: &PreExec) -> Tool<'p> {
         let mut tool = Tool::default();
+        if call.model_call.is_some() {
+            return tool;
+        }
         for (depth, (_, guard)) in visible_guards(path, mode).enumerate() {
             let before = (tool.types.len(), tool.operations.len());
             tool.merge(guard.tools.as_ref(), &call.tool);

@@ -201,7 +201,7 @@ fn denying_rules(scope: &GuardScope, guard: &SharedGuard) -> RuleSet {
         (Rule::R5, has_own_budget),
         (Rule::R5b, has_own_budget),
         (Rule::R6, limits_repeats(guard)),
-        (Rule::P2, restricts_tools),
+        (Rule::P2, restricts_tools || guard.allowed_models.is_some()),
         (Rule::P3, guard.require_params || !guard.rules.is_empty()),
         (Rule::Q1, guard.budget.is_some()),
         (Rule::Q3, guard.timeout.is_some()),

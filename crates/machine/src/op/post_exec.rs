@@ -370,6 +370,8 @@ fn update_session(
     match report.execution {
         // A partial report does not tell whether the call succeeded.
         _ if report.partial => {}
+        // The detectors examine only tool calls.
+        _ if call.tool.is_model_call() => {}
         Execution::Completed => record_outcome(session, report),
         Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
     }

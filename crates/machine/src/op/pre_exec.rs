@@ -1,4 +1,4 @@
-//! Handles PreExec, in which an agent requests permission to make one tool call.
+//! Handles PreExec, in which an agent requests permission to make one tool call or model call.
 //!
 //! The handler works in three steps:
 //!
@@ -35,10 +35,11 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::refusal::Refusal;
 use crate::row::guard::not_negative_or_unset;
-use crate::row::reply::{Reply, VerdictReply};
+use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
-use crate::step::accounts::Accounts;
+use crate::step::accounts::{Accounts, Demand};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
     subagent, trip, warnings, warnings_exhausted,
@@ -47,7 +48,8 @@ use crate::step::dedup::{
     CallLookup, check_call_number, forget_request, look_up_call, move_window, nonces, store_call,
     was_allowed_in_predecessor, with_number_and_nonce,
 };
-use crate::step::facts::{CallApproval, CallFacts, has_max_pending, price, rule_results, select_denial};
+use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, rule_results, select_denial};
+use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
 use crate::step::{approval, labels};
@@ -56,6 +58,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
     not_negative_or_unset("estimated_cost", &call.estimate)?;
     let call = &*with_number_and_nonce(ctx, &session, call)?;
+    let pending_calls = session.waiting.len();
     // `decided_call` is this call's own row, if it is pending and an approver has decided on it.
     // `same_number_call` is any other stored row with this number. It is usually an attempt of this
     // call that got a transient denial. At most one of the two is set.
@@ -73,8 +76,6 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     }
     // Complete that node's results with the conditions on replicated state, such as labels.
     let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
-    let hold = price(&path, call, &evaluation.matched);
-    let accounts = Accounts::load(ctx, call, &session, &path, hold)?;
     let approval = CallApproval::find(
         ctx,
         &session,
@@ -83,6 +84,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         same_number_call.as_ref(),
         path.effective(),
     )?;
+    let (model, accounts) = load_accounts(ctx, call, &session, &path, evaluation, &approval)?;
+    let shortage = model.as_ref().and_then(|plan| plan.shortage.as_ref());
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
     // Treating the nonce as used makes `decide` deny the call. A denial does not save the nonces.
     if was_allowed_in_predecessor(ctx, &session, call)? {
@@ -94,7 +97,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         call,
         session: &session,
         path: &path,
-        accounts: &accounts,
+        accounts: shortage.map_or(&accounts, |shortage| &shortage.accounts),
+        model: model.as_ref(),
         approval: &approval,
         evaluation,
         halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
@@ -112,6 +116,14 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         facts.pending_limit_reached = true;
         (decision, inputs) = facts.decide();
     }
+    // A model call that only the holds of other calls stop gets no verdict, so that it can wait.
+    if let Some(shortage) = shortage.filter(|_| decision.verdict != Verdict::Deny) {
+        // `look_up` may have withdrawn approvals.
+        if session.waiting.len() != pending_calls {
+            ctx.save(session);
+        }
+        return Ok(Reply::Refused(Refusal::BudgetHeld(shortage.limit.clone())));
+    }
     // A pending call added its labels when it got HITL.
     let had_labels = approval.is_call_pending()
         || same_number_call
@@ -122,10 +134,35 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         path: &path,
         decision,
         evaluation,
+        model: model.as_ref(),
         had_labels,
         same_number_call: same_number_call.map(|record| record.row),
     };
     unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
+}
+
+/// Determines what the call would hold, and checks its accounts. For a model call, this also
+/// chooses the output limit.
+fn load_accounts(
+    ctx: &ApplyContext<'_>,
+    call: &PreExec,
+    session: &Record<Session>,
+    path: &GuardPath,
+    evaluation: &RuleEvaluation,
+    approval: &CallApproval,
+) -> Result<(Option<ModelPlan>, Accounts), Fault> {
+    let min_cost = rule_cost(path, &evaluation.matched);
+    if let Some(request) = call.model_call.as_deref() {
+        let approval = approval.approval.as_deref();
+        let (plan, accounts) = ModelPlan::new(ctx, (call, request), session, path, min_cost, approval)?;
+        return Ok((Some(plan), accounts));
+    }
+    let demand = Demand {
+        cost: path.price(&call.tool, call.estimate).max(min_cost),
+        tokens: path.expected_tokens(call.tokens),
+        ignores_holds: false,
+    };
+    Ok((None, Accounts::load(ctx, call, session, path, demand)?))
 }
 
 /// Determines whether the call is new or a retry.
@@ -175,6 +212,8 @@ struct UnappliedDecision<'d> {
     path: &'d GuardPath,
     decision: Decision,
     evaluation: &'d RuleEvaluation,
+    /// The output limit of a model call. It is `None` for a tool call.
+    model: Option<&'d ModelPlan>,
     /// Whether an earlier attempt of this call already added the labels of its matching rules.
     had_labels: bool,
     /// The stored row with this call's number, unless it is this call's own pending row.
@@ -325,13 +364,15 @@ impl UnappliedDecision<'_> {
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, self.path, ctx.now());
-        let history = session.histories.get_mut(subagent(self.path, self.call));
-        remember_call(
-            history,
-            self.call,
-            &guard.breakers,
-            observed.map(|observed| &observed.breakers),
-        );
+        if self.model.is_none() {
+            let history = session.histories.get_mut(subagent(self.path, self.call));
+            remember_call(
+                history,
+                self.call,
+                &guard.breakers,
+                observed.map(|observed| &observed.breakers),
+            );
+        }
         let used_approval = approval.approval.filter(|_| self.decision.approved);
         let id = used_approval.as_ref().map(|approval| approval.id.clone());
         if let Some(approval) = used_approval {
@@ -340,7 +381,12 @@ impl UnappliedDecision<'_> {
         Ok(Outcome {
             phase: Phase::Allowed,
             approval: id,
-            ticket: issue_ticket(ctx, self.path),
+            // A ticket authorizes a tool, so a model call never gets one.
+            ticket: self
+                .model
+                .is_none()
+                .then(|| issue_ticket(ctx, self.path))
+                .flatten(),
             stays_pending: false,
         })
     }
@@ -371,9 +417,10 @@ impl UnappliedDecision<'_> {
         // A trip makes even a transient denial final.
         let is_retryable = is_transient && !trips;
         // Count the denial toward the limit on consecutive denials. A reused nonce (R3) does not
-        // count, because the client has probably only sent a request twice.
+        // count, because the client has probably only sent a request twice. Neither does a model
+        // call, which clients repeat on their own.
         let is_retransmission = self.decision.rule == Rule::R3;
-        if !is_retryable && !is_retransmission {
+        if !is_retryable && !is_retransmission && self.model.is_none() {
             session.denials = session.denials.saturating_add(1);
             let breakers = &self.path.effective().breakers;
             if breakers.denials_exceeded(session.denials) {
@@ -446,6 +493,14 @@ impl UnappliedDecision<'_> {
             Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
+        let is_allowed = decision.verdict == Verdict::Allow;
+        let mut warnings = match is_allowed {
+            true => warnings(guard, session, accounts.own(), repeats, now),
+            false => Vec::new(),
+        };
+        if self.model.is_some_and(|plan| plan.is_fallback_price) {
+            warnings.push(Warning::FallbackPrice);
+        }
         VerdictReply {
             session: call.session.clone(),
             call_number: call.call_number,
@@ -462,10 +517,12 @@ impl UnappliedDecision<'_> {
                 .map(Box::new),
             remaining: accounts.own_available(),
             repeats,
-            warnings: match decision.verdict {
-                Verdict::Allow => warnings(guard, session, accounts.own(), repeats, now),
-                Verdict::Deny | Verdict::Hitl => Vec::new(),
-            },
+            warnings,
+            hold_ttl: is_allowed.then_some(guard.hold_ttl),
+            max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
+            explanation: self
+                .model
+                .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),
             retry_after: (!is_final).then(retry_delay).flatten(),
             authorization: outcome.ticket.clone().map(|ticket| {
                 Box::new(Authorization {
@@ -503,10 +560,11 @@ impl UnappliedDecision<'_> {
     /// never does.
     fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
-        // These rules check the session's own account (R5 and R5b), the accounts of its guards and
-        // agent (Q1), and its organization's account (Q2).
-        let is_budget_rule = matches!(decision.rule, Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2);
-        if is_transient && is_budget_rule {
+        // Nor does a model call that lacks budget, so that its client keeps getting the message that
+        // names the budget, and can continue as soon as the budget is raised.
+        let is_exempt_model_call =
+            self.model.is_some() && self.path.effective().trip_policy != TripPolicy::EveryDenial;
+        if (is_transient || is_exempt_model_call) && is_budget_rule(decision.rule) {
             return false;
         }
         // P3 means that a policy rule denied the call, and each policy rule specifies whether it

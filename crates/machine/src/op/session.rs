@@ -12,14 +12,19 @@ use decision::breaker::session_limits::RateWindow;
 use decision::{Keyword, NanoUsd, Outcomes, Reason, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{ClearLabels, ControlSession, EndSession, RecordHeartbeats, ResetLatch, SessionAction};
+use crate::command::{
+    ClearLabels, ControlSession, EndSession, RecordHeartbeats, RenewHolds, ResetLatch, SessionAction,
+};
 use crate::event::Event;
+use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer};
+use crate::row::{Fault, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer};
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
+use crate::step::dedup::find_call_by_request;
+use crate::step::hold_expiry;
 use crate::step::runs::Target;
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
 use crate::version;
@@ -34,6 +39,20 @@ pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordH
         record_activity(&mut session, ctx.now());
         if session.last_activity != before {
             ctx.save(session);
+        }
+    }
+    Ok(Reply::Done(ctx.position(0)))
+}
+
+/// Gives the open holds of the listed calls a new lifetime. Other request IDs are ignored, because
+/// a call can be settled while its renewal is on the way.
+pub(crate) fn renew_holds(ctx: &mut ApplyContext<'_>, renew: &RenewHolds) -> ApplyResult {
+    let session = ctx.session_for_agent(&renew.by, &renew.session)?;
+    let ttl = GuardPath::for_session(&*ctx.rows, &session)?.effective().hold_ttl;
+    for request in &renew.calls {
+        let call = find_call_by_request(ctx, &session.id, request)?;
+        if let Some(call) = call.filter(|call| call.phase == Phase::Allowed) {
+            hold_expiry::renew(ctx, &call, ttl)?;
         }
     }
     Ok(Reply::Done(ctx.position(0)))

@@ -24,8 +24,8 @@ use decision::facts::Mode;
 use decision::policy::{Rule, check_rules};
 use decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, PerBillion, ToolName,
-    ToolPattern,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, Pattern, PerBillion,
+    ToolName, ToolPattern,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -275,6 +275,8 @@ guard! {
     61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
     /// Whether an error marker in a call's parameters lowers the repeat limit by one.
     62 error_signals_in_params: bool = false, either;
+    /// The models that may be called. `None` allows every model, and an empty list allows none.
+    64 allowed_models: Option<Vec<Pattern>> = None, not_merged, bounded_optional_list;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     63 deleted: bool = false, not_merged;
@@ -729,6 +731,12 @@ impl Guard {
         self.allowed_tools
             .as_ref()
             .is_none_or(|allowed| allowed.iter().any(|pattern| pattern.matches(tool)))
+    }
+
+    /// Returns whether this guard's `allowed_models` permit the model.
+    pub fn allows_model(&self, model: &str) -> bool {
+        let allowed = self.allowed_models.as_ref();
+        allowed.is_none_or(|allowed| allowed.iter().any(|pattern| pattern.matches(model)))
     }
 
     /// Returns the repeat limit for a tool, including its tool limits.

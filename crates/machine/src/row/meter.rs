@@ -129,8 +129,12 @@ impl Meter {
         Ok(())
     }
 
-    /// Returns whether the meter counts calls to this tool.
+    /// Returns whether the meter counts calls to this tool. Model calls are counted only by meters
+    /// that list no tools.
     pub fn counts_tool(&self, tool: &ToolName) -> bool {
+        if tool.is_model_call() {
+            return self.tools.is_empty();
+        }
         tool.any_spelling(|spelling| matches_any(&self.tools, spelling))
     }
 

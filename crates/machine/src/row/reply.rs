@@ -156,11 +156,17 @@ decision::stored! {
         13 retry_after: Option<DurationNs>,
         /// The message of the deciding policy rule, and the signals and labels that it tested.
         14 findings: Option<Box<Findings>>,
+        /// For an allowed call, the lifetime of its hold.
+        15 hold_ttl: Option<DurationNs>,
+        /// For an allowed model call, the output limit that its hold covers.
+        16 max_output_tokens: Option<u64>,
+        /// For a denied model call, a message that replaces the general explanation of the reason.
+        17 explanation: Option<String>,
     }
 }
 
 decision::string_enum! {
-    /// A limit whose use has reached the guard's `warn_at` fraction.
+    /// A limit whose use has reached the guard's `warn_at` fraction, or a missing price.
     pub enum Warning {
         /// The budget of the session's account.
         0 Budget "budget",
@@ -174,6 +180,8 @@ decision::string_enum! {
         4 Cost "cost",
         /// The guard's `timeout`.
         5 Timeout "timeout",
+        /// The model has no known price, so the fallback price applies.
+        6 FallbackPrice "fallback_price",
     }
 }
 

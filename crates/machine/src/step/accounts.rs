@@ -30,7 +30,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::guard::Setting;
-use crate::row::meter::CALL_TOKENS_MAX;
+use crate::row::meter::{CALL_TOKENS_MAX, Unit};
 use crate::row::reply::Reply;
 use crate::row::{
     Account, BudgetScope, Fault, Guard, Hold, Read as _, Record, Requester, Session, Timer, Unsettled,
@@ -64,19 +64,46 @@ pub(crate) struct Accounts {
     shortfalls: Vec<(MeterShortfall, Mode)>,
     /// The largest shortfall among the meters of the session's own account.
     pub own_meter: Option<Shortfall>,
+    /// For a model call, what the enforced accounts and meters have left.
+    pub balances: Vec<Balance>,
+    ignores_holds: bool,
+}
+
+/// What a call would reserve.
+#[derive(Clone, Copy)]
+pub(crate) struct Demand {
+    pub cost: NanoUsd,
+    pub tokens: u64,
+    /// Whether to check the accounts as if no other call had a hold. Accounts that were loaded in
+    /// this way must not be used to take a hold.
+    pub ignores_holds: bool,
+}
+
+/// What is left of an enforced limit, in its unit.
+pub(crate) struct Balance {
+    /// The name of the limit in a sentence, such as "the budget of org/acme".
+    pub name: String,
+    pub unit: Unit,
+    pub amount: i64,
+    /// The part of `amount` that has not been spent.
+    pub unspent: i64,
+    /// The part of `unspent` that open holds reserve.
+    pub held: i64,
+    /// The end of the period, for a meter that has one.
+    pub resets_at: Option<Timestamp>,
 }
 
 impl Accounts {
-    /// Loads the call's accounts and checks whether each one covers `hold`. Nothing is written.
+    /// Loads the call's accounts and checks whether each one covers the demand. Nothing is
+    /// written.
     pub fn load(
         ctx: &ApplyContext<'_>,
         call: &PreExec,
         session: &Record<Session>,
         path: &GuardPath,
-        hold: NanoUsd,
+        demand: Demand,
     ) -> Result<Self, Fault> {
         let own_id = own_account(path.effective(), session);
-        let tokens = path.expected_tokens(call.tokens);
         let mut accounts = Self {
             accounts: Vec::with_capacity(3),
             own_index: None,
@@ -85,13 +112,17 @@ impl Accounts {
             denied_ancestor: None,
             observed_ancestor: None,
             organization_exceeded: false,
-            hold,
+            hold: demand.cost,
             metered: Metered {
-                tokens_held: i64::try_from(tokens).unwrap_or(i64::MAX).min(CALL_TOKENS_MAX),
+                tokens_held: i64::try_from(demand.tokens)
+                    .unwrap_or(i64::MAX)
+                    .min(CALL_TOKENS_MAX),
                 ..Metered::default()
             },
             shortfalls: Vec::new(),
             own_meter: None,
+            balances: Vec::new(),
+            ignores_holds: demand.ignores_holds,
         };
         for (id, mode) in charged_accounts(session, path) {
             accounts.add_account(ctx, call, path, id, mode)?;
@@ -127,10 +158,16 @@ impl Accounts {
         mode: Mode,
     ) -> Result<(), Fault> {
         let is_organization = matches!(id, AccountId::Organization(_));
-        let Some(account) = ctx.find::<Account>(&id)? else {
+        let Some(mut account) = ctx.find::<Account>(&id)? else {
             self.organization_exceeded |= is_organization && !ctx.cluster.allow_unbudgeted_organizations;
             return Ok(());
         };
+        if self.ignores_holds {
+            account.held = account.allocated.unwrap_or_default();
+            for state in account.meters.iter_mut().flatten() {
+                state.usage.held = 0;
+            }
+        }
         let mode = if is_only_observed(&account, path) {
             Mode::Observe
         } else {
@@ -173,6 +210,14 @@ impl Accounts {
                 }
                 self.own_meter = self.own_meter.max(is_own.then_some(meter.shortfall));
                 self.shortfalls.push((meter, mode));
+            }
+        }
+        if call.model_call.is_some() {
+            if account.allocation.is_some() || payer.is_none() && mode == Mode::Enforce {
+                self.balances.extend(account_balance(&account));
+            }
+            if mode == Mode::Enforce {
+                self.balances.extend(meter_balances(&account, call, ctx.now()));
             }
         }
         if is_own {
@@ -297,6 +342,7 @@ impl Accounts {
         path: &GuardPath,
     ) -> Result<(), Fault> {
         let guard = path.effective();
+        let model_tokens = call.model_call.is_some().then(|| self.tokens());
         // `unsettled` determines whether an expired hold is charged or released. If calls must cost
         // at least their hold, an agent must not avoid that by letting holds expire.
         let ids = self.accounts.iter().map(|account| &account.id);
@@ -324,12 +370,49 @@ impl Accounts {
             metered: (!self.metered.charges.is_empty()).then(|| Box::new(std::mem::take(&mut self.metered))),
             allocations: (!allocations.is_empty()).then_some(allocations),
             taken: audit_position(ctx),
+            model_tokens,
         };
         let id = (call.session.clone(), call.call_number);
         ctx.schedule(hold.expires_at, Timer::HoldExpiry(id.0.clone(), id.1));
         ctx.save(Record::new(id, hold));
         Ok(())
     }
+}
+
+/// Returns what is left of an account's limit, or `None` if it has no limit.
+fn account_balance(account: &Record<Account>) -> Option<Balance> {
+    let unspent = without_holds(account).available()?;
+    Some(Balance {
+        name: match &account.id {
+            AccountId::Session(_) => "the budget of this run".to_owned(),
+            id => format!("the budget of {id}"),
+        },
+        unit: Unit::Usd,
+        amount: account.granted()?.nanos(),
+        unspent: unspent.nanos(),
+        held: unspent.saturating_sub(account.available()?).nanos(),
+        resets_at: None,
+    })
+}
+
+/// Returns what is left of the meters of an account that count the call.
+fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> Vec<Balance> {
+    let model = call.model.as_deref().unwrap_or_default();
+    let states = account.meters().iter();
+    states
+        .filter(|state| state.meter.counts_tool(&call.tool) && state.meter.counts_model(model))
+        .map(|state| {
+            let (meter, usage) = (&state.meter, state.at(now));
+            Balance {
+                name: format!("the meter {}#{}", account.id, meter.name),
+                unit: meter.unit,
+                amount: meter.amount,
+                unspent: meter.amount.saturating_sub(usage.spent),
+                held: usage.held,
+                resets_at: usage.end(meter),
+            }
+        })
+        .collect()
 }
 
 /// Iterates over the accounts that a session is charged to, innermost first, with the mode in which

@@ -73,7 +73,10 @@ pub(crate) fn identical_last_call<'h>(history: &'h CallHistory, call: &PreExec) 
 pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, path: &GuardPath, now: Timestamp) {
     session.total_calls = session.total_calls.saturating_add(1);
     session.first_call_at = session.first_call_at.or(Some(now));
-    session.denials = 0;
+    // A model call between two denied tool calls does not end the streak of denials.
+    if call.model_call.is_none() {
+        session.denials = 0;
+    }
     count_in_windows(session, call, path, now);
     let rates = Vec::from_iter(path.rates(Mode::Observe));
     if !rates.is_empty() {

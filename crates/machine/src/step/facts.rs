@@ -18,8 +18,8 @@ use decision::breaker::session_limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
 use decision::policy::{Denied, Matched};
 use decision::{
-    ApprovalId, BudgetFacts, Decision, Digest, Facts, HumanDecision, NanoUsd, ProbabilisticDraw, Reason,
-    Rule, Status, Timestamp, Transition, Verdict, decide,
+    ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, ProbabilisticDraw,
+    Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
 };
 
 use crate::active_halts::ActiveHalts;
@@ -35,6 +35,7 @@ use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
     candidate, current_call, identical_last_call, subagent, window_exceeded,
 };
+use crate::step::model_call::ModelPlan;
 
 /// A granted approval that is not bound to any nonce or digest, so that it allows no call.
 pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
@@ -47,14 +48,19 @@ pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
     resume_attempt: false,
 };
 
-/// Returns the amount to hold for a call: its expected cost, but at least the cost that any
-/// matching rule of an enforced guard sets.
-pub(crate) fn price(path: &GuardPath, call: &PreExec, matched: &[Matched]) -> NanoUsd {
-    let min_cost = rule_results(path, matched, true)
-        .filter_map(|found| found.cost)
-        .max();
-    path.price(&call.tool, call.estimate)
-        .max(min_cost.unwrap_or(NanoUsd::ZERO))
+/// Returns the least amount to hold for a call, which is the highest cost that a matching rule of
+/// an enforced guard sets.
+pub(crate) fn rule_cost(path: &GuardPath, matched: &[Matched]) -> NanoUsd {
+    let costs = rule_results(path, matched, true).filter_map(|found| found.cost);
+    costs.max().unwrap_or(NanoUsd::ZERO)
+}
+
+/// Returns the `hitl_mode` that applies to a call. It concerns only tool calls.
+pub(crate) fn hitl_rule(guard: &Guard, call: &PreExec) -> HitlRule {
+    match call.model_call {
+        Some(_) => HitlRule::Never,
+        None => guard.hitl_for(&call.tool),
+    }
 }
 
 /// The approval that applies to a call. Rule R4 checks that the call is the one that was approved.
@@ -303,6 +309,8 @@ pub(crate) struct CallFacts<'a> {
     pub accounts: &'a Accounts,
     pub approval: &'a CallApproval,
     pub evaluation: &'a RuleEvaluation,
+    /// The output limit and the price of a model call.
+    pub model: Option<&'a ModelPlan>,
     pub halts: ActiveHalts,
     pub nonces: &'a Nonces,
     pub now: Timestamp,
@@ -337,7 +345,9 @@ impl CallFacts<'_> {
         let Some(approval) = &self.approval.approval else {
             return facts;
         };
-        if approval.calls_before == self.session.total_calls || !decide(&facts).approved {
+        // An approval never lets a model call exceed a limit.
+        let is_unchanged = approval.calls_before == self.session.total_calls && self.model.is_none();
+        if is_unchanged || !decide(&facts).approved {
             return facts;
         }
         let unapproved = Facts {
@@ -367,6 +377,8 @@ impl CallFacts<'_> {
             points: evaluation.points,
             level: evaluation.level,
             exceeded_meter: self.accounts.exceeded_meter(),
+            max_output_tokens: self.model.map(|plan| plan.output_tokens),
+            fallback_price: self.model.is_some_and(|plan| plan.is_fallback_price),
             ..call_metadata(self.path, self.call)
         }
     }
@@ -405,7 +417,8 @@ impl CallFacts<'_> {
             nonce_seen: self.nonces.has(call.nonce),
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
-            tool_not_allowed: !self.path.allows(&call.tool, skip_observing_guards),
+            model_not_allowed: self.path.refuses_model(call, mode),
+            tool_not_allowed: self.path.refused_tool(call, mode).is_some(),
             type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
             operation_not_allowed: self.evaluation.operation_refused.first().is_some_and(applies),
             policy_denied: denied.map(|denied| denied.rule.as_str()),
@@ -431,14 +444,18 @@ impl CallFacts<'_> {
             total_calls_reached: guard
                 .max_total_calls
                 .is_some_and(|max| total_calls_reached(calls, max)),
-            hitl: guard.hitl_for(&call.tool),
+            hitl: hitl_rule(guard, call),
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
-            draw: guard.probabilistic.map(|jitter| ProbabilisticDraw {
-                random_number: self.random_draw,
-                jitter,
-            }),
+            // A denied model call usually ends the run, so it is never denied at random.
+            draw: guard
+                .probabilistic
+                .filter(|_| call.model_call.is_none())
+                .map(|jitter| ProbabilisticDraw {
+                    random_number: self.random_draw,
+                    jitter,
+                }),
             mode,
             ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
         }
@@ -472,6 +489,8 @@ pub(crate) fn decide_on(inputs: &DecisionInputs<'_>, call: &PreExec) -> (Decisio
 
 /// Returns the metadata that every verdict's audit entry has about its call and guards.
 pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMetadata<'c> {
+    let model_call = call.model_call.as_deref();
+    let hosted_tools = model_call.iter().flat_map(|model_call| &model_call.hosted_tools);
     CallMetadata {
         // With a single guard, the entry's policy digest is already that guard's digest.
         guards: match path.guards() {
@@ -481,6 +500,9 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
         model: call.model.as_deref(),
         estimated_tokens: call.tokens,
         subagent: call.subagent.as_deref(),
+        input_tokens: model_call.map(|model_call| model_call.input_tokens),
+        price_table: model_call.map(|model_call| model_call.quote.table.as_str()),
+        hosted_tools: hosted_tools.map(ToString::to_string).collect(),
         ..CallMetadata::default()
     }
 }
@@ -488,6 +510,9 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
 /// Returns only the facts that depend on the session's recent calls, which are those for detecting
 /// repeats and loops.
 pub(crate) fn behavior_facts<'f>(history: &CallHistory, guard: &Guard, call: &PreExec) -> Facts<'f> {
+    if call.model_call.is_some() {
+        return Facts::default();
+    }
     let breakers = &guard.breakers;
     let recent = history.recent.as_slice();
     let (candidate, current_call) = (candidate(call), current_call(history, call, breakers));

@@ -3,7 +3,7 @@
 
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
-use decision::{NanoUsd, SessionId};
+use decision::{DurationNs, NanoUsd, SessionId};
 
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
@@ -80,6 +80,17 @@ pub(crate) fn expire_hold(
     close_call(ctx, &session, call);
     ctx.save(session);
     Ok(true)
+}
+
+/// Makes the open hold of a call expire `ttl` from now.
+pub(crate) fn renew(ctx: &mut ApplyContext<'_>, call: &Record<Call>, ttl: DurationNs) -> Result<(), Fault> {
+    let mut hold = ctx.require::<Hold>(&call.id)?;
+    cancel_timer(ctx, &hold);
+    hold.expires_at = ctx.now().plus(ttl);
+    let (session, number) = hold.id.clone();
+    ctx.schedule(hold.expires_at, Timer::HoldExpiry(session, number));
+    ctx.save(hold);
+    Ok(())
 }
 
 /// Cancels the expiry timer of a hold.

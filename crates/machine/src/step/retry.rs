@@ -23,7 +23,7 @@ use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::{BlockingAccounts, own_available};
-use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, select_denial, status};
+use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
 use crate::step::verdict_audit::{self, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
@@ -104,6 +104,9 @@ pub(crate) fn answer_retry(
         authorization: None,
         retry_after: None,
         findings: None,
+        hold_ttl: None,
+        max_output_tokens: None,
+        explanation: None,
         warnings: Vec::new(),
         replayed: false,
         position: ctx.position(sequence),
@@ -200,7 +203,6 @@ fn with_policy<'f>(
     earlier: &Call,
     evaluation: &'f RuleEvaluation,
 ) -> Facts<'f> {
-    let skip_observing_guards = true;
     let results = path.guards().iter().zip(&evaluation.matched);
     let enforced = results.filter(|((_, guard), _)| guard.mode == Mode::Enforce);
     let matched = enforced.map(|(_, found)| found);
@@ -209,12 +211,13 @@ fn with_policy<'f>(
     let needs_params = guard.require_params || matched.clone().any(|found| found.params_needed);
     let mut approval_rules = matched.filter_map(|found| found.approval_rule.as_ref());
     let approval_rule = approval_rules.next().map(|rule| rule.as_str());
-    let always_asks = (guard.hitl_for(&call.tool) == HitlRule::Always).then_some("hitl_all_calls");
+    let always_asks = (hitl_rule(guard, call) == HitlRule::Always).then_some("hitl_all_calls");
     let missing_approval = approval_rule
         .or(always_asks)
         .filter(|_| earlier.approval.is_none());
     Facts {
-        tool_not_allowed: !path.allows(&call.tool, skip_observing_guards),
+        model_not_allowed: path.refuses_model(call, Mode::Enforce),
+        tool_not_allowed: path.refused_tool(call, Mode::Enforce).is_some(),
         type_not_allowed: evaluation.type_refused.contains(&Mode::Enforce),
         operation_not_allowed: evaluation.operation_refused.contains(&Mode::Enforce),
         policy_denied: denying_rule.map(|rule| rule.as_str()).or(missing_approval),

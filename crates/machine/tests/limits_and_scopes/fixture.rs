@@ -16,7 +16,11 @@ pub struct World {
     pub rows: BTreeMap<Key, Row>,
     /// The log position of the last batch.
     index: usize,
-    session: SessionId,
+    pub session: SessionId,
+    /// The log time of the next batch, in nanoseconds.
+    pub now: u64,
+    /// The audit entries so far.
+    pub entries: Vec<audit::Entry>,
 }
 
 impl World {
@@ -25,6 +29,8 @@ impl World {
         let mut world = Self {
             rows: BTreeMap::new(),
             index: 0,
+            now: 1,
+            entries: Vec::new(),
             session: SessionId::parse("none").unwrap(),
         };
         world.apply(Command::Init(Init {
@@ -45,9 +51,10 @@ impl World {
     /// Applies one command, checks the state's invariants and returns the reply.
     pub fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        let batch = batch(self.index, 1, vec![command]);
+        let batch = batch(self.index, self.now, vec![command]);
         let mut applied = run(&mut self.rows, &[], self.index, &batch);
         assert_eq!(machine::invariants::violations(&self.rows), Vec::<String>::new());
+        self.entries.append(&mut applied.entries);
         applied.replies.pop().unwrap()
     }
 

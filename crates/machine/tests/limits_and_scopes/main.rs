@@ -13,6 +13,7 @@
 mod fixture;
 #[path = "../properties/log_batches.rs"]
 mod log_batches;
+mod model_calls;
 mod revocation_limits;
 mod run_limits;
 mod scopes;

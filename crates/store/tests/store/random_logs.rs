@@ -271,6 +271,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordAuthFailure(_) => "RecordAuthFailure",
         Command::Decide(_) => "Decide",
         Command::RevealSecrets(_) => "RevealSecrets",
+        Command::RenewHolds(_) => "RenewHolds",
         Command::DeleteBudget(_) => "DeleteBudget",
         Command::SetMeter(_) => "SetMeter",
         Command::AllocateBudget(_) => "AllocateBudget",

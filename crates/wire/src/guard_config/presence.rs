@@ -70,6 +70,7 @@ plain_fields!(
     String,
     Option<bool>,
     Option<proto::ToolList>,
+    Option<proto::ModelList>,
     Option<proto::RuleList>
 );
 

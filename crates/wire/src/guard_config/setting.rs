@@ -9,7 +9,9 @@
 
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
-use decision::{AgentId, DurationNs, GuardId, HitlRule, NanoUsd, PerBillion, Rule, ToolPattern, hex, unhex};
+use decision::{
+    AgentId, DurationNs, GuardId, HitlRule, NanoUsd, Pattern, PerBillion, Rule, ToolPattern, hex, unhex,
+};
 use machine::Window;
 use machine::command::AgentPattern;
 use machine::row::guard::POLICY_KEYS_MAX;
@@ -264,6 +266,20 @@ impl Setting<Option<proto::ToolList>> for Option<Vec<ToolPattern>> {
     fn write(&self) -> Option<proto::ToolList> {
         self.as_ref().map(|tools| proto::ToolList {
             tools: tools.iter().map(|tool| tool.as_str().to_owned()).collect(),
+        })
+    }
+}
+
+/// A list of model names or patterns. An absent list allows all models, and an empty list allows
+/// none.
+impl Setting<Option<proto::ModelList>> for Option<Vec<Pattern>> {
+    fn read(field: &'static str, wire: Option<proto::ModelList>, _: Self) -> Result<Self, ValidationError> {
+        wire.map(|list| super::patterns(field, &list.models)).transpose()
+    }
+
+    fn write(&self) -> Option<proto::ModelList> {
+        self.as_ref().map(|models| proto::ModelList {
+            models: models.iter().map(ToString::to_string).collect(),
         })
     }
 }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use machine::command::{PostExec, Register};
+use machine::command::{PostExec, Register, RenewHolds};
 use machine::reply::Registered;
 use machine::row::{HaltMode, Read as _};
 use machine::{Refusal, query};
@@ -139,7 +139,8 @@ async fn add_quote(
 }
 
 /// Handles a heartbeat from the local state, without a log entry. The node reports buffered
-/// heartbeats to the leader a few seconds later.
+/// heartbeats to the leader a few seconds later. Only the renewal of holds is committed before the
+/// response.
 pub async fn heartbeat(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
@@ -169,6 +170,14 @@ pub async fn heartbeat(
     let (session, ack) = found.ok_or(Refusal::SessionNotFound)?;
     state.admission.check_may_act_on(ctx, id, &session)?;
     state.node.record_heartbeat(id.clone());
+    if !heartbeat.renew_holds.is_empty() {
+        let renew = RenewHolds {
+            by: ctx.principal(),
+            session: id.clone(),
+            calls: heartbeat.renew_holds.clone(),
+        };
+        state.propose(ctx, renew).await?;
+    }
     // The agent can receive a verdict before this node has applied it, so drift may only mean that
     // this node is behind. Compare again after a linearizable read. This calls `node.read` instead
     // of `cluster.read` in order to use a shorter timeout than the request's. If the read fails or
