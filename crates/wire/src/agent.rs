@@ -492,8 +492,6 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
     };
     let reason = agent_reason.code().into_owned();
     proto::PreExecResponse {
-        max_output_tokens: 0,
-        hold_ttl_ms: 0,
         session_id: reply.session.as_str().to_owned(),
         call_number: reply.call_number,
         verdict: verdict(reply.verdict).into(),

@@ -197,7 +197,7 @@ fn row(entry: &AuditEntry) -> Html {
             .row("Time", time(entry.timestamp_ns))
             .row("User", &entry.operator_id)
             .row("Agent", &entry.agent_id)
-            .row("Tool", &entry.tool_name)
+            .row("Tool or model", &entry.tool_name)
             .row("Reason", &entry.reason),
         (!entry.detail.is_empty()).then(|| paragraph("quiet detail", &entry.detail)),
     ]
@@ -245,7 +245,7 @@ async fn entry_details(ctx: &PageContext, sequence: &str) -> Result<Html, RpcErr
             .row("Organization", &entry.organization_id)
             .row("Agent", &entry.agent_id)
             .row("Session", &entry.session_id)
-            .row("Tool", &entry.tool_name)
+            .row("Tool or model", &entry.tool_name)
             .row("Reason", &entry.reason)
             .row("All reasons", entry.all_reasons.join(", "))
             .row("Detail", &entry.detail)

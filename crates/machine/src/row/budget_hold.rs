@@ -37,11 +37,11 @@ decision::stored! {
         7 metered: Option<Box<Metered>>,
         /// The accounts that were allocations when the call was allowed.
         8 allocations: Option<Vec<(AccountId, Allocation)>>,
-        /// For a model call, the most tokens that it can use.
-        12 model_tokens: Option<u64>,
         /// The position in the audit log at which the hold was taken. It does not apply to an
         /// account that was [opened](Account::opened) later.
         9 taken: u64,
+        /// For a model call, the most tokens that it can use.
+        12 model_tokens: Option<u64>,
     }
 
     /// A call's use of meters.

@@ -1,5 +1,5 @@
 //! Chooses the output limit of a model call, so that its highest possible cost fits every limit
-//! (section 11.2 of the specification).
+//! (section 11.3 of the specification).
 //!
 //! The choice is made in the command that takes the hold, which is the budget that is reserved for
 //! an allowed call until its actual cost is reported. Concurrent calls therefore cannot together
