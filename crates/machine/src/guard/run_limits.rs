@@ -69,6 +69,7 @@ const LISTS: SettingSet = SettingSet::of(&[
     Setting::types,
     Setting::allowed_types,
     Setting::allowed_tools,
+    Setting::allowed_models,
     Setting::tool_limits,
     Setting::rate,
     Setting::window,
