@@ -237,7 +237,7 @@ class _Exchange:
             self._meter.read_body(content)
 
     def has_rejected_limit(self, response: Any) -> bool:
-        """Returns whether the provider rejected an output limit that the application did not set."""
+        """Returns whether the provider rejected an output limit that this client added."""
         is_rejected = self._may_retry and response.status_code == 400
         return is_rejected and bool(_LIMIT_ERROR.search(response.content))
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-# English text has about four bytes per token, and code has about three. Text that is not ASCII and
-# long runs without spaces, such as hashes, need more tokens.
+# English text has about four bytes per token, and code has about three. Digits, punctuation and
+# long runs without spaces, such as hashes, can need a token for each character.
 _BYTES_PER_TOKEN = 3
-_DENSE_TEXT = re.compile(r"[0-9]|[^\x00-\x7f]|(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{32,}")
+_DENSE_TEXT = re.compile(r"(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{32,}|[^A-Za-z ]")
 # Providers add tokens for the role and the boundaries of each message.
 _TOKENS_PER_OBJECT = 3
 _TOKENS_PER_REQUEST = 16
@@ -64,8 +64,11 @@ def estimate_input_tokens(value: object) -> int:
 
 def estimate_text_tokens(text: str) -> int:
     """Returns a high estimate of the number of tokens in a text."""
-    ordinary = len(_DENSE_TEXT.sub("", text))
-    return -(-ordinary // _BYTES_PER_TOKEN) + len(text) - ordinary
+    ascii_text = text.encode("ascii", "ignore").decode()
+    ordinary = len(_DENSE_TEXT.sub("", ascii_text))
+    # Any other character counts one token for each of its bytes after the first.
+    other = len(text.encode(errors="surrogatepass")) - len(text)
+    return -(-ordinary // _BYTES_PER_TOKEN) + len(ascii_text) - ordinary + other
 
 
 def _count(value: Any, parents: tuple[int, ...]) -> int:
