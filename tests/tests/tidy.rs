@@ -21,7 +21,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 16] = [
+const LAYERS: [(&str, &[&str]); 17] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -47,12 +47,14 @@ const LAYERS: [(&str, &[&str]); 16] = [
         ],
     ),
     ("client", &["wire", "machine", "audit", "decision"]),
+    ("proxy", &["client", "wire", "decision"]),
     ("local", &[]),
     ("workload", &["decision"]),
     (
         "cli",
         &[
             "client",
+            "proxy",
             "local",
             "workload",
             "outbound",

@@ -30,6 +30,7 @@ pub mod help_page;
 mod hook;
 mod kill_switch;
 mod prices;
+mod proxy;
 #[cfg(test)]
 mod reference_page;
 mod session;
@@ -50,6 +51,8 @@ pub use hook::*;
 pub use kill_switch::*;
 pub use prices::*;
 pub use session::*;
+
+pub use self::proxy::*;
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.
 #[derive(Debug, Parser)]
@@ -115,6 +118,17 @@ pub enum Command {
     /// Check tool calls from an agent's command hook.
     #[command(subcommand, after_help = examples!["haltgate hook claude-code --url https://127.0.0.1:8443"])]
     Hook(Hook),
+    /// Apply budgets, policies and the kill switch to requests for LLM providers.
+    ///
+    /// This serves the APIs of OpenAI, Anthropic and Gemini, and runs in the foreground. Clients
+    /// authenticate with a Haltgate API key. If OPENAI_API_KEY, ANTHROPIC_API_KEY or GEMINI_API_KEY
+    /// is set, the proxy sends that key to the provider. Otherwise it forwards the client's own
+    /// credential. See docs/reference/proxy.md.
+    #[command(after_help = examples![
+        "haltgate proxy",
+        "haltgate proxy --config proxy.toml --listen 0.0.0.0:4000",
+    ])]
+    Proxy(Proxy),
 
     /// Manage guards, the limits and policy rules that apply to sessions.
     #[command(subcommand, after_help = examples!["haltgate guard list", "haltgate guard put org/acme guard.toml"])]

@@ -13,6 +13,7 @@ mod hook;
 mod kill_switch;
 mod policy;
 mod prices;
+mod proxy;
 mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,6 +33,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Approvals(command) => approvals::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
         Command::Hook(Hook::ClaudeCode(args)) => hook::claude_code(args).await,
+        Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,
         Command::Check(args) => policy::check_text::run(args, output),

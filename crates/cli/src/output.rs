@@ -57,6 +57,11 @@ pub fn announce(line: &str) {
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
+/// Returns the destination of a server's log. The logger escapes control characters itself.
+pub fn log_writer() -> std::io::Stderr {
+    std::io::stderr()
+}
+
 /// Prints a failure and its hint to standard error.
 pub fn error(error: &CliError) {
     diagnostic("error", &error.to_string());

@@ -123,6 +123,24 @@ impl Client {
         }
     }
 
+    /// Returns a client that has the same settings but its own connections. A connection carries at
+    /// most 1,024 requests at a time, so a caller with many open streams needs several.
+    ///
+    /// # Errors
+    /// Fails if a credential file has become unreadable or malformed.
+    pub fn with_own_connections(&self) -> Result<Self, OpenError> {
+        Ok(Self {
+            pool: Arc::new(self.pool.duplicate()?),
+            ..self.clone()
+        })
+    }
+
+    /// Returns whether a node responds. This needs no API key, and does not show that the cluster
+    /// has a leader.
+    pub async fn is_reachable(&self) -> bool {
+        self.pool.is_reachable(self.rpc_timeout).await
+    }
+
     /// Sets the timeout for obtaining a verdict or redeeming a ticket, including retries. The
     /// default is 250 ms. All other RPCs get ten times this timeout.
     #[must_use]

@@ -142,6 +142,23 @@ impl Pool {
         })
     }
 
+    /// Creates a pool for the same nodes that has its own connections.
+    pub(crate) fn duplicate(&self) -> Result<Self, OpenError> {
+        Ok(Self {
+            endpoints: self.endpoints.clone(),
+            connections: Mutex::new(Connections::new(&self.endpoints, &self.transport)?),
+            transport: Arc::clone(&self.transport),
+            preferred: AtomicUsize::new(self.preferred.load(Ordering::Relaxed)),
+        })
+    }
+
+    /// Returns whether a node responds within `timeout`. The request needs no credential, because a
+    /// rejection is also a response.
+    pub(crate) async fn is_reachable(&self, timeout: Duration) -> bool {
+        let result = self.call(&IdentitiesGetAuthoritiesRequest {}, timeout).await;
+        result.map_or_else(|status| error_detail(&status).is_some(), |_| true)
+    }
+
     /// Returns the channel to the currently preferred node.
     pub fn channel(&self) -> Channel {
         self.connection(self.preferred.load(Ordering::Relaxed)).1

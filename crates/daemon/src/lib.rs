@@ -43,7 +43,7 @@ pub use identity::bearer_credential::ConsoleToken;
 pub use restore::restore;
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};
-pub use server::{RunError, check, run};
+pub use server::{RunError, check, raise_file_limit, run};
 pub use state::emergency_stop;
 pub use tasks::audit_signing_key::load_or_create as signing_seed;
 pub use verdict_pipeline::offline::OfflineSession;

@@ -491,7 +491,7 @@ pub(crate) fn create_private_dir(data_dir: &Path) {
 
 /// Raises the soft limit on open files to the hard limit, because each connection needs a file
 /// descriptor. Returns the resulting limit, or `None` if it is unlimited.
-fn raise_file_limit() -> Option<u64> {
+pub fn raise_file_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return maximum;

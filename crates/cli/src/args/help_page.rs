@@ -11,7 +11,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Getting started", &["demo", "dev"]),
     (
         "Agents and approvals",
-        &["call", "session", "approvals", "console", "hook"],
+        &["call", "session", "approvals", "console", "hook", "proxy"],
     ),
     (
         "Policies and budgets",

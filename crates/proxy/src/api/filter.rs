@@ -229,10 +229,11 @@ impl ResponseFilter {
     }
 
     /// Returns the API's error event for a stream that is cut, or its error body if the response is
-    /// not a stream. A `code` that contains `upstream` marks an error that clients may retry.
+    /// not a stream. A `code` that contains `upstream` or ends with `unavailable` marks an error
+    /// that clients may retry.
     pub fn error_event(&self, code: &str, message: &str) -> Bytes {
         let provider = self.api.provider();
-        let status = if code.contains("upstream") {
+        let status = if code.contains("upstream") || code.ends_with("unavailable") {
             FAULT_STATUS
         } else {
             CUT_STATUS

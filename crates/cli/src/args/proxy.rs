@@ -1,0 +1,23 @@
+//! Arguments of `proxy`.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub struct Proxy {
+    /// Configuration file (TOML).
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Address to listen on, instead of the one in the file or `127.0.0.1:4000`. Port 0 selects a
+    /// free port.
+    #[arg(long, value_name = "ADDR")]
+    pub listen: Option<SocketAddr>,
+    /// Comma-separated node URLs, such as `https://10.0.0.1:8443` or `unix:///run/haltgate.sock`.
+    #[arg(long, env = "HALTGATE_URL", value_delimiter = ',')]
+    pub url: Vec<String>,
+    /// CA certificates for verifying the nodes (PEM). Not needed for a Unix socket.
+    #[arg(long, env = "HALTGATE_CA", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+}

@@ -1,0 +1,11 @@
+//! The proxy's requests to the cluster: sessions, verdicts, reports and the watch for halts.
+
+mod backoff;
+mod bounded_map;
+pub mod halt_watch;
+pub mod hold;
+pub mod interrupts;
+pub mod reports;
+pub mod sessions;
+pub mod tool_calls;
+mod verdicts;

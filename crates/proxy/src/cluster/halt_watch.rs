@@ -1,0 +1,305 @@
+//! Tells open requests when their session is stopped.
+//!
+//! A node limits the number of `WatchControl` streams, so the sessions of one API key share a
+//! stream. A stream's sessions are fixed. To add one, the proxy opens a new stream and then closes
+//! the old one. It also does that every few seconds, which detects a frozen node or a revoked key.
+//!
+//! The proxy never needs to know that a stop has been lifted. Each stop has the log index at which
+//! it was in effect, and applies to the requests whose verdict is not newer than that.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::Client;
+use decision::Digest;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Status, Streaming};
+use wire::proto::shackle::v1 as sp;
+
+use crate::cluster::sessions::Session;
+use crate::failure::Failure;
+
+/// The number of sessions that a node accepts in one stream.
+const GROUP_SIZE_MAX: usize = 100;
+/// How long a session stays in its stream after the start of its last request.
+const LINGER: Duration = Duration::from_secs(10);
+/// The time after which a stream is replaced.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+/// The time after which an attempt to open a stream and read the current state fails.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest time between two streams, during which new sessions are collected.
+const REOPEN_DELAY: Duration = Duration::from_millis(25);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The time without a stream after which requests are cut, because a halt could go unnoticed. It is
+/// long enough for a leader election.
+const OUTAGE_MAX: Duration = Duration::from_secs(10);
+
+type Events = Streaming<sp::WatchControlResponse>;
+
+/// The groups of watched sessions of each identity.
+#[derive(Clone, Default)]
+pub struct HaltWatch(Arc<Mutex<HashMap<Digest, Vec<Arc<Group>>>>>);
+
+/// The sessions that share a stream.
+#[derive(Default)]
+struct Group {
+    members: Mutex<HashMap<String, Member>>,
+    has_new_member: Notify,
+}
+
+struct Member {
+    /// Each open request has a receiver.
+    control: watch::Sender<Control>,
+    used: Instant,
+}
+
+/// What is known about the stops of one session.
+#[derive(Default)]
+struct Control {
+    /// The latest stop, and the log index at which it was in effect.
+    stop: Option<(u64, Failure)>,
+    /// The latest loss of the stream, and its time.
+    loss: Option<(Instant, Failure)>,
+}
+
+/// Tells one request that it must stop.
+pub struct StopSignal {
+    control: watch::Receiver<Control>,
+    /// The log index and the time of the request's verdict, once it has one.
+    verdict: Option<(u64, Instant)>,
+}
+
+impl StopSignal {
+    /// Makes the signal report the stops that follow a verdict at `log_index`.
+    pub fn start_at(&mut self, log_index: u64) {
+        self.verdict = Some((log_index, Instant::now()));
+    }
+
+    /// Completes when the request must stop.
+    pub async fn stopped(&mut self) -> Failure {
+        while let Some((log_index, time)) = self.verdict {
+            {
+                let control = self.control.borrow_and_update();
+                let stop = control.stop.iter().filter(|(index, _)| *index >= log_index);
+                let loss = control.loss.iter().filter(|(lost, _)| *lost >= time);
+                if let Some(failure) = stop.map(|stop| &stop.1).chain(loss.map(|loss| &loss.1)).next() {
+                    return failure.clone();
+                }
+            }
+            if self.control.changed().await.is_err() {
+                return watch_lost();
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+impl HaltWatch {
+    /// Watches a session for as long as the signal exists.
+    pub fn subscribe(&self, session: &Session) -> StopSignal {
+        let mut identities = self.0.lock();
+        let groups = identities.entry(session.identity).or_default();
+        let existing = groups
+            .iter()
+            .find(|group| group.members.lock().contains_key(&session.id));
+        let existing = existing.or_else(|| {
+            groups
+                .iter()
+                .find(|group| group.members.lock().len() < GROUP_SIZE_MAX)
+        });
+        let group = existing.cloned().unwrap_or_else(|| {
+            let group = Arc::new(Group::default());
+            groups.push(Arc::clone(&group));
+            tokio::spawn(self.clone().run(
+                session.identity,
+                Arc::clone(&group),
+                session.watch_client.clone(),
+            ));
+            group
+        });
+        group.subscribe(&session.id)
+    }
+
+    /// Keeps a stream open for a group until the group is empty.
+    async fn run(self, identity: Digest, group: Arc<Group>, client: Client) {
+        let (mut events, mut connected, mut linger) = (None, Instant::now(), LINGER);
+        while let Some(sessions) = self.remove_idle(identity, &group, linger) {
+            let open = timeout(OPEN_TIMEOUT, group.open(&client, sessions));
+            let opened = group.follow_during(&mut events, open).await;
+            match opened.unwrap_or_else(|_| Err(Status::unavailable("the watch for halts timed out"))) {
+                Ok(opened) => {
+                    events = Some(opened);
+                    group.follow_during(&mut events, sleep(REOPEN_DELAY)).await;
+                    tokio::select! {
+                        () = group.follow(&mut events) => {}
+                        () = group.has_new_member.notified() => {}
+                        () = sleep(REFRESH_INTERVAL) => {}
+                    }
+                    (connected, linger) = (Instant::now(), LINGER);
+                }
+                Err(status) => {
+                    let failure = Failure::from(status);
+                    if failure.status == StatusCode::UNAUTHORIZED {
+                        group.report_loss(&failure);
+                    } else if connected.elapsed() >= OUTAGE_MAX {
+                        tracing::warn!(
+                            code = failure.code,
+                            "cannot watch for halts; cutting open requests"
+                        );
+                        group.report_loss(&watch_lost());
+                    }
+                    // An idle session that no longer exists would make every attempt fail.
+                    linger = Duration::ZERO;
+                    group.follow_during(&mut events, sleep(RETRY_DELAY)).await;
+                }
+            }
+        }
+    }
+
+    /// Removes the idle sessions of a group and returns the others. If there are none, it removes
+    /// the group.
+    fn remove_idle(&self, identity: Digest, group: &Arc<Group>, linger: Duration) -> Option<Vec<String>> {
+        let mut identities = self.0.lock();
+        let mut members = group.members.lock();
+        members.retain(|_, member| member.control.receiver_count() > 0 || member.used.elapsed() < linger);
+        if !members.is_empty() {
+            return Some(members.keys().cloned().collect());
+        }
+        let groups = identities.get_mut(&identity)?;
+        groups.retain(|other| !Arc::ptr_eq(other, group));
+        if groups.is_empty() {
+            identities.remove(&identity);
+        }
+        None
+    }
+}
+
+impl Group {
+    fn subscribe(&self, session: &str) -> StopSignal {
+        let mut members = self.members.lock();
+        let member = members.entry(session.to_owned()).or_insert_with(|| {
+            self.has_new_member.notify_one();
+            Member {
+                control: watch::Sender::default(),
+                used: Instant::now(),
+            }
+        });
+        member.used = Instant::now();
+        StopSignal {
+            control: member.control.subscribe(),
+            verdict: None,
+        }
+    }
+
+    /// Opens a stream, and applies the stops that are already in effect.
+    async fn open(&self, client: &Client, session_ids: Vec<String>) -> Result<Events, Status> {
+        let mut events = client
+            .watch_control(sp::WatchControlRequest { session_ids })
+            .await?;
+        while let Some(event) = events.message().await? {
+            if event.kind() == sp::ControlKind::Ready {
+                return Ok(events);
+            }
+            self.apply(&event);
+        }
+        Err(Status::unavailable("the node closed the watch for halts"))
+    }
+
+    /// Applies the events of a stream until it ends.
+    async fn follow(&self, events: &mut Option<Events>) {
+        while let Some(stream) = events {
+            match stream.message().await {
+                Ok(Some(event)) => self.apply(&event),
+                Ok(None) | Err(_) => *events = None,
+            }
+        }
+    }
+
+    /// Applies the events of a stream until `work` completes.
+    async fn follow_during<T>(&self, events: &mut Option<Events>, work: impl Future<Output = T>) -> T {
+        let follow = async {
+            self.follow(events).await;
+            std::future::pending::<Infallible>().await
+        };
+        tokio::select! {
+            biased;
+            never = follow => match never {},
+            output = work => output,
+        }
+    }
+
+    fn apply(&self, event: &sp::WatchControlResponse) {
+        // A pause lets open requests finish.
+        if matches!(event.kind(), sp::ControlKind::Halt | sp::ControlKind::Abort)
+            && let Some(member) = self.members.lock().get(&event.session_id)
+        {
+            member.control.send_modify(|control| {
+                if control
+                    .stop
+                    .as_ref()
+                    .is_none_or(|(index, _)| *index < event.log_index)
+                {
+                    control.stop = Some((event.log_index, Failure::stopped(&event.reason, &event.note)));
+                }
+            });
+        }
+    }
+
+    fn report_loss(&self, failure: &Failure) {
+        for member in self.members.lock().values() {
+            let loss = Some((Instant::now(), failure.clone()));
+            member.control.send_modify(|control| control.loss = loss);
+        }
+    }
+}
+
+fn watch_lost() -> Failure {
+    let message = "The Haltgate proxy stopped this request because it lost the connection to its cluster.";
+    Failure::unavailable(client::UNAVAILABLE, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use wire::proto::shackle::v1::{ControlKind, WatchControlResponse};
+
+    use super::Group;
+
+    #[test]
+    fn request_stops_only_for_a_halt_or_abort_of_its_session_after_its_verdict() {
+        use ControlKind::{Abort, Halt, Pause, Resume};
+
+        // The request belongs to the session `a`, and its verdict has the log index 7.
+        for (events, is_stopped) in [
+            (&[(Halt, "a", 7)][..], true),
+            (&[(Abort, "a", 8)], true),
+            (&[(Halt, "a", 8), (Resume, "a", 9)], true),
+            (&[(Halt, "a", 8), (Halt, "a", 6)], true),
+            (&[(Halt, "a", 6)], false),
+            (&[(Halt, "b", 8)], false),
+            (&[(Pause, "a", 8)], false),
+        ] {
+            let group = Group::default();
+            let (mut signal, _other) = (group.subscribe("a"), group.subscribe("b"));
+            for &(kind, session, log_index) in events {
+                group.apply(&WatchControlResponse {
+                    kind: kind.into(),
+                    session_id: session.to_owned(),
+                    log_index,
+                    ..WatchControlResponse::default()
+                });
+            }
+            signal.start_at(7);
+            assert_eq!(
+                signal.stopped().now_or_never().is_some(),
+                is_stopped,
+                "{events:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Reserves the highest possible cost of a model call, and describes its outcome.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::time::{Instant, sleep};
+use wire::proto::shackle::v1 as sp;
+
+use crate::api::{self, CacheWrite, Usage};
+use crate::cluster::backoff::Backoff;
+use crate::cluster::halt_watch::HaltWatch;
+use crate::cluster::interrupts::Interrupts;
+use crate::cluster::reports::Reporter;
+use crate::cluster::sessions::{Session, Sessions};
+use crate::cluster::{reports, verdicts};
+use crate::failure::Failure;
+use crate::http::inbound::Caller;
+
+/// The highest output limit that a request waits for. Few responses are longer.
+const PREFERRED_OUTPUT_TOKENS_MAX: u64 = 32_000;
+/// How long a request waits for its preferred output limit before it accepts a lower one.
+const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a request waits for the holds of other calls to be settled.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The delay before a renewal that has failed is repeated.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The budget that is reserved for an allowed model call.
+pub struct Hold {
+    pub session: Arc<Session>,
+    /// The output limit that the hold covers.
+    pub max_output_tokens: u64,
+    /// Whether the model is missing from the price table.
+    pub has_fallback_price: bool,
+    call: sp::PreExecRequest,
+    ttl: Duration,
+    created: Instant,
+}
+
+/// Describes a request to the cluster, without its prompt.
+pub fn model_call(request: &api::Request, price_provider: &str, default_limit: u64) -> sp::ModelCall {
+    let default_limit = default_limit.max(request.min_output_tokens);
+    let max_output_tokens = request.max_output_tokens.unwrap_or(default_limit);
+    let cache_write = match request.cache_write {
+        CacheWrite::None => sp::CacheWrite::None,
+        CacheWrite::Default => sp::CacheWrite::Default,
+        CacheWrite::Long => sp::CacheWrite::Long,
+    };
+    sp::ModelCall {
+        input_tokens: request.input_tokens,
+        max_output_tokens,
+        min_output_tokens: request.min_output_tokens,
+        preferred_output_tokens: max_output_tokens.min(PREFERRED_OUTPUT_TOKENS_MAX),
+        candidates: request.candidates,
+        cache_write: cache_write.into(),
+        provider: price_provider.to_owned(),
+        price_context: request.price_context.clone().into_iter().collect(),
+        hosted_tools: request.hosted_tools.clone(),
+        usage_details: request.usage_details.clone().into_iter().collect(),
+    }
+}
+
+/// Obtains holds.
+pub struct Holds<'a> {
+    pub sessions: &'a Sessions,
+    pub reporter: &'a Reporter,
+    pub halt_watch: &'a HaltWatch,
+}
+
+impl Holds<'_> {
+    /// Obtains an ALLOW for a model call. This waits for the holds of other calls and for an
+    /// approver if necessary. From then on, `interrupts` reports the stops of the session.
+    pub async fn reserve(
+        &self,
+        caller: &Caller,
+        mut session: Arc<Session>,
+        model: &str,
+        model_call: sp::ModelCall,
+        interrupts: &mut Interrupts,
+    ) -> Result<Hold, Failure> {
+        let mut call = sp::PreExecRequest {
+            session_id: session.id.clone(),
+            request_id: client::request_id(),
+            attempt: client::attempt_token(),
+            model: model.to_owned(),
+            model_call: Some(model_call),
+            subagent: caller.subagent.clone(),
+            follow_approval: true,
+            ..sp::PreExecRequest::default()
+        };
+        let (mut started, mut backoff) = (Instant::now(), Backoff::up_to(RETRY_DELAY_MAX));
+        let mut has_registered = false;
+        loop {
+            interrupts.check()?;
+            let failure = match verdicts::request(&session, self.reporter, &call).await {
+                Ok(verdict) if verdict.verdict() == sp::Verdict::Allow && !verdict.replayed => {
+                    watch_from(self.halt_watch, &session, &verdict, interrupts);
+                    return Ok(Hold {
+                        session,
+                        max_output_tokens: verdict.max_output_tokens,
+                        has_fallback_price: verdict
+                            .warnings
+                            .iter()
+                            .any(|warning| warning == "fallback_price"),
+                        call,
+                        ttl: Duration::from_millis(verdict.hold_ttl_ms),
+                        created: Instant::now(),
+                    });
+                }
+                Ok(verdict) if verdict.verdict() == sp::Verdict::Hitl => {
+                    watch_from(self.halt_watch, &session, &verdict, interrupts);
+                    verdicts::wait_for_approval(&session, &mut call, verdict.approval_id, interrupts).await?;
+                    started = Instant::now();
+                    continue;
+                }
+                Ok(verdict) => Failure::denied(&verdict),
+                Err(failure) => failure,
+            };
+            match failure.code.as_str() {
+                "budget_held" | "rate_limited" if started.elapsed() < WAIT_MAX => {
+                    let wait = async {
+                        backoff.wait().await;
+                        Ok(())
+                    };
+                    interrupts.guard(wait).await?;
+                    // A call that has an approval request must be repeated unchanged.
+                    if let Some(model_call) = &mut call.model_call
+                        && call.approval_id.is_empty()
+                        && started.elapsed() >= PREFERRED_WAIT_MAX
+                    {
+                        model_call.preferred_output_tokens = 0;
+                    }
+                }
+                "budget_held" => {
+                    let message = "Other requests have reserved the remaining Haltgate budget. Try again \
+                                   when they have finished.";
+                    return Err(Failure::new(
+                        StatusCode::TOO_MANY_REQUESTS,
+                        "budget_held",
+                        message,
+                    ));
+                }
+                "session_stale" | "session_terminated" | "session_not_found" if !has_registered => {
+                    has_registered = true;
+                    session = self.sessions.get(caller, Some(&session)).await?;
+                    // A session that an operator has terminated is not replaced.
+                    if failure.code == "session_terminated" && session.id == call.session_id {
+                        return Err(failure);
+                    }
+                    call.session_id = session.id.clone();
+                    call.request_id = client::request_id();
+                    call.approval_id.clear();
+                }
+                _ => return Err(failure),
+            }
+        }
+    }
+}
+
+impl Hold {
+    /// Renews the hold after each third of its lifetime, until the future is dropped.
+    pub async fn renew(&self) -> Infallible {
+        let interval = (self.ttl / 3).max(RENEWAL_RETRY_DELAY);
+        let mut delay = interval;
+        loop {
+            sleep(delay).await;
+            let heartbeat = sp::Heartbeat {
+                session_id: self.session.id.clone(),
+                renew_holds: vec![self.call.request_id.clone()],
+                ..sp::Heartbeat::default()
+            };
+            let result = Box::pin(self.session.client.heartbeat(&heartbeat)).await;
+            delay = if result.is_ok() {
+                interval
+            } else {
+                RENEWAL_RETRY_DELAY
+            };
+        }
+    }
+
+    /// Returns the report for a request that the provider has rejected or never received.
+    pub fn not_started(&self) -> sp::PostExecNotification {
+        reports::not_started(&self.call)
+    }
+
+    /// Returns the report for a request that the provider has accepted.
+    pub fn used(&self, usage: &Usage, is_complete: bool) -> sp::PostExecNotification {
+        let provider = self.call.model_call.as_ref().map(|call| call.provider.clone());
+        sp::PostExecNotification {
+            session_id: self.session.id.clone(),
+            call_request_id: self.call.request_id.clone(),
+            attempt: self.call.attempt.clone(),
+            success: is_complete,
+            duration_ms: i64::try_from(self.created.elapsed().as_millis()).unwrap_or(i64::MAX),
+            model_used: usage.model.clone(),
+            provider: provider.unwrap_or_default(),
+            tokens_in: usage.input_tokens,
+            tokens_cached: usage.cache_read_tokens,
+            tokens_cache_write: usage.cache_write_tokens,
+            tokens_out: usage.output_tokens,
+            usage_details: usage.details.clone().into_iter().collect(),
+            price_context: usage.price_context.clone().into_iter().collect(),
+            usage_estimated: usage.is_estimated,
+            ..sp::PostExecNotification::default()
+        }
+    }
+}
+
+/// Makes `interrupts` report the stops that follow `verdict`. A stream starts with the stops that
+/// are in effect, so the request need not wait for it.
+fn watch_from(
+    halt_watch: &HaltWatch,
+    session: &Session,
+    verdict: &sp::PreExecResponse,
+    interrupts: &mut Interrupts,
+) {
+    let mut stop = halt_watch.subscribe(session);
+    stop.start_at(verdict.log_index);
+    interrupts.stop = Some(stop);
+}

@@ -1,0 +1,55 @@
+//! The events that end a request early: a stop of its session, a disconnect and a shutdown.
+
+use futures::FutureExt as _;
+use hyper::StatusCode;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::halt_watch::StopSignal;
+use crate::failure::Failure;
+
+/// The code of the failure of a request whose client has disconnected.
+pub const DISCONNECTED: &str = "client_disconnected";
+
+/// The events that can interrupt one request.
+pub struct Interrupts {
+    pub disconnected: CancellationToken,
+    pub shutdown_deadline: CancellationToken,
+    /// Set once the request has a session.
+    pub stop: Option<StopSignal>,
+}
+
+impl Interrupts {
+    /// Runs `work` until the request is interrupted. If it already is, `work` does not start.
+    pub async fn guard<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let stopped = async {
+            match &mut self.stop {
+                Some(stop) => stop.stopped().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            failure = stopped => Err(failure),
+            () = self.disconnected.cancelled() => Err(disconnected()),
+            () = self.shutdown_deadline.cancelled() => {
+                let message = "The Haltgate proxy is shutting down. Send the request again.";
+                Err(Failure::unavailable("proxy_unavailable", message))
+            }
+            result = work => result,
+        }
+    }
+
+    /// Fails if the request has been interrupted.
+    pub fn check(&mut self) -> Result<(), Failure> {
+        let guarded = tokio::task::unconstrained(self.guard(std::future::pending()));
+        guarded.now_or_never().unwrap_or(Ok(()))
+    }
+}
+
+pub fn disconnected() -> Failure {
+    Failure::new(
+        StatusCode::BAD_REQUEST,
+        DISCONNECTED,
+        "The client has disconnected.",
+    )
+}

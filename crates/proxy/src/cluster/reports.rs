@@ -1,0 +1,115 @@
+//! Delivers the outcomes of calls to the cluster.
+//!
+//! A report that is lost leaves its hold open, and the cluster settles the hold when it expires.
+//! Reports are retried so that a leader failover does not cause that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, Settlement};
+use hyper::StatusCode;
+use prometheus::IntCounter;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use wire::proto::shackle::v1 as sp;
+
+use crate::cluster::backoff::Backoff;
+use crate::failure::Failure;
+
+/// How long a request waits for its report. The report is then retried in the background.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long a report is retried.
+const RETRY_PERIOD: Duration = Duration::from_secs(600);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+/// The number of reports that may be waiting for a retry.
+const RETRIES_MAX: usize = 8_192;
+
+/// Sends reports in tasks that a shutdown waits for.
+#[derive(Clone)]
+pub struct Reporter {
+    tasks: TaskTracker,
+    shutdown_deadline: CancellationToken,
+    retries: Arc<Semaphore>,
+    lost_reports: IntCounter,
+}
+
+impl Reporter {
+    pub fn new(tasks: TaskTracker, shutdown_deadline: CancellationToken, lost_reports: IntCounter) -> Self {
+        Self {
+            tasks,
+            shutdown_deadline,
+            retries: Arc::new(Semaphore::new(RETRIES_MAX)),
+            lost_reports,
+        }
+    }
+
+    /// Starts to send a report, and passes the result to `then`. The returned future waits a
+    /// limited time for that, and may be dropped.
+    pub fn send_then<F: FnOnce(Option<Settlement>) + Send + 'static>(
+        &self,
+        client: &Client,
+        report: sp::PostExecNotification,
+        then: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        let (reporter, client) = (self.clone(), client.clone());
+        let task = self
+            .tasks
+            .spawn(async move { then(reporter.deliver(&client, &report).await) });
+        async {
+            let _ = timeout(WAIT_MAX, task).await;
+        }
+    }
+
+    /// Does the same as [`Self::send_then`], and ignores the result.
+    pub fn send(
+        &self,
+        client: &Client,
+        report: sp::PostExecNotification,
+    ) -> impl Future<Output = ()> + use<> {
+        self.send_then(client, report, drop)
+    }
+
+    async fn deliver(&self, client: &Client, report: &sp::PostExecNotification) -> Option<Settlement> {
+        let (started, mut backoff, mut permit) = (Instant::now(), Backoff::up_to(RETRY_DELAY_MAX), None);
+        let failure = loop {
+            let failure = match client.post_exec(report).await {
+                Ok(settlement) => return Some(settlement),
+                Err(status) => Failure::from(status),
+            };
+            if failure.retry_after.is_none() {
+                // A client can send the result of a tool call that the cluster has never seen.
+                if report.model_used.is_empty() && failure.status != StatusCode::UNAUTHORIZED {
+                    return None;
+                }
+                break failure;
+            }
+            permit = permit.or_else(|| self.retries.try_acquire().ok());
+            if permit.is_none() || started.elapsed() >= RETRY_PERIOD || self.shutdown_deadline.is_cancelled()
+            {
+                break failure;
+            }
+            backoff.wait().await;
+        };
+        self.lost_reports.inc();
+        tracing::warn!(
+            session = report.session_id,
+            request_id = report.call_request_id,
+            code = failure.code,
+            "cannot report the outcome of a call; its hold will expire"
+        );
+        None
+    }
+}
+
+/// Returns the report that releases the hold of a call that did not run.
+pub fn not_started(request: &sp::PreExecRequest) -> sp::PostExecNotification {
+    sp::PostExecNotification {
+        session_id: request.session_id.clone(),
+        call_request_id: request.request_id.clone(),
+        attempt: request.attempt.clone(),
+        execution: sp::Execution::NotStarted.into(),
+        ..sp::PostExecNotification::default()
+    }
+}

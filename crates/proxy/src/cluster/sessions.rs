@@ -1,0 +1,218 @@
+//! Finds the session of a request.
+//!
+//! A session is identified by its session key, so every proxy finds the same one. The cache only
+//! saves a registration per request. It grants nothing, because the cluster checks the API key
+//! again for each verdict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, OpenError};
+use decision::Digest;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use wire::proto::shackle::v1 as sp;
+
+use crate::cluster::backoff::Backoff;
+use crate::cluster::bounded_map::{self, BoundedMap};
+use crate::failure::Failure;
+use crate::http::inbound::Caller;
+
+/// The cache has at most twice this number of sessions.
+const CACHE_GENERATION_SIZE: usize = 8_192;
+/// The idle time after which a session is registered again. It becomes stale after 90 seconds.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The age after which a session is registered again as soon as it has no open request, which lets
+/// the cluster renew a shared session.
+const AGE_MAX: Duration = Duration::from_secs(3_600);
+/// The number of connections over which open streams are spread. Each API key needs its own
+/// streams, and verdicts would have to wait if streams filled their connection.
+const WATCH_CONNECTIONS: usize = 8;
+/// The number of registrations that may be in progress.
+const REGISTRATIONS_MAX: usize = 4_096;
+/// How long a registration is retried while the node's rate limit rejects it.
+const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
+const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// Puts all requests into one run, as `haltgate run` does.
+#[derive(Clone)]
+pub struct SingleRun {
+    /// The first segment of the path of every request. It takes the place of an API key.
+    pub path_secret: String,
+    /// The registration of the run, which is sent with the proxy's own credentials. It must have a
+    /// session key. The run IDs that requests carry become their `subagent`.
+    pub registration: sp::RegisterRequest,
+}
+
+impl std::fmt::Debug for SingleRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SingleRun").finish_non_exhaustive()
+    }
+}
+
+/// A registered session.
+pub struct Session {
+    pub id: String,
+    /// The client with the caller's credentials.
+    pub client: Client,
+    /// The same client on other connections, for the streams that stay open.
+    pub watch_client: Client,
+    /// Identifies those credentials.
+    pub identity: Digest,
+    /// Identifies the run, and stays the same if its session is replaced.
+    pub run: Digest,
+}
+
+/// The sessions that this proxy has used recently.
+pub struct Sessions {
+    client: Client,
+    watch_clients: Vec<Client>,
+    single_run: Option<sp::RegisterRequest>,
+    cache: Mutex<BoundedMap<Entry>>,
+    registrations: Arc<Semaphore>,
+}
+
+/// A registration whose result all concurrent requests of a run share.
+type Registration = Shared<BoxFuture<'static, Result<Arc<Session>, Failure>>>;
+
+struct Entry {
+    registration: Registration,
+    created: Instant,
+    used: Instant,
+}
+
+impl Sessions {
+    pub fn new(client: Client, single_run: Option<sp::RegisterRequest>) -> Result<Self, OpenError> {
+        let watch_clients = (0..WATCH_CONNECTIONS).map(|_| client.with_own_connections());
+        Ok(Self {
+            watch_clients: watch_clients.collect::<Result<_, _>>()?,
+            client,
+            single_run,
+            cache: Mutex::new(BoundedMap::new(CACHE_GENERATION_SIZE)),
+            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
+        })
+    }
+
+    /// Returns the caller's session, and registers it if necessary. `outdated` is a session that
+    /// the cluster has reported as stale or ended.
+    pub async fn get(
+        &self,
+        caller: &Caller,
+        outdated: Option<&Arc<Session>>,
+    ) -> Result<Arc<Session>, Failure> {
+        self.find_or_register(caller, outdated)?.await
+    }
+
+    fn find_or_register(
+        &self,
+        caller: &Caller,
+        outdated: Option<&Arc<Session>>,
+    ) -> Result<Registration, Failure> {
+        let (api_key, run) = match (&self.single_run, &caller.api_key) {
+            (Some(_), _) => ("", bounded_map::key(&[])),
+            (None, Some(key)) => {
+                let session_key = caller.run.as_deref().unwrap_or_default();
+                let parts = [key.expose(), &caller.agent, &caller.guard, session_key];
+                (key.expose(), bounded_map::key(&parts))
+            }
+            (None, None) => {
+                let message = "The request has no Haltgate API key (hg_...). Send it in place of the \
+                               provider's key, or in the header x-haltgate-key.";
+                return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+            }
+        };
+        let mut cache = self.cache.lock();
+        if let Some(entry) = cache.get(run)
+            && entry.is_usable(outdated)
+        {
+            entry.used = Instant::now();
+            return Ok(entry.registration.clone());
+        }
+        let identity = bounded_map::key(&[api_key]);
+        let index = usize::from(identity.as_bytes()[0]) % WATCH_CONNECTIONS;
+        let watch_client = self.watch_clients.get(index).unwrap_or(&self.client);
+        let (client, watch_client, request) = match &self.single_run {
+            Some(registration) => (self.client.clone(), watch_client.clone(), registration.clone()),
+            None => (
+                self.client.with_api_key(api_key),
+                watch_client.with_api_key(api_key),
+                register_request(caller, api_key),
+            ),
+        };
+        let permit = Arc::clone(&self.registrations).try_acquire_owned();
+        let permit = permit.map_err(|_| Failure::overloaded())?;
+        // A task continues even if the request that started it is canceled.
+        let task = tokio::spawn(async move {
+            let id = register(&client, request).await?;
+            drop(permit);
+            Ok(Arc::new(Session {
+                id,
+                client,
+                watch_client,
+                identity,
+                run,
+            }))
+        });
+        let registration = task.map(|result| result.unwrap_or_else(|_| Err(Failure::overloaded())));
+        let registration = registration.boxed().shared();
+        let entry = Entry {
+            registration: registration.clone(),
+            created: Instant::now(),
+            used: Instant::now(),
+        };
+        cache.insert(run, entry);
+        Ok(registration)
+    }
+}
+
+impl Entry {
+    fn is_usable(&self, outdated: Option<&Arc<Session>>) -> bool {
+        match self.registration.clone().now_or_never() {
+            None => true,
+            Some(Err(_)) => false,
+            Some(Ok(session)) if outdated.is_some_and(|outdated| Arc::ptr_eq(outdated, &session)) => false,
+            // The cache and this function have one reference each. Open requests have the others.
+            Some(Ok(session)) => {
+                Arc::strong_count(&session) > 2
+                    || (self.used.elapsed() < IDLE_MAX && self.created.elapsed() < AGE_MAX)
+            }
+        }
+    }
+}
+
+fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
+    // The ID in `hg_<id>_<secret>` is not secret.
+    let key_id = api_key.split('_').nth(1).unwrap_or_default();
+    sp::RegisterRequest {
+        agent_id: caller.agent.clone(),
+        guard_id: caller.guard.clone(),
+        session_key: caller.run.clone().unwrap_or_else(|| format!("proxy:{key_id}")),
+        shared_session: caller.run.is_none(),
+        renew_daily: caller.run.is_none(),
+        framework: "haltgate-proxy".to_owned(),
+        ..sp::RegisterRequest::default()
+    }
+}
+
+async fn register(client: &Client, mut request: sp::RegisterRequest) -> Result<String, Failure> {
+    // With the request ID of an earlier registration, the cluster would replay that response
+    // instead of resuming a stale session.
+    request.request_id.clear();
+    let (started, mut backoff) = (Instant::now(), Backoff::up_to(RATE_LIMIT_DELAY_MAX));
+    loop {
+        match client
+            .register_request(request.clone())
+            .await
+            .map_err(Failure::from)
+        {
+            Err(failure) if failure.code == "rate_limited" && started.elapsed() < RATE_LIMIT_WAIT_MAX => {
+                backoff.wait().await;
+            }
+            result => return result.map(|response| response.session_id),
+        }
+    }
+}

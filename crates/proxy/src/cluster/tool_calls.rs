@@ -1,0 +1,308 @@
+//! Obtains verdicts for the tool calls in a response, and reports their results from the next
+//! request.
+//!
+//! The request ID of a call is derived from the ID that the provider gave it, so any proxy can
+//! report its result. Some servers send no IDs or repeat them. Such a call gets a random request ID,
+//! which only this proxy remembers. A repeated ID never gets the earlier verdict, because the client
+//! would run the tool again.
+
+use std::collections::{HashMap, VecDeque};
+
+use decision::Digest;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use wire::proto::shackle::v1 as sp;
+
+use crate::api::{ToolCall, ToolResult, ToolVerdict};
+use crate::cluster::bounded_map::{self, BoundedMap};
+use crate::cluster::interrupts::Interrupts;
+use crate::cluster::reports::{self, Reporter};
+use crate::cluster::sessions::Session;
+use crate::cluster::verdicts;
+use crate::failure::Failure;
+
+/// The proxy remembers at most twice this number of call IDs.
+const GENERATION_SIZE: usize = 16_384;
+/// The number of tool results that are reported from one request.
+const RESULTS_MAX: usize = 256;
+/// The reasons with which the cluster denies a call whose request ID has been used.
+const REUSED_ID_REASONS: [&str; 3] = [
+    "policy_violation:duplicate_nonce",
+    "policy_violation:duplicate_resume_no_effect",
+    "hitl_transition:terminal_no_effect",
+];
+
+/// The request IDs of the delivered calls that have no result yet. The key stands for the
+/// provider's call ID, or for the tool if there is none. An empty entry marks a call ID as used.
+pub struct DeliveredCalls(Mutex<BoundedMap<VecDeque<String>>>);
+
+impl Default for DeliveredCalls {
+    fn default() -> Self {
+        Self(Mutex::new(BoundedMap::new(GENERATION_SIZE)))
+    }
+}
+
+/// Handles the tool results of one request and the tool calls of its response.
+pub struct ToolCalls<'a> {
+    pub delivered: &'a DeliveredCalls,
+    pub reporter: &'a Reporter,
+    pub session: &'a Session,
+    pub subagent: &'a str,
+}
+
+/// A call that has been allowed but not yet delivered.
+pub struct AllowedCall {
+    key: Digest,
+    not_started: sp::PostExecNotification,
+}
+
+/// The verdict on a tool call, and its reason.
+pub struct Checked {
+    pub verdict: ToolVerdict,
+    pub reason: String,
+    pub allowed: Option<AllowedCall>,
+}
+
+impl ToolCalls<'_> {
+    /// Reports tool results as the outcomes of their calls.
+    pub async fn report_results(&self, results: Vec<ToolResult>) {
+        let send = |result: ToolResult| {
+            let report = sp::PostExecNotification {
+                session_id: self.session.id.clone(),
+                call_request_id: self.delivered.take(&self.scope(), &result)?,
+                success: result.error.is_none(),
+                error_message: result.error.unwrap_or_default(),
+                result_hash: result.hash.to_vec(),
+                ..sp::PostExecNotification::default()
+            };
+            Some(self.reporter.send(&self.session.client, report))
+        };
+        let reports: Vec<_> = results.into_iter().take(RESULTS_MAX).filter_map(send).collect();
+        futures::future::join_all(reports).await;
+    }
+
+    /// Obtains a verdict for a call, and waits for an approver if necessary.
+    ///
+    /// # Errors
+    /// Fails if the whole response must be cut.
+    pub async fn check(&self, call: &ToolCall, interrupts: &mut Interrupts) -> Result<Checked, Failure> {
+        let id = call.id.as_deref().filter(|id| !id.is_empty());
+        let key = call_key(&self.scope(), id, &call.name);
+        let derived_id = id
+            .filter(|_| self.delivered.mark_used(key))
+            .map(derive_request_id);
+        let mut may_be_reused = derived_id.is_some();
+        let mut request = sp::PreExecRequest {
+            session_id: self.session.id.clone(),
+            request_id: derived_id.unwrap_or_else(client::request_id),
+            attempt: client::attempt_token(),
+            tool_name: call.name.clone(),
+            params_json: match call.arguments.trim_ascii() {
+                b"" => b"{}".to_vec(),
+                _ => call.arguments.clone(),
+            },
+            subagent: self.subagent.to_owned(),
+            follow_approval: true,
+            ..sp::PreExecRequest::default()
+        };
+        let (mut is_edited, mut note) = (false, String::new());
+        loop {
+            let result = verdicts::request(self.session, self.reporter, &request).await;
+            if std::mem::take(&mut may_be_reused) && shows_reused_id(&result) {
+                request.request_id = client::request_id();
+                continue;
+            }
+            let verdict = match result {
+                Ok(verdict) => verdict,
+                // The cluster rejects an invalid tool name or oversized arguments without a verdict.
+                Err(failure)
+                    if [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE].contains(&failure.status) =>
+                {
+                    return Ok(denial(call, failure.code, &failure.message));
+                }
+                Err(failure) => return Err(failure),
+            };
+            match verdict.verdict() {
+                sp::Verdict::Allow if !verdict.replayed => {
+                    let not_started = reports::not_started(&request);
+                    return Ok(Checked {
+                        verdict: match is_edited {
+                            true => ToolVerdict::Edit(request.params_json),
+                            false => ToolVerdict::Allow,
+                        },
+                        reason: verdict.reason,
+                        allowed: Some(AllowedCall { key, not_started }),
+                    });
+                }
+                sp::Verdict::Allow => {
+                    let explanation = "The call has already been allowed once.";
+                    return Ok(denial(call, client::ALREADY_ALLOWED.to_owned(), explanation));
+                }
+                sp::Verdict::Hitl => {
+                    let id = verdict.approval_id;
+                    let decision =
+                        verdicts::wait_for_approval(self.session, &mut request, id, interrupts).await?;
+                    if !decision.note.is_empty() {
+                        note = format!(" The approver wrote: {}", decision.note);
+                    }
+                    if decision.status() == sp::ApprovalStatus::Modified
+                        && let Some(successor) = decision.successor
+                        && !std::mem::replace(&mut is_edited, true)
+                    {
+                        request.params_json = successor.params_json;
+                        request.secret_params = successor.secret_params;
+                        request.nonce = successor.nonce;
+                        request.request_id = client::request_id();
+                    }
+                }
+                _ if stops_run(&verdict.reason) => return Err(Failure::denied(&verdict)),
+                sp::Verdict::Deny | sp::Verdict::Unspecified => {
+                    return Ok(denial(
+                        call,
+                        verdict.reason,
+                        &(verdict.human_readable_reason + &note),
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Remembers calls that are about to be delivered, so that their results can be reported.
+    pub fn expect_results(&self, calls: &[AllowedCall]) {
+        self.delivered.insert(calls);
+    }
+
+    /// Reports that allowed calls never reached the client.
+    pub async fn withdraw(&self, calls: Vec<AllowedCall>) {
+        let send = |call: AllowedCall| self.reporter.send(&self.session.client, call.not_started);
+        let reports: Vec<_> = calls.into_iter().map(send).collect();
+        futures::future::join_all(reports).await;
+    }
+
+    /// Identifies the conversation within which call IDs are compared.
+    fn scope(&self) -> String {
+        format!("{}{}", self.session.run, self.subagent)
+    }
+}
+
+impl DeliveredCalls {
+    /// Marks a call ID as used. Returns false if it already was.
+    fn mark_used(&self, key: Digest) -> bool {
+        let mut map = self.0.lock();
+        let is_new = map.get(key).is_none();
+        if is_new {
+            map.insert(key, VecDeque::new());
+        }
+        is_new
+    }
+
+    /// Records the calls of one response. They replace earlier calls with the same key, whose
+    /// results have evidently not been sent.
+    fn insert(&self, calls: &[AllowedCall]) {
+        let mut queues = HashMap::<_, VecDeque<_>>::new();
+        for call in calls {
+            let request_id = call.not_started.call_request_id.clone();
+            queues.entry(call.key).or_default().push_back(request_id);
+        }
+        let mut map = self.0.lock();
+        for (key, queue) in queues {
+            map.insert(key, queue);
+        }
+    }
+
+    /// Returns the request ID of the call that produced `result`, unless it has been reported.
+    fn take(&self, scope: &str, result: &ToolResult) -> Option<String> {
+        let id = result.call_id.as_deref().filter(|id| !id.is_empty());
+        let tool = result.tool.as_deref().unwrap_or_default();
+        let mut map = self.0.lock();
+        if let Some(queue) = map.get(call_key(scope, id, tool)) {
+            return queue.pop_front();
+        }
+        // Gemini CLI adds its own ID to the result of a call that had none.
+        let by_tool = map.get(call_key(scope, None, tool)).and_then(VecDeque::pop_front);
+        by_tool.or_else(|| id.map(derive_request_id))
+    }
+}
+
+fn call_key(scope: &str, id: Option<&str>, tool: &str) -> Digest {
+    match id {
+        Some(id) => bounded_map::key(&[scope, "id", id]),
+        None => bounded_map::key(&[scope, "tool", tool]),
+    }
+}
+
+fn derive_request_id(call_id: &str) -> String {
+    let mut id = format!("proxy:{}", Digest::sha256(call_id.as_bytes()));
+    id.truncate(48);
+    id
+}
+
+/// Returns whether the first response to a call refers to an earlier call with its request ID.
+fn shows_reused_id(result: &Result<sp::PreExecResponse, Failure>) -> bool {
+    match result {
+        Ok(verdict) => verdict.replayed || REUSED_ID_REASONS.contains(&verdict.reason.as_str()),
+        Err(failure) => failure.code == "request_conflict",
+    }
+}
+
+/// Returns whether a denial applies to the whole run, including the calls that were allowed before.
+fn stops_run(reason: &str) -> bool {
+    reason.starts_with("run_halted") || ["circuit_open", "session_terminated"].contains(&reason)
+}
+
+fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
+    let text = format!(
+        "Haltgate denied the call to the tool `{}` ({reason}), so it did not run. {explanation}",
+        call.name
+    );
+    Checked {
+        verdict: ToolVerdict::Deny(text),
+        reason,
+        allowed: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::proto::shackle::v1::PostExecNotification;
+
+    use super::{AllowedCall, DeliveredCalls, call_key, derive_request_id};
+    use crate::api::ToolResult;
+
+    #[test]
+    fn result_is_matched_by_call_id_or_else_by_tool_in_order() {
+        let call = |id, request_id: &str| AllowedCall {
+            key: call_key("run", id, "read"),
+            not_started: PostExecNotification {
+                call_request_id: request_id.to_owned(),
+                ..PostExecNotification::default()
+            },
+        };
+        let delivered = DeliveredCalls::default();
+        delivered.insert(&[call(None, "abandoned")]);
+        delivered.insert(&[
+            call(None, "first"),
+            call(None, "second"),
+            call(Some("call_0"), "third"),
+        ]);
+        for (id, expected) in [
+            (Some("call_0"), Some("third".to_owned())),
+            (Some("call_0"), None),
+            (None, Some("first".to_owned())),
+            (Some("added by the client"), Some("second".to_owned())),
+            (None, None),
+            (
+                Some("from another proxy"),
+                Some(derive_request_id("from another proxy")),
+            ),
+        ] {
+            let result = ToolResult {
+                call_id: id.map(str::to_owned),
+                tool: Some("read".to_owned()),
+                error: None,
+                hash: [0; 32],
+            };
+            assert_eq!(delivered.take("run", &result), expected, "{id:?}");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The errors that the proxy returns to its clients.
+//!
+//! The status tells a client whether to retry. Status 402 is the only one on which the provider
+//! SDKs and the common coding agents all stop and show the message, so it is used for every
+//! refusal that waiting does not resolve.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tonic::{Code, Status};
+use wire::proto::shackle::v1 as sp;
+
+/// The suggested delay before a retry if the cluster does not suggest one.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The reason why a request was refused or cut.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    pub status: StatusCode,
+    /// The machine-readable reason, such as `budget_exhausted`.
+    pub code: String,
+    /// The explanation for the client. It may quote the request, so it must not be logged.
+    pub message: String,
+    /// The time after which a retry may succeed, or `None` if the client should not retry.
+    pub retry_after: Option<Duration>,
+}
+
+impl Failure {
+    /// Creates a failure that is temporary if its status is 429 or a server error.
+    pub fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
+        let is_temporary = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
+        Self {
+            status,
+            code: code.to_owned(),
+            message: message.into(),
+            retry_after: is_temporary.then_some(RETRY_AFTER),
+        }
+    }
+
+    pub fn invalid_request(reason: impl std::fmt::Display) -> Self {
+        let message = format!("Haltgate cannot accept this request: {reason}.");
+        Self::new(StatusCode::BAD_REQUEST, "invalid_request", message)
+    }
+
+    pub fn unavailable(code: &str, message: &str) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
+    }
+
+    /// Describes a failure of an upstream, and logs it. `reason` must not quote the response.
+    pub fn upstream(name: &str, code: &str, reason: impl std::fmt::Display) -> Self {
+        tracing::warn!(upstream = name, code, %reason, "the upstream request failed");
+        let message = format!("Haltgate's request to the upstream `{name}` failed: {reason}.");
+        Self::new(StatusCode::BAD_GATEWAY, code, message)
+    }
+
+    pub fn overloaded() -> Self {
+        let message = "The Haltgate proxy is overloaded. Try again later.";
+        Self::unavailable("proxy_unavailable", message)
+    }
+
+    /// Describes a verdict other than ALLOW.
+    pub fn denied(verdict: &sp::PreExecResponse) -> Self {
+        let reason = &verdict.reason;
+        let wait = Duration::from_secs(verdict.retry_after_ms.div_ceil(1000));
+        let mut message = format!(
+            "Haltgate refused this request ({reason}). {}",
+            verdict.human_readable_reason
+        );
+        let scope = &verdict.blocked_by_scope;
+        if !scope.is_empty() && !message.contains(scope) {
+            message += &format!(" The request was blocked by {scope}.");
+        }
+        if !wait.is_zero() {
+            message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
+        }
+        if ["rate_exceeded", "window_exceeded", "session_paused"].contains(&reason.as_str()) {
+            return Self {
+                retry_after: Some(wait.max(RETRY_AFTER)),
+                ..Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message)
+            };
+        }
+        Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
+    }
+
+    /// Describes a halt, an open circuit breaker or the end of a session. `note` is the reason that
+    /// the operator gave.
+    pub fn stopped(reason: &str, note: &str) -> Self {
+        let explanation = match reason {
+            "circuit_open" => "The session's circuit breaker has tripped",
+            "session_terminated" => "The session has ended",
+            _ => "The kill switch is engaged",
+        };
+        let separator = if note.is_empty() { "" } else { ": " };
+        let message = format!("Haltgate stopped this request ({reason}). {explanation}{separator}{note}.");
+        Self::new(StatusCode::PAYMENT_REQUIRED, reason, message)
+    }
+
+    /// Returns whether the cluster gave no answer, so that it may have executed the request.
+    pub fn is_outage(&self) -> bool {
+        self.code == client::UNAVAILABLE
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(error: Status) -> Self {
+        let detail = client::error_detail(&error).unwrap_or_default();
+        let status = match error.code() {
+            Code::Unauthenticated => {
+                let message = format!("Haltgate rejected the API key: {}.", error.message());
+                return Self::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message);
+            }
+            _ if detail.code == "MESSAGE_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::InvalidArgument | Code::NotFound | Code::AlreadyExists => StatusCode::BAD_REQUEST,
+            Code::FailedPrecondition => StatusCode::PAYMENT_REQUIRED,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        if status == StatusCode::SERVICE_UNAVAILABLE || detail.code.is_empty() {
+            tracing::warn!(error = error.message(), "the cluster is unavailable");
+            let message = "The Haltgate proxy cannot reach its cluster. Try again later.";
+            return Self::unavailable(client::UNAVAILABLE, message);
+        }
+        let message = format!("Haltgate refused this request: {}.", error.message());
+        Self::new(status, &detail.code.to_lowercase(), message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::proto::shackle::v1::PreExecResponse;
+
+    use super::Failure;
+
+    #[test]
+    fn only_denials_that_end_soon_invite_a_retry() {
+        for (reason, status, retry_seconds) in [
+            ("organization_quota_exceeded", 402, None),
+            ("run_halted:global", 402, None),
+            ("rate_exceeded", 429, Some(90)),
+        ] {
+            let failure = Failure::denied(&PreExecResponse {
+                reason: reason.to_owned(),
+                blocked_by_scope: "org/acme#daily".to_owned(),
+                retry_after_ms: 89_001,
+                ..PreExecResponse::default()
+            });
+            assert_eq!(failure.status, status);
+            assert_eq!(failure.retry_after.map(|wait| wait.as_secs()), retry_seconds);
+            assert!(
+                failure
+                    .message
+                    .ends_with("org/acme#daily. The limit resets in 1m 30s.")
+            );
+        }
+    }
+}

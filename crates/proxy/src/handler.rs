@@ -1,0 +1,163 @@
+//! Handles one request: authenticates it, and passes it on if it is free or can be metered.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use decision::Digest;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, StatusCode};
+use tokio::time::Instant;
+use wire::proto::shackle::v1 as sp;
+
+use crate::cluster::interrupts::Interrupts;
+use crate::cluster::sessions::Session;
+use crate::failure::Failure;
+use crate::http::forwarder::{Forwarder, PendingBody};
+use crate::http::inbound::{self, Caller, RequestBody, Target};
+use crate::http::reply::Reply;
+use crate::model_call::ModelCall;
+use crate::state::State;
+use crate::telemetry::metrics::Labels;
+
+/// How long `/readyz` waits for a node. Kubernetes gives a probe one second by default.
+const READY_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Responds to a request.
+pub async fn handle(state: Arc<State>, request: Request<Incoming>, mut reply: Reply) {
+    let (head, body) = request.into_parts();
+    if state.path_secret.is_none() && serve_probe(&state, &head, &mut reply).await {
+        return;
+    }
+    let (started, mut labels, mut body) = (Instant::now(), Labels::default(), Some(body));
+    state.metrics.open_requests.inc();
+    let result = forward(&state, head, &mut body, &mut reply, &mut labels).await;
+    state.metrics.open_requests.dec();
+    if let Err(failure) = &result {
+        let (status, code) = (failure.status.as_u16(), &failure.code);
+        tracing::info!(
+            upstream = labels.upstream,
+            status,
+            code,
+            "the request was refused or cut"
+        );
+        reply.fail(failure);
+    }
+    let outcome = result.as_ref().map(|()| reply.status);
+    state.metrics.record_request(&labels, outcome, started.elapsed());
+    if let Some(body) = body {
+        tokio::spawn(inbound::discard_body(body));
+    }
+}
+
+/// Serves the health checks and the metrics. Returns false if the request is for something else.
+async fn serve_probe(state: &State, head: &Parts, reply: &mut Reply) -> bool {
+    if ![Method::GET, Method::HEAD].contains(&head.method) {
+        return false;
+    }
+    let text = match head.uri.path() {
+        "/livez" => "ok\n".to_owned(),
+        "/readyz" if Box::pin(state.client.clone().timeout(READY_TIMEOUT).is_reachable()).await => {
+            "ok\n".to_owned()
+        }
+        "/readyz" => {
+            reply.status = StatusCode::SERVICE_UNAVAILABLE;
+            "no node of the cluster responds\n".to_owned()
+        }
+        "/metrics" => state.metrics.render(),
+        _ => return false,
+    };
+    let content_type = HeaderValue::from_static("text/plain; version=0.0.4");
+    reply.headers.insert(CONTENT_TYPE, content_type);
+    reply.finish(text.into());
+    true
+}
+
+/// Forwards a request. If it fails before it has read the body, it leaves the rest in `incoming`.
+async fn forward<'a>(
+    state: &'a Arc<State>,
+    head: Parts,
+    incoming: &mut Option<Incoming>,
+    reply: &mut Reply,
+    labels: &mut Labels<'a>,
+) -> Result<(), Failure> {
+    let (target, caller) = route(state, &head, reply)?;
+    let forwarder = state
+        .forwarders
+        .get(target.upstream)
+        .ok_or_else(Failure::overloaded)?;
+    labels.upstream = &forwarder.upstream.name;
+    labels.api = target.api.map_or("free", |api| api.name());
+    let mut interrupts = Interrupts {
+        disconnected: reply.disconnected.clone(),
+        shutdown_deadline: state.shutdown_deadline.child_token(),
+        stop: None,
+    };
+    // The session comes first, so that a caller without a valid key cannot use up the memory.
+    let session = interrupts.guard(state.sessions.get(&caller, None)).await?;
+    let unread = incoming.as_mut().ok_or_else(Failure::overloaded)?;
+    let read = inbound::read_body(unread, state.config.max_request_bytes, &state.body_memory);
+    let body = interrupts.guard(read).await?;
+    *incoming = None;
+    let Some(api) = target.api else {
+        let work = forward_free(forwarder, &session, (head, body), &target.path, reply);
+        return interrupts.guard(Box::pin(work)).await;
+    };
+    let call = ModelCall {
+        span: state.spans.start(api, forwarder, &head.headers),
+        state,
+        forwarder,
+        caller: &caller,
+        reply,
+        interrupts,
+    };
+    Box::pin(call.run(api, session, (head, body), &target.path)).await
+}
+
+/// Reads the target and the caller of a request, and selects the error format of `reply`.
+fn route(state: &State, head: &Parts, reply: &mut Reply) -> Result<(Target, Caller), Failure> {
+    let (prefix, rest) = inbound::split_segment(head.uri.path());
+    let path_key = Some(prefix).filter(|prefix| prefix.starts_with("hg_"));
+    let has_prefix = state.path_secret.is_some() || path_key.is_some();
+    let path = if has_prefix { rest } else { head.uri.path() };
+    reply.provider = inbound::provider(&state.config.upstreams, path, &head.headers);
+    if state
+        .path_secret
+        .is_some_and(|secret| secret != Digest::sha256(prefix.as_bytes()))
+    {
+        let message =
+            "This Haltgate proxy serves only one run. Use the base URL that `haltgate run` has set.";
+        return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+    }
+    let target = Target::find(&state.config.upstreams, path, head)?;
+    state.totals.record_request();
+    let mut caller = Caller::read(path_key, head)?;
+    if state.path_secret.is_some() && caller.subagent.is_empty() {
+        caller.subagent = caller.run.take().unwrap_or_default();
+    }
+    Ok((target, caller))
+}
+
+/// Forwards a request that the provider does not bill, such as one that counts tokens.
+async fn forward_free(
+    forwarder: &Forwarder,
+    session: &Session,
+    (head, body): (Parts, RequestBody),
+    path: &str,
+    reply: &mut Reply,
+) -> Result<(), Failure> {
+    // The session may come from the cache. A heartbeat checks the key again and reveals a halt.
+    let heartbeat = sp::Heartbeat {
+        session_id: session.id.clone(),
+        ..sp::Heartbeat::default()
+    };
+    let status = session.client.heartbeat(&heartbeat).await?;
+    if status.halted {
+        return Err(Failure::stopped("run_halted", &status.halt_reason));
+    }
+    let response = forwarder.send(head, path, &PendingBody::new(body)).await?;
+    forwarder.copy_head(&response, reply);
+    reply.finish(forwarder.read_unmetered(response).await?);
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! The HTTP messages that the proxy exchanges with clients and upstreams.
+
+pub mod forwarder;
+pub mod inbound;
+pub mod reply;

@@ -1,0 +1,365 @@
+//! Sends requests to an upstream, with its credentials and without Haltgate's.
+
+use std::error::Error;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method};
+use parking_lot::Mutex;
+use reqwest::Url;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+
+use crate::api::Provider;
+use crate::config::{StartError, Upstream};
+use crate::failure::Failure;
+use crate::http::inbound::{KEY_HEADERS, RequestBody, is_api_key};
+use crate::http::reply::{Cut, Reply};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest time without data from an upstream. A response that is not streamed has no data
+/// until it is complete.
+const READ_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// How long an idle connection is kept. Many servers close theirs after 5 seconds, and a request
+/// that crosses such a close would fail and be charged.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The size limit of an error, or of the response to a free request.
+const UNMETERED_BYTES_MAX: usize = 16 << 20;
+/// The shortest key that is masked in a response. Local servers often have placeholders such as
+/// `none`, which also occur in ordinary text.
+const MASKED_KEY_BYTES_MIN: usize = 8;
+
+/// The headers that describe one connection, and are never forwarded (RFC 9110, section 7.6.1).
+const CONNECTION_HEADERS: [&str; 10] = [
+    "connection",
+    "content-length",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+/// Further request headers that are not forwarded. Most of them could make the upstream serve
+/// another method or path than the one that was checked.
+const REMOVED_REQUEST_HEADERS: [&str; 8] = [
+    "cookie",
+    "expect",
+    "host",
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+    "x-original-url",
+    "x-rewrite-url",
+];
+/// Further response headers that are not forwarded. A client that followed `location` would bypass
+/// the proxy, and would send its Haltgate key to the upstream.
+const REMOVED_RESPONSE_HEADERS: [&str; 4] =
+    ["alt-svc", "location", "set-cookie", "strict-transport-security"];
+
+/// The HTTP client for one upstream.
+pub struct Forwarder {
+    pub upstream: Upstream,
+    pub base_url: Url,
+    /// The header with the provider key, if the proxy has one.
+    credential: Option<(HeaderName, HeaderValue)>,
+    client: reqwest::Client,
+}
+
+/// A request body that the HTTP client takes once it has a connection. A request whose body is
+/// still here has not reached the upstream, and costs nothing.
+#[derive(Clone)]
+pub struct PendingBody(Arc<Mutex<Option<RequestBody>>>);
+
+impl PendingBody {
+    pub fn new(body: RequestBody) -> Self {
+        Self(Arc::new(Mutex::new(Some(body))))
+    }
+
+    /// Prevents the body from being sent. Returns false if it is too late.
+    pub fn withdraw(&self) -> bool {
+        self.0.lock().take().is_some()
+    }
+}
+
+impl Forwarder {
+    pub fn new(upstream: Upstream) -> Result<Self, StartError> {
+        let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", upstream.name), reason);
+        let base_url = Url::parse(&upstream.url)
+            .ok()
+            .filter(|url| ["http", "https"].contains(&url.scheme()))
+            .ok_or_else(|| invalid("the URL is not valid; it must start with http:// or https://"))?;
+        let mut credential = None;
+        if let Some(key) = upstream.api_key.as_ref().map(|key| key.expose()) {
+            if is_api_key(key) {
+                return Err(invalid(
+                    "its key is a Haltgate API key; give the proxy the provider's key",
+                ));
+            }
+            let (name, value) = match upstream.provider {
+                Provider::OpenAi => ("authorization", format!("Bearer {key}")),
+                Provider::Anthropic => ("x-api-key", key.to_owned()),
+                Provider::Gemini => ("x-goog-api-key", key.to_owned()),
+            };
+            let mut value =
+                HeaderValue::try_from(value).map_err(|_| invalid("its key has invalid characters"))?;
+            value.set_sensitive(true);
+            credential = Some((HeaderName::from_static(name), value));
+        }
+        let tls = tls_config(&upstream, &base_url).map_err(|error| invalid(&error.to_string()))?;
+        // With HTTP/2, one slow client could use up the flow control window that all streams share.
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .http1_only()
+            .redirect(reqwest::redirect::Policy::none())
+            .tcp_nodelay(true)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT);
+        let host = base_url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
+            builder = builder.no_proxy();
+        }
+        Ok(Self {
+            client: builder.build().map_err(|error| invalid(&describe(error)))?,
+            upstream,
+            base_url,
+            credential,
+        })
+    }
+
+    /// Sends a request, and returns when the head of the response has arrived.
+    pub async fn send(
+        &self,
+        head: Parts,
+        path: &str,
+        body: &PendingBody,
+    ) -> Result<reqwest::Response, Failure> {
+        let url = self.url(path, head.uri.query().unwrap_or_default());
+        let mut request = self.client.request(head.method.clone(), url);
+        request = request.headers(self.request_headers(&head.headers));
+        if head.method == Method::POST {
+            let length = body.0.lock().as_ref().map_or(0, |body| body.bytes.len());
+            let pending = body.clone();
+            let take = async move { pending.0.lock().take().map(Bytes::from_owner).ok_or(Cut) };
+            request = request
+                .header(header::CONTENT_LENGTH, length)
+                .body(reqwest::Body::wrap_stream(futures::stream::once(take)));
+        }
+        // The client's headers keep the connection's read buffer allocated.
+        drop(head);
+        request.send().await.map_err(|error| self.failure(error))
+    }
+
+    fn url(&self, path: &str, query: &str) -> Url {
+        let base_path = self.base_url.path().trim_end_matches('/');
+        let has_version = self.upstream.provider == Provider::OpenAi || base_path.ends_with("/v1");
+        let path = match path.strip_prefix("/v1/") {
+            Some(rest) if has_version => format!("{base_path}/{rest}"),
+            _ => format!("{base_path}{path}"),
+        };
+        let is_forwarded = |pair: &&str| {
+            form_urlencoded::parse(pair.as_bytes())
+                .next()
+                .is_some_and(|(name, value)| {
+                    let is_replaced = self.credential.is_some() && ["key", "access_token"].contains(&&*name);
+                    !is_replaced && !contains_api_key(value.as_bytes())
+                })
+        };
+        let pairs = query.split('&').filter(is_forwarded);
+        let query = self
+            .base_url
+            .query()
+            .into_iter()
+            .chain(pairs)
+            .collect::<Vec<_>>()
+            .join("&");
+        let mut url = self.base_url.clone();
+        url.set_path(&path);
+        url.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
+        url
+    }
+
+    fn request_headers(&self, received: &HeaderMap) -> HeaderMap {
+        let mut headers = forwarded_headers(received, &REMOVED_REQUEST_HEADERS);
+        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        if let Some((name, value)) = &self.credential {
+            for name in KEY_HEADERS {
+                headers.remove(name);
+            }
+            headers.insert(name, value.clone());
+        }
+        headers
+    }
+
+    /// Copies the status and the headers of a response to `reply`, without sending them.
+    pub fn copy_head(&self, response: &reqwest::Response, reply: &mut Reply) {
+        reply.status = response.status();
+        reply.headers = forwarded_headers(response.headers(), &REMOVED_RESPONSE_HEADERS);
+    }
+
+    /// Reads an error, or the response to a free request. The provider key is masked, because some
+    /// servers quote a key that they reject.
+    pub async fn read_unmetered(&self, mut response: reqwest::Response) -> Result<Bytes, Failure> {
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.failure(error))? {
+            if body.len() + chunk.len() > UNMETERED_BYTES_MAX {
+                return Err(self.invalid_response("the response is too large"));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        let key = self.upstream.api_key.as_ref().map(|key| key.expose());
+        Ok(match (key, std::str::from_utf8(&body)) {
+            (Some(key), Ok(text)) if key.len() >= MASKED_KEY_BYTES_MIN => {
+                text.replace(key, "[masked]").into()
+            }
+            _ => body.into(),
+        })
+    }
+
+    pub fn failure(&self, error: reqwest::Error) -> Failure {
+        Failure::upstream(&self.upstream.name, "upstream_unavailable", describe(error))
+    }
+
+    pub fn invalid_response(&self, reason: impl std::fmt::Display) -> Failure {
+        Failure::upstream(&self.upstream.name, "upstream_invalid_response", reason)
+    }
+}
+
+/// Copies the headers that may pass through the proxy, other than those in `removed`.
+fn forwarded_headers(headers: &HeaderMap, removed: &[&str]) -> HeaderMap {
+    let options = headers.get_all(header::CONNECTION).into_iter();
+    let options: Vec<_> = options
+        .flat_map(|value| value.to_str().unwrap_or_default().split(','))
+        .collect();
+    let is_removed = |name: &str| {
+        name.starts_with("x-haltgate-")
+            || CONNECTION_HEADERS.contains(&name)
+            || removed.contains(&name)
+            || options
+                .iter()
+                .any(|option| option.trim().eq_ignore_ascii_case(name))
+    };
+    let is_kept = |(name, value): &(&HeaderName, &HeaderValue)| {
+        !is_removed(name.as_str()) && !contains_api_key(value.as_bytes())
+    };
+    let kept = headers.iter().filter(is_kept);
+    kept.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+fn contains_api_key(value: &[u8]) -> bool {
+    let mut words = value.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+    words.any(|word| std::str::from_utf8(word).is_ok_and(is_api_key))
+}
+
+/// Formats an error and its causes without the URL, whose query may contain a key.
+fn describe(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+fn tls_config(upstream: &Upstream, url: &Url) -> Result<ClientConfig, Box<dyn Error>> {
+    let mut roots = RootCertStore::empty();
+    if let Some(file) = &upstream.ca {
+        let unreadable = |error| format!("cannot read {}: {error}", file.display());
+        for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
+            roots.add(certificate.map_err(unreadable)?)?;
+        }
+        if roots.is_empty() {
+            return Err(format!("{} contains no certificates", file.display()).into());
+        }
+    } else if url.scheme() == "https" {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::HeaderMap;
+
+    use super::{Forwarder, Reply};
+    use crate::api::Provider;
+    use crate::config::{Secret, Upstream};
+
+    fn forwarder(provider: Provider, url: &str, key: Option<&str>) -> Forwarder {
+        let mut upstream = Upstream::new("test", provider, url);
+        upstream.api_key = key.map(Secret::new);
+        Forwarder::new(upstream).unwrap()
+    }
+
+    #[test]
+    fn url_extends_the_base_url_and_has_no_haltgate_key() {
+        let azure = forwarder(Provider::OpenAi, "http://host/openai/?version=1", None);
+        assert_eq!(
+            azure.url("/v1/responses", "key=hg%5Fa_b&x=1").as_str(),
+            "http://host/openai/responses?version=1&x=1"
+        );
+        for (key, expected) in [(None, "?key=own"), (Some("managed"), "")] {
+            let url = forwarder(Provider::Gemini, "http://host", key).url("/v1beta/models", "key=own");
+            assert_eq!(url.as_str(), format!("http://host/v1beta/models{expected}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn provider_key_is_masked_and_redirect_is_not_passed_on() {
+        let forwarder = forwarder(Provider::OpenAi, "http://host", Some("sk-provider"));
+        let response = hyper::Response::builder()
+            .status(307)
+            .header("location", "http://other");
+        let response = reqwest::Response::from(response.body("bad key sk-provider").unwrap());
+        let (mut reply, _) = Reply::new();
+        forwarder.copy_head(&response, &mut reply);
+        assert_eq!((reply.status.as_u16(), reply.headers.len()), (307, 0));
+        assert_eq!(
+            forwarder.read_unmetered(response).await.unwrap(),
+            "bad key [masked]"
+        );
+    }
+
+    #[test]
+    fn only_the_provider_credential_is_forwarded() {
+        let received = [
+            ("accept-encoding", "gzip"),
+            ("anthropic-beta", "a,b"),
+            ("authorization", "Bearer own"),
+            ("connection", "x-hop"),
+            ("referer", "http://proxy/hg_a_b/v1"),
+            ("x-api-key", "hg_a_b"),
+            ("x-haltgate-session", "run"),
+            ("x-hop", "1"),
+        ];
+        let received = HeaderMap::from_iter(
+            received.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())),
+        );
+        for (key, name, value) in [
+            (None, "authorization", "Bearer own"),
+            (Some("real"), "x-api-key", "real"),
+        ] {
+            let headers = forwarder(Provider::Anthropic, "http://host", key).request_headers(&received);
+            let mut sent: Vec<_> = headers
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.to_str().unwrap()))
+                .collect();
+            sent.sort_unstable();
+            assert_eq!(
+                sent,
+                [
+                    ("accept-encoding", "identity"),
+                    ("anthropic-beta", "a,b"),
+                    (name, value)
+                ]
+            );
+        }
+    }
+}

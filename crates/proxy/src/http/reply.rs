@@ -1,0 +1,218 @@
+//! The connection between the task that handles a request and the HTTP server.
+//!
+//! The HTTP server drops its futures when a client disconnects. Each request therefore runs in its
+//! own task, which can always report its usage, and writes the response through a [`Reply`].
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::{HeaderMap, Response, StatusCode};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::api::Provider;
+use crate::failure::Failure;
+
+/// The number of chunks that may wait for a slow client before the proxy stops reading from the
+/// upstream.
+const QUEUED_CHUNKS_MAX: usize = 2;
+
+/// Makes the HTTP server close the connection without completing the response.
+#[derive(Debug, thiserror::Error)]
+#[error("the response was cut")]
+pub struct Cut;
+
+/// The response to one request. Its head is sent as late as possible, because only until then can a
+/// failure be reported with a status. Once the response has ended, further calls do nothing.
+pub struct Reply {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    /// The provider whose error format the client expects.
+    pub provider: Provider,
+    /// Canceled when the client disconnects.
+    pub disconnected: CancellationToken,
+    progress: Progress,
+}
+
+enum Progress {
+    Unsent(oneshot::Sender<Response<Body>>),
+    /// The second channel takes the last chunk, so that ending a response never waits for the
+    /// client.
+    Streaming(mpsc::Sender<Bytes>, oneshot::Sender<(Bytes, Ending)>),
+    Ended,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Complete,
+    /// The connection must be dropped after the HTTP server has flushed its buffer.
+    FlushThenCut,
+    Cut,
+}
+
+impl Reply {
+    /// Returns a reply, and the future that gives its response to the HTTP server.
+    pub fn new() -> (Self, impl Future<Output = Result<Response<Body>, Cut>>) {
+        let (sender, receiver) = oneshot::channel();
+        let reply = Self {
+            status: StatusCode::OK,
+            headers: HeaderMap::new(),
+            provider: Provider::OpenAi,
+            disconnected: CancellationToken::new(),
+            progress: Progress::Unsent(sender),
+        };
+        let guard = reply.disconnected.clone().drop_guard();
+        let response = async move {
+            let mut response = receiver.await.map_err(|_| Cut)?;
+            response.body_mut().connection_guard = Some(guard);
+            Ok(response)
+        };
+        (reply, response)
+    }
+
+    /// Sends the head if it has not been sent, and then a part of the body.
+    pub async fn send(&mut self, chunk: Bytes) {
+        if matches!(self.progress, Progress::Unsent(_)) {
+            let (chunk_sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+            let (last_sender, last) = oneshot::channel();
+            let streaming = Progress::Streaming(chunk_sender, last_sender);
+            if let Progress::Unsent(head) = std::mem::replace(&mut self.progress, streaming) {
+                self.send_head(head, Content::Streaming(chunks, last));
+            }
+        }
+        if let Progress::Streaming(chunks, _) = &self.progress
+            && !chunk.is_empty()
+        {
+            // If the client has disconnected, `disconnected` tells the caller.
+            let _ = chunks.send(chunk).await;
+        }
+    }
+
+    /// Ends the response with `last`. Returns false if the client has disconnected.
+    pub fn finish(&mut self, last: Bytes) -> bool {
+        self.end(last, Ending::Complete)
+    }
+
+    /// Ends the response with an error status, or drops the connection if the head has been sent.
+    pub fn fail(&mut self, failure: &Failure) {
+        if !matches!(self.progress, Progress::Unsent(_)) {
+            self.end(Bytes::new(), Ending::FlushThenCut);
+            return;
+        }
+        self.status = failure.status;
+        self.headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+        match failure.retry_after {
+            Some(wait) => self.headers.insert(RETRY_AFTER, wait.as_secs().into()),
+            None => self
+                .headers
+                .insert("x-should-retry", HeaderValue::from_static("false")),
+        };
+        let status = failure.status.as_u16();
+        self.finish(self.provider.error_body(status, &failure.code, &failure.message));
+    }
+
+    /// Does the same as [`Self::fail`], but sends `error_event` before it drops the connection. The
+    /// provider SDKs raise no error if a stream ends early but properly.
+    pub fn cut(&mut self, failure: &Failure, error_event: Bytes) {
+        if matches!(self.progress, Progress::Streaming(..)) {
+            self.end(error_event, Ending::FlushThenCut);
+        }
+        self.fail(failure);
+    }
+
+    fn end(&mut self, last: Bytes, ending: Ending) -> bool {
+        match std::mem::replace(&mut self.progress, Progress::Ended) {
+            Progress::Unsent(head) => self.send_head(head, Content::Whole(last)),
+            Progress::Streaming(_, sender) => sender.send((last, ending)).is_ok(),
+            Progress::Ended => false,
+        }
+    }
+
+    fn send_head(&mut self, head: oneshot::Sender<Response<Body>>, content: Content) -> bool {
+        let mut response = Response::new(Body {
+            content,
+            connection_guard: None,
+        });
+        *response.status_mut() = self.status;
+        *response.headers_mut() = std::mem::take(&mut self.headers);
+        head.send(response).is_ok()
+    }
+}
+
+/// The body of a response.
+pub struct Body {
+    content: Content,
+    /// Cancels [`Reply::disconnected`] when the HTTP server drops the body.
+    connection_guard: Option<DropGuard>,
+}
+
+enum Content {
+    Whole(Bytes),
+    Streaming(mpsc::Receiver<Bytes>, oneshot::Receiver<(Bytes, Ending)>),
+    Ended(Ending),
+}
+
+impl hyper::body::Body for Body {
+    type Data = Bytes;
+    type Error = Cut;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        let (last, ending) = match &mut self.content {
+            Content::Whole(bytes) => (std::mem::take(bytes), Ending::Complete),
+            Content::Streaming(chunks, last) => match ready!(chunks.poll_recv(cx)) {
+                Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                None => ready!(Pin::new(last).poll(cx)).unwrap_or((Bytes::new(), Ending::FlushThenCut)),
+            },
+            Content::Ended(Ending::Complete) => return Poll::Ready(None),
+            Content::Ended(Ending::Cut) => return Poll::Ready(Some(Err(Cut))),
+            // hyper discards its buffer on an error, and flushes it when the body is not ready.
+            Content::Ended(Ending::FlushThenCut) => {
+                self.content = Content::Ended(Ending::Cut);
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+        };
+        self.content = Content::Ended(ending);
+        Poll::Ready(Some(Ok(Frame::data(last))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            Content::Whole(bytes) => SizeHint::with_exact(u64::try_from(bytes.len()).unwrap_or(u64::MAX)),
+            Content::Streaming(..) | Content::Ended(_) => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::server::conn::http1;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::Reply;
+    use crate::failure::Failure;
+
+    #[tokio::test]
+    async fn cut_stream_has_the_error_event_and_no_final_chunk() {
+        let (mut client, server) = tokio::io::duplex(4096);
+        let service = service_fn(|_| async {
+            let (mut reply, response) = Reply::new();
+            reply.send("text".into()).await;
+            reply.cut(&Failure::stopped("run_halted:global", ""), "error".into());
+            response.await
+        });
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(server), service));
+        client
+            .write_all(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n")
+            .await
+            .unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("4\r\ntext\r\n5\r\nerror\r\n"), "{response}");
+    }
+}

@@ -1,0 +1,343 @@
+//! Takes a metered request from its hold to its settlement.
+//!
+//! Every path through this module that has obtained a hold reports exactly one outcome for it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client::Settlement;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use hyper::http::request::Parts;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::{self, Api, InvalidRequest, ResponseFilter, ToolCall, ToolVerdict, Usage};
+use crate::cluster::hold::{self, Hold, Holds};
+use crate::cluster::interrupts::{self, Interrupts};
+use crate::cluster::sessions::Session;
+use crate::cluster::tool_calls::{AllowedCall, ToolCalls};
+use crate::failure::Failure;
+use crate::http::forwarder::{Forwarder, PendingBody};
+use crate::http::inbound::{Caller, RequestBody};
+use crate::http::reply::Reply;
+use crate::state::State;
+use crate::telemetry::spans::Span;
+
+/// The interval between keep-alives while the proxy holds back a tool call.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a client may leave a stream unread before the stream is cut.
+const CLIENT_STALL_MAX: Duration = Duration::from_secs(300);
+/// How long the proxy waits for the end of a stream after its final event, so that it can reuse the
+/// connection.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size above which a body is parsed on another thread, so that it does not delay streams.
+const INLINE_PARSE_BYTES_MAX: usize = 128 << 10;
+
+/// A metered request.
+pub struct ModelCall<'a> {
+    pub state: &'a Arc<State>,
+    pub forwarder: &'a Forwarder,
+    pub caller: &'a Caller,
+    pub reply: &'a mut Reply,
+    pub interrupts: Interrupts,
+    pub span: Span,
+}
+
+impl<'a> ModelCall<'a> {
+    /// Serves the request. `path` is the provider's own path.
+    pub async fn run(
+        mut self,
+        api: Api,
+        session: Arc<Session>,
+        request: (Parts, RequestBody),
+        path: &str,
+    ) -> Result<(), Failure> {
+        let result = self.serve(api, session, request, path).await;
+        self.span.end(result.as_ref().map(|()| self.reply.status));
+        result
+    }
+
+    async fn serve(
+        &mut self,
+        api: Api,
+        session: Arc<Session>,
+        (head, mut body): (Parts, RequestBody),
+        path: &str,
+    ) -> Result<(), Failure> {
+        let (bytes, owned_path) = (body.bytes.clone(), path.to_owned());
+        let query = head.uri.query().unwrap_or_default().to_owned();
+        let mut request = parse(bytes.len(), move || {
+            api::Request::parse(api, &owned_path, &query, &bytes)
+        })
+        .await?;
+        let hold = Box::pin(self.reserve(session, &mut request)).await?;
+
+        let (bytes, limit, original) = (body.bytes.clone(), hold.max_output_tokens, request.clone());
+        match parse(bytes.len(), move || original.upstream_body(bytes, limit)).await {
+            Ok(bytes) => body.bytes = bytes,
+            Err(failure) => {
+                self.release(&hold).await;
+                return Err(failure);
+            }
+        }
+        let body = PendingBody::new(body);
+        let check_tool_calls = self.state.config.check_tool_calls;
+        let new_filter =
+            |is_event_stream| ResponseFilter::new(&request, limit, is_event_stream, check_tool_calls);
+
+        let send = Box::pin(self.forwarder.send(head, path, &body));
+        let response = match renewing(&hold, self.interrupts.guard(send)).await {
+            Ok(response) => response,
+            Err(failure) if body.withdraw() => {
+                self.release(&hold).await;
+                return Err(failure);
+            }
+            Err(failure) => return Err(self.abort(&hold, &new_filter(request.is_streamed), failure).await),
+        };
+        drop(body);
+        self.forwarder.copy_head(&response, self.reply);
+        if !response.status().is_success() {
+            self.release(&hold).await;
+            let error = self
+                .interrupts
+                .guard(self.forwarder.read_unmetered(response))
+                .await?;
+            self.reply.finish(error);
+            return Ok(());
+        }
+
+        let content_type = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok());
+        let is_event_stream = content_type.map_or(request.is_streamed, |value| {
+            value.to_ascii_lowercase().starts_with("text/event-stream")
+        });
+        let mut filter = new_filter(is_event_stream);
+        self.reply
+            .headers
+            .insert("x-haltgate-max-output-tokens", limit.into());
+        let relay = relay(self.forwarder, response, is_event_stream, &mut filter, self.reply);
+        let calls = match renewing(&hold, self.interrupts.guard(relay)).await {
+            Ok(calls) => calls,
+            Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
+        };
+        // The client's next request must see the new balance, so this precedes the last byte.
+        self.settle(&hold, filter.usage(), true).await;
+        Box::pin(self.deliver(&hold.session, filter, &calls)).await
+    }
+
+    /// Reports the tool results in a request, and then obtains its hold.
+    async fn reserve(&mut self, session: Arc<Session>, request: &mut api::Request) -> Result<Hold, Failure> {
+        let state = self.state;
+        let results = std::mem::take(&mut request.tool_results);
+        if state.config.check_tool_calls {
+            self.tool_calls(&session).report_results(results).await;
+        }
+        let default_limit = state.config.default_max_output_tokens;
+        let call = hold::model_call(request, &self.forwarder.upstream.price_provider, default_limit);
+        self.span.record_request(&request.model, &session.id);
+        let started = Instant::now();
+        let holds = Holds {
+            sessions: &state.sessions,
+            reporter: &state.reporter,
+            halt_watch: &state.halt_watch,
+        };
+        let result = holds
+            .reserve(self.caller, session, &request.model, call, &mut self.interrupts)
+            .await;
+        state
+            .metrics
+            .hold_duration
+            .observe(started.elapsed().as_secs_f64());
+        match &result {
+            Ok(hold) => self.span.record_limit(hold.max_output_tokens),
+            Err(failure)
+                if [StatusCode::PAYMENT_REQUIRED, StatusCode::TOO_MANY_REQUESTS]
+                    .contains(&failure.status) =>
+            {
+                state.totals.record_denial(&request.model, &failure.code);
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Obtains the verdicts for the tool calls of a complete response, and sends the rest of it.
+    async fn deliver(
+        &mut self,
+        session: &Session,
+        filter: ResponseFilter,
+        calls: &[ToolCall],
+    ) -> Result<(), Failure> {
+        let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
+        let check = check_tool_calls(state, &tool_calls, calls, &mut allowed, &mut self.interrupts);
+        let verdicts = tokio::select! {
+            biased;
+            verdicts = check => verdicts,
+            never = keep_alive(self.reply, filter.keep_alive()) => match never {},
+        };
+        let failure = match verdicts {
+            Ok(verdicts) => {
+                tool_calls.expect_results(&allowed);
+                if self.reply.finish(filter.release(&verdicts)) {
+                    return Ok(());
+                }
+                interrupts::disconnected()
+            }
+            Err(failure) => {
+                self.reply
+                    .cut(&failure, filter.error_event(&failure.code, &failure.message));
+                failure
+            }
+        };
+        tool_calls.withdraw(allowed).await;
+        Err(failure)
+    }
+
+    /// Cuts the response to a request that the provider has received, and charges its usage so far.
+    async fn abort(&mut self, hold: &Hold, filter: &ResponseFilter, failure: Failure) -> Failure {
+        let settled = self.settle(hold, filter.usage(), false);
+        // A client retries after a failure of the upstream, and must then see the new balance. A
+        // stop must not wait for the cluster.
+        if failure.status == StatusCode::BAD_GATEWAY {
+            settled.await;
+        }
+        self.reply
+            .cut(&failure, filter.error_event(&failure.code, &failure.message));
+        failure
+    }
+
+    /// Starts to report the usage. The returned future waits for the report.
+    fn settle(&mut self, hold: &Hold, usage: Usage, is_complete: bool) -> impl Future<Output = ()> + use<> {
+        self.span.record_usage(&usage);
+        let report = hold.used(&usage, is_complete);
+        let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
+        let has_fallback_price = hold.has_fallback_price;
+        let record = move |settlement: Option<Settlement>| {
+            let cost = settlement
+                .and_then(|settlement| settlement.charged)
+                .unwrap_or_default();
+            state.metrics.record_usage(&upstream, &usage, cost);
+            state.totals.record_usage(&usage, cost, has_fallback_price);
+        };
+        self.state
+            .reporter
+            .send_then(&hold.session.client, report, record)
+    }
+
+    /// Returns the hold of a request that the provider has rejected or never received.
+    fn release(&self, hold: &Hold) -> impl Future<Output = ()> + use<> {
+        self.state.reporter.send(&hold.session.client, hold.not_started())
+    }
+
+    fn tool_calls<'b>(&self, session: &'b Session) -> ToolCalls<'b>
+    where
+        'a: 'b,
+    {
+        ToolCalls {
+            delivered: &self.state.delivered_calls,
+            reporter: &self.state.reporter,
+            session,
+            subagent: &self.caller.subagent,
+        }
+    }
+}
+
+/// Runs a function that parses a request body of `length` bytes.
+async fn parse<T: Send + 'static>(
+    length: usize,
+    work: impl FnOnce() -> Result<T, InvalidRequest> + Send + 'static,
+) -> Result<T, Failure> {
+    let result = match length <= INLINE_PARSE_BYTES_MAX {
+        true => work(),
+        false => tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|_| Failure::overloaded())?,
+    };
+    result.map_err(Failure::invalid_request)
+}
+
+/// Renews `hold` until `work` completes.
+async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        output = work => output,
+        never = hold.renew() => match never {},
+    }
+}
+
+/// Passes a response to the client as far as the filter permits, and returns its tool calls.
+async fn relay(
+    forwarder: &Forwarder,
+    mut response: reqwest::Response,
+    is_event_stream: bool,
+    filter: &mut ResponseFilter,
+    reply: &mut Reply,
+) -> Result<Vec<ToolCall>, Failure> {
+    let encoding = response.headers().get(CONTENT_ENCODING);
+    if encoding.is_some_and(|encoding| encoding != "identity") {
+        return Err(forwarder.invalid_response("the response is compressed"));
+    }
+    // The headers keep the connection's first read buffer allocated.
+    *response.headers_mut() = hyper::HeaderMap::new();
+    if is_event_stream {
+        reply.send(Bytes::new()).await;
+    }
+    let mut last_write = Instant::now();
+    while let Some(chunk) = response.chunk().await.map_err(|error| forwarder.failure(error))? {
+        let mut output = filter
+            .feed(&chunk)
+            .map_err(|error| forwarder.invalid_response(error))?;
+        if output.is_empty() && is_event_stream && last_write.elapsed() >= KEEP_ALIVE_INTERVAL {
+            output = filter.keep_alive();
+        }
+        if !output.is_empty() {
+            let sent = timeout(CLIENT_STALL_MAX, reply.send(output)).await;
+            sent.map_err(|_| interrupts::disconnected())?;
+            last_write = Instant::now();
+        }
+        if filter.is_complete() {
+            let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
+            tokio::spawn(timeout(DRAIN_TIMEOUT, drain));
+            break;
+        }
+    }
+    filter.finish().map_err(|error| forwarder.invalid_response(error))
+}
+
+/// Obtains the verdicts for `calls` in order, and adds the allowed ones to `allowed`.
+async fn check_tool_calls(
+    state: &State,
+    tool_calls: &ToolCalls<'_>,
+    calls: &[ToolCall],
+    allowed: &mut Vec<AllowedCall>,
+    interrupts: &mut Interrupts,
+) -> Result<Vec<ToolVerdict>, Failure> {
+    let mut verdicts = Vec::new();
+    for call in calls {
+        interrupts.check()?;
+        let checked = tool_calls.check(call, interrupts).await?;
+        state.metrics.record_tool_call(&checked.verdict);
+        match checked.allowed {
+            Some(call) => allowed.push(call),
+            None => state.totals.record_denial(&call.name, &checked.reason),
+        }
+        verdicts.push(checked.verdict);
+    }
+    // A response that cannot start a tool is delivered even if its own usage or denial has tripped
+    // the circuit breaker.
+    if !allowed.is_empty() {
+        interrupts.check()?;
+    }
+    Ok(verdicts)
+}
+
+async fn keep_alive(reply: &mut Reply, bytes: Bytes) -> Infallible {
+    loop {
+        sleep(KEEP_ALIVE_INTERVAL).await;
+        reply.send(bytes.clone()).await;
+    }
+}

@@ -1,0 +1,215 @@
+//! The listener, its connections and the graceful shutdown.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::Client;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::Provider;
+use crate::cluster::sessions::SingleRun;
+use crate::config::{Config, Secret, StartError, TlsFiles};
+use crate::handler;
+use crate::http::reply::Reply;
+use crate::state::State;
+use crate::telemetry::totals::TotalsHandle;
+
+/// The number of open client connections. Further ones wait in the listen backlog.
+const CONNECTIONS_MAX: usize = 8_192;
+const BACKLOG: u32 = 4_096;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection may wait for the head of its next request. It exceeds the idle timeout of
+/// most load balancers, so that they close a connection first.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The size of a connection's buffers, which also limits the head of a request.
+const BUFFER_BYTES_MAX: usize = 32 << 10;
+/// The delay after a failure to accept a connection, which usually means that the process has no
+/// file descriptors left.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long connections may take to send the error events at the end of a shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A proxy that is listening. It accepts connections once [`Proxy::serve`] runs.
+pub struct Proxy {
+    listener: TcpListener,
+    address: SocketAddr,
+    tls: Option<TlsAcceptor>,
+    path_secret: Option<Secret>,
+    state: Arc<State>,
+}
+
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxy")
+            .field("address", &self.address)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Proxy {
+    /// Checks the configuration and starts to listen. Each request supplies its own API key for
+    /// `client`, unless there is a `single_run`.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid or the address is not available.
+    #[expect(clippy::unused_async, reason = "the listener and the exporter need a runtime")]
+    pub async fn bind(
+        config: Config,
+        client: Client,
+        single_run: Option<SingleRun>,
+    ) -> Result<Self, StartError> {
+        let tls = config.tls.as_ref().map(tls_acceptor).transpose()?;
+        let path_secret = single_run.as_ref().map(|run| Secret::new(&run.path_secret));
+        let state = Arc::new(State::new(config, client, single_run)?);
+        let requested = state.config.listen;
+        let (address, listener) = listen(requested).map_err(|error| StartError::Listen(requested, error))?;
+        Ok(Self {
+            listener,
+            address,
+            tls,
+            path_secret,
+            state,
+        })
+    }
+
+    /// Returns the scheme and the address, such as `http://127.0.0.1:4000`.
+    pub fn origin(&self) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}", self.address)
+    }
+
+    /// Returns the value for an SDK's base URL variable, such as `http://127.0.0.1:4000/openai/v1`.
+    pub fn base_url(&self, upstream: &str) -> String {
+        let secret = self.path_secret.as_ref();
+        let prefix = secret
+            .map(|secret| format!("/{}", secret.expose()))
+            .unwrap_or_default();
+        let mut upstreams = self.state.config.upstreams.iter();
+        let is_openai = upstreams.any(|other| other.name == upstream && other.provider == Provider::OpenAi);
+        let version = if is_openai { "/v1" } else { "" };
+        format!("{}{prefix}/{upstream}{version}", self.origin())
+    }
+
+    /// Returns a handle to the totals of all requests.
+    pub fn totals(&self) -> TotalsHandle {
+        self.state.totals.clone()
+    }
+
+    /// Serves requests. Returns after `shutdown` has completed, open requests have ended or been
+    /// cut, and their usage has been reported.
+    pub async fn serve(self, shutdown: impl Future<Output = ()>) {
+        let (state, closing, mut connections) = (self.state, CancellationToken::new(), JoinSet::new());
+        let mut shutdown = pin!(shutdown);
+        for upstream in &state.config.upstreams {
+            let credentials = if upstream.api_key.is_some() {
+                "managed"
+            } else {
+                "pass-through"
+            };
+            tracing::info!(upstream = upstream.name, credentials, "forwarding requests");
+        }
+        loop {
+            tokio::select! {
+                () = &mut shutdown => break,
+                Some(_) = connections.join_next() => {}
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((stream, _)) => {
+                        let (state, tls) = (Arc::clone(&state), self.tls.clone());
+                        connections.spawn(accept(state, stream, tls, closing.child_token()));
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept a connection");
+                        sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                },
+            }
+        }
+        drop(self.listener);
+        closing.cancel();
+        state.tasks.close();
+        let finished = async {
+            while connections.join_next().await.is_some() {}
+            state.tasks.wait().await;
+        };
+        if timeout(state.config.shutdown_timeout, finished).await.is_err() {
+            state.shutdown_deadline.cancel();
+            state.tasks.wait().await;
+            let _ = timeout(FLUSH_TIMEOUT, connections.join_all()).await;
+        }
+        state.spans.flush().await;
+    }
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<(SocketAddr, TcpListener)> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok((socket.local_addr()?, socket.listen(BACKLOG)?))
+}
+
+async fn accept(state: Arc<State>, stream: TcpStream, tls: Option<TlsAcceptor>, closing: CancellationToken) {
+    // Without this, the kernel would delay the small chunks of a stream.
+    let _ = stream.set_nodelay(true);
+    let Some(tls) = tls else {
+        return Box::pin(serve_connection(state, stream, closing)).await;
+    };
+    if let Ok(Ok(stream)) = timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
+        Box::pin(serve_connection(state, stream, closing)).await;
+    }
+}
+
+/// Serves a connection until it ends. After `closing`, it completes only the current request.
+async fn serve_connection(
+    state: Arc<State>,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    closing: CancellationToken,
+) {
+    let service = service_fn(move |request| {
+        let (reply, response) = Reply::new();
+        state
+            .tasks
+            .spawn(handler::handle(Arc::clone(&state), request, reply));
+        response
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    // A client that disconnects or sends malformed HTTP is not an error of the proxy.
+    if closing.run_until_cancelled(connection.as_mut()).await.is_none() {
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
+    }
+}
+
+fn tls_acceptor(files: &TlsFiles) -> Result<TlsAcceptor, StartError> {
+    let chain = CertificateDer::pem_file_iter(&files.cert)
+        .and_then(Iterator::collect)
+        .map_err(|error| StartError::invalid(files.cert.display(), error))?;
+    let key = PrivateKeyDer::from_pem_file(&files.key)
+        .map_err(|error| StartError::invalid(files.key.display(), error))?;
+    let config =
+        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .map_err(|error| StartError::invalid("tls", error))?;
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}

@@ -1,0 +1,80 @@
+//! The state that all requests of a proxy share. None of it must survive a restart.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::Client;
+use decision::Digest;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::cluster::halt_watch::HaltWatch;
+use crate::cluster::reports::Reporter;
+use crate::cluster::sessions::{Sessions, SingleRun};
+use crate::cluster::tool_calls::DeliveredCalls;
+use crate::config::{Config, StartError};
+use crate::http::forwarder::Forwarder;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::spans::Spans;
+use crate::telemetry::totals::TotalsHandle;
+
+/// The timeout of a request to the cluster, including its retries. It covers a leader election.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The total size of the request bodies that have not been forwarded yet.
+const BODY_MEMORY_BYTES: usize = 1 << 30;
+
+pub struct State {
+    pub config: Config,
+    pub client: Client,
+    /// One forwarder for each upstream, in the order of the configuration.
+    pub forwarders: Vec<Forwarder>,
+    /// The digest of the path secret of a single run. Comparing digests reveals nothing about the
+    /// secret through timing.
+    pub path_secret: Option<Digest>,
+    pub sessions: Sessions,
+    pub halt_watch: HaltWatch,
+    pub reporter: Reporter,
+    pub delivered_calls: DeliveredCalls,
+    pub body_memory: Arc<Semaphore>,
+    pub metrics: Metrics,
+    pub spans: Spans,
+    pub totals: TotalsHandle,
+    /// The requests and reports that a shutdown waits for.
+    pub tasks: TaskTracker,
+    /// Canceled when the requests that are still open during a shutdown must be cut.
+    pub shutdown_deadline: CancellationToken,
+}
+
+impl State {
+    pub fn new(config: Config, client: Client, single_run: Option<SingleRun>) -> Result<Self, StartError> {
+        config.validate()?;
+        let client = client.timeout(CLUSTER_TIMEOUT);
+        let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
+        let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
+        let forwarders = config.upstreams.iter().cloned().map(Forwarder::new);
+        Ok(Self {
+            forwarders: forwarders.collect::<Result<_, _>>()?,
+            path_secret: single_run
+                .as_ref()
+                .map(|run| Digest::sha256(run.path_secret.as_bytes())),
+            sessions: Sessions::new(client.clone(), single_run.map(|run| run.registration))
+                .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
+            halt_watch: HaltWatch::default(),
+            reporter: Reporter::new(
+                tasks.clone(),
+                shutdown_deadline.clone(),
+                metrics.lost_reports.clone(),
+            ),
+            delivered_calls: DeliveredCalls::default(),
+            body_memory: Arc::new(Semaphore::new(BODY_MEMORY_BYTES)),
+            spans: Spans::new(config.traces.as_ref())?,
+            totals: TotalsHandle::default(),
+            config,
+            client,
+            metrics,
+            tasks,
+            shutdown_deadline,
+        })
+    }
+}

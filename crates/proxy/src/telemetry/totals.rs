@@ -1,0 +1,88 @@
+//! The totals of all requests, for the summary that `haltgate run` prints.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use decision::NanoUsd;
+use parking_lot::Mutex;
+
+use crate::api::Usage;
+
+/// The number of rows in each table. Further ones are counted under the name `other`.
+const ROWS_MAX: usize = 256;
+/// The length at which a name is truncated.
+const NAME_CHARS_MAX: usize = 128;
+const OTHER: &str = "other";
+
+/// The totals of a proxy since it started.
+#[derive(Debug, Clone, Default)]
+pub struct Totals {
+    /// The number of requests for a supported path, including those that were refused.
+    pub requests: u64,
+    /// The usage of each model.
+    pub models: BTreeMap<String, ModelTotals>,
+    /// The number of denials by model or tool, and by reason.
+    pub denials: BTreeMap<(String, String), u64>,
+}
+
+/// The usage of one model.
+#[derive(Debug, Clone, Default)]
+pub struct ModelTotals {
+    /// The number of requests that were charged.
+    pub calls: u64,
+    /// The input tokens, including cache reads and writes.
+    pub input_tokens: u64,
+    /// The input tokens that were read from a cache.
+    pub cache_read_tokens: u64,
+    /// The output tokens, including reasoning.
+    pub output_tokens: u64,
+    /// The amount that the cluster has charged.
+    pub cost: NanoUsd,
+    /// The number of requests that were charged by estimate.
+    pub estimated_calls: u64,
+    /// Whether the model is missing from the price table.
+    pub has_fallback_price: bool,
+}
+
+/// Gives access to the totals, also after the proxy has stopped.
+#[derive(Debug, Clone, Default)]
+pub struct TotalsHandle(Arc<Mutex<Totals>>);
+
+impl TotalsHandle {
+    /// Returns the current totals.
+    pub fn get(&self) -> Totals {
+        self.0.lock().clone()
+    }
+
+    pub(crate) fn record_request(&self) {
+        self.0.lock().requests += 1;
+    }
+
+    pub(crate) fn record_usage(&self, usage: &Usage, cost: NanoUsd, has_fallback_price: bool) {
+        let mut totals = self.0.lock();
+        let model = row(&mut totals.models, truncate(&usage.model), || OTHER.to_owned());
+        model.calls += 1;
+        model.input_tokens = model.input_tokens.saturating_add(usage.input_tokens);
+        model.cache_read_tokens = model.cache_read_tokens.saturating_add(usage.cache_read_tokens);
+        model.output_tokens = model.output_tokens.saturating_add(usage.output_tokens);
+        model.cost = model.cost.saturating_add(cost);
+        model.estimated_calls += u64::from(usage.is_estimated);
+        model.has_fallback_price |= has_fallback_price;
+    }
+
+    pub(crate) fn record_denial(&self, name: &str, reason: &str) {
+        let key = (truncate(name), reason.to_owned());
+        *row(&mut self.0.lock().denials, key, || {
+            (OTHER.to_owned(), OTHER.to_owned())
+        }) += 1;
+    }
+}
+
+fn row<K: Ord, V: Default>(table: &mut BTreeMap<K, V>, key: K, other: impl FnOnce() -> K) -> &mut V {
+    let has_room = table.len() < ROWS_MAX || table.contains_key(&key);
+    table.entry(if has_room { key } else { other() }).or_default()
+}
+
+pub(super) fn truncate(name: &str) -> String {
+    name.chars().take(NAME_CHARS_MAX).collect()
+}
