@@ -33,6 +33,7 @@ mod prices;
 mod proxy;
 #[cfg(test)]
 mod reference_page;
+mod run;
 mod session;
 
 use std::path::PathBuf;
@@ -50,6 +51,7 @@ pub use guards::*;
 pub use hook::*;
 pub use kill_switch::*;
 pub use prices::*;
+pub use run::*;
 pub use session::*;
 
 pub use self::proxy::*;
@@ -85,6 +87,29 @@ pub enum Command {
     /// kill switch and verifies the audit log. It removes the cluster when it finishes.
     #[command(after_help = examples!["haltgate demo"])]
     Demo,
+    /// Run a command with a budget for its LLM calls.
+    ///
+    /// The requests of the command and its child processes to OpenAI, Anthropic and Gemini pass
+    /// through a proxy on this machine, which enforces the budget, the guard and the kill switch.
+    /// A base URL variable that is already set, such as `OPENAI_BASE_URL`, names the upstream.
+    ///
+    /// This uses the cluster in `HALTGATE_URL` or `HALTGATE_ENDPOINTS` if one is set, and otherwise
+    /// a local node. It prints a summary to standard error, and exits with the command's status.
+    /// The status is 127 if the command was not found, and 126 if it could not be executed.
+    #[command(after_help = examples![
+        "haltgate run --budget 5 -- python agent.py",
+        "haltgate run --budget 5 --guard guard.toml -- claude",
+    ])]
+    Run(Run),
+    /// Run a command as the admin of the local node that `haltgate run` uses.
+    ///
+    /// This starts the node if it is not running. Its data is in `$XDG_STATE_HOME/haltgate`, which
+    /// is `~/.local/state/haltgate` by default.
+    #[command(after_help = examples![
+        "haltgate local console",
+        "haltgate local kill engage global --reason 'runaway spend'",
+    ])]
+    Local(Local),
     /// Start a single-node cluster for development.
     ///
     /// On the first start, this creates certificates, a configuration, a budget of $5.00 for the

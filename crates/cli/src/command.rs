@@ -14,6 +14,7 @@ mod kill_switch;
 mod policy;
 mod prices;
 mod proxy;
+mod run;
 mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,6 +28,8 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
         Command::Demo => until_signal(Box::pin(development::demo::run())).await,
+        Command::Run(args) => Box::pin(run::run(args)).await,
+        Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,
         Command::Dev(args) => Box::pin(development::dev_node::run(args, output)).await,
         Command::Call(args) => call::run(args, output).await,
         Command::Session(command) => session::run(command, output).await,

@@ -9,6 +9,7 @@
 
 use std::fmt::Display;
 use std::io::{IsTerminal as _, Write as _};
+use std::process::Stdio;
 
 use serde_json::Value;
 use wire::validate::{escape, is_visible};
@@ -83,6 +84,21 @@ pub fn hint(message: &str) {
 /// Prints progress or supplementary information to standard error.
 pub fn note(message: &str) {
     diagnostic("note", message);
+}
+
+/// Prints text without a label to standard error, for commands that must not use standard output.
+pub fn report(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{}", sanitize(text));
+}
+
+/// Keeps a helper process from writing to this process's output. Its errors go to `errors`.
+pub fn silence(command: &mut tokio::process::Command, errors: impl Into<Stdio>) {
+    command.stdout(Stdio::null()).stderr(errors);
+}
+
+/// Returns whether standard input and standard output are both terminals.
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stdout().is_terminal()
 }
 
 fn diagnostic(label: &str, message: &str) {

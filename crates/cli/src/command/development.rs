@@ -5,4 +5,5 @@ pub mod conformance;
 pub mod demo;
 pub mod dev_node;
 pub mod local_cluster;
+pub mod local_node;
 mod process_cluster;

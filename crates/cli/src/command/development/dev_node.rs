@@ -32,12 +32,12 @@ const DEFAULT_PORTS: Ports = Ports {
     https: 8443,
 };
 /// How long to wait for the node to become ready.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The file that sets the environment variables for an agent.
 const AGENT_ENV_FILE: &str = "agent-env";
 /// The settings that a development node adds to its configuration file. The node logs only
 /// warnings, because its startup messages would bury the instructions for connecting.
-const DEV_SETTINGS: &str = r#"
+pub const DEV_SETTINGS: &str = r#"
 [log]
 level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
 

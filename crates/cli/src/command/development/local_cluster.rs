@@ -18,7 +18,7 @@ use crate::output::outln;
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 const LOOPBACK: &str = "127.0.0.1";
-const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
+pub const CERTIFICATE_LIFETIME: Duration = Duration::days(365);
 
 /// The files and addresses of a generated cluster.
 #[derive(Debug, Serialize)]
@@ -36,6 +36,19 @@ pub struct Node {
     pub peer: String,
     pub http: String,
     pub https: String,
+}
+
+impl Node {
+    pub fn new(dir: &Path, id: u16, ports: &Ports) -> Self {
+        Self {
+            id,
+            config: dir.join(format!("node-{id}.toml")),
+            grpc: format!("{LOOPBACK}:{}", ports.grpc),
+            peer: format!("{LOOPBACK}:{}", ports.peer),
+            http: format!("{LOOPBACK}:{}", ports.http),
+            https: format!("{LOOPBACK}:{}", ports.https),
+        }
+    }
 }
 
 /// A client certificate, and the organization and agent that it identifies.
@@ -107,7 +120,7 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
     create_private_dir(&dir.join("clients"))?;
     let dir = &dir.canonicalize().map_err(file_error(dir))?;
     let authority = CertificateAuthority::create(dir)?;
-    let hosts = [LOOPBACK.to_owned(), "localhost".to_owned()];
+    let hosts = hosts();
     let mut nodes = Vec::new();
     for (id, ports) in (1_u16..).zip(ports) {
         let name = format!("node-{id}");
@@ -119,14 +132,7 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
             replace: false,
         };
         authority.issue(&spec, &dir.join(&name))?;
-        nodes.push(Node {
-            id,
-            config: dir.join(format!("{name}.toml")),
-            grpc: format!("{LOOPBACK}:{}", ports.grpc),
-            peer: format!("{LOOPBACK}:{}", ports.peer),
-            http: format!("{LOOPBACK}:{}", ports.http),
-            https: format!("{LOOPBACK}:{}", ports.https),
-        });
+        nodes.push(Node::new(dir, id, ports));
     }
     for node in &nodes {
         std::fs::write(&node.config, configuration(node, &nodes, settings))
@@ -142,8 +148,13 @@ pub fn write(dir: &Path, ports: &[Ports], settings: &str) -> Result<Layout, CliE
     Ok(layout)
 }
 
+/// Returns the host names in a node's certificate.
+pub fn hosts() -> [String; 2] {
+    [LOOPBACK.to_owned(), "localhost".to_owned()]
+}
+
 /// Returns the TOML configuration of `node`, which lists all `nodes` as members.
-fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
+pub fn configuration(node: &Node, nodes: &[Node], settings: &str) -> String {
     let (id, grpc, peer, http, https) = (node.id, &node.grpc, &node.peer, &node.http, &node.https);
     let mut text = format!(
         "# A node of a local cluster. docs/reference/configuration.md describes every setting.\n\n\

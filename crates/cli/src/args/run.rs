@@ -1,0 +1,40 @@
+//! Arguments of `run` and `local`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+
+use super::parse_duration;
+
+#[derive(Debug, Args)]
+pub struct Run {
+    /// The most that the command and its child processes may spend, in US dollars.
+    #[arg(long, value_name = "USD", allow_negative_numbers = true)]
+    pub budget: Option<String>,
+    /// Guard file with further limits and policy rules for this run.
+    #[arg(long, value_name = "FILE")]
+    pub guard: Option<PathBuf>,
+    /// Do not check the tool calls in model responses, for example because a hook checks them.
+    #[arg(long)]
+    pub no_tool_checks: bool,
+    /// Command to run, and its arguments.
+    #[arg(required = true, trailing_var_arg = true)]
+    pub command: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+pub struct Local {
+    /// Time after the last run or command at which the node exits. This applies only if the node is
+    /// not running yet.
+    #[arg(long, env = "HALTGATE_IDLE_TIMEOUT", value_name = "DURATION")]
+    #[arg(default_value = "30m", value_parser = parse_duration)]
+    pub idle_timeout: Duration,
+    /// Be the background process of the node in this directory.
+    #[arg(long, value_name = "DIR", hide = true)]
+    pub serve: Option<PathBuf>,
+    /// A `haltgate` command and its arguments.
+    #[arg(required_unless_present = "serve", trailing_var_arg = true)]
+    pub command: Vec<OsString>,
+}

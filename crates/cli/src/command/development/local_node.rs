@@ -1,0 +1,374 @@
+//! The local node, which `haltgate run` uses if no cluster is configured, and `haltgate local`,
+//! which administers it.
+//!
+//! The node is a background process that no run owns. Three file locks coordinate the processes,
+//! because the kernel releases a lock however its holder ends:
+//!
+//! - Each user of the node holds a shared lock on `users.lock`. The node exits after nobody has
+//!   held it for some time. It locks the file while it shuts down, so that a new user waits.
+//! - The node holds `node.pid`. A user that can lock this file starts a node, which inherits the
+//!   lock.
+//! - A user holds `setup.lock` while it writes certificates or reads them for the first time.
+
+use std::ffi::OsString;
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::{self, Write as _};
+use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use client::{Client, Credentials, Pool, request_id};
+use daemon::Config;
+use rustix::process::{Signal, getpid, kill_process, setsid};
+use tokio::process::Command;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::{Local, Output};
+use crate::atomic_file::AtomicFile;
+use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
+use crate::command::development::dev_node::{DEV_SETTINGS, STARTUP_TIMEOUT};
+use crate::command::development::local_cluster::{self, CERTIFICATE_LIFETIME, Node};
+use crate::error::{CliError, file_error};
+use crate::output;
+
+const ORGANIZATION_SCOPE: &str = "org/local";
+/// The base name of the files of each certificate, and its identity.
+const CERTIFICATES: [(&str, &str); 3] = [
+    ("node-1", "node/1"),
+    ("admin", "cluster/admin/root"),
+    ("agent", "org/local/agent/run"),
+];
+/// A certificate is replaced if it has less than this time left, so that it outlasts any run.
+const RENEWAL_MARGIN: time::Duration = time::Duration::days(90);
+const CONFIG_FILE: &str = "node-1.toml";
+const LOG_FILE: &str = "node.log";
+const USERS_LOCK: &str = "users.lock";
+const NODE_LOCK: &str = "node.pid";
+const SETUP_LOCK: &str = "setup.lock";
+/// The size above which the log is emptied when the node starts.
+const LOG_BYTES_MAX: u64 = 1 << 20;
+const IDLE_TIMEOUT_VARIABLE: &str = "HALTGATE_IDLE_TIMEOUT";
+/// How often a run checks that the node is running, and the node checks that it is in use.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a user starts the node before it gives up. Another process can take a port between the
+/// check and the start.
+const STARTS_MAX: u32 = 3;
+
+/// Runs a `haltgate` command as the local node's admin.
+pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
+    if let Some(dir) = &args.serve {
+        return Box::pin(serve(dir, args.idle_timeout)).await;
+    }
+    let node = LocalNode::attach(Some(args.idle_timeout)).await?;
+    let (endpoint, admin) = (node.endpoint()?, node.credentials("admin"));
+    // The command inherits the lock, which keeps the node running until the command exits.
+    rustix::io::fcntl_setfd(&node.users, rustix::io::FdFlags::empty()).map_err(CliError::failure)?;
+    let error = std::process::Command::new(executable()?)
+        .args((output == Output::Json).then_some("--output=json"))
+        .args(args.command)
+        .env("HALTGATE_ENDPOINTS", endpoint)
+        .envs([
+            ("HALTGATE_CA", admin.ca),
+            ("HALTGATE_CERT", admin.cert),
+            ("HALTGATE_KEY", admin.key),
+        ])
+        .exec();
+    Err(CliError::failure(error).context("cannot run the command"))
+}
+
+/// A claim on the local node, which does not exit while this value exists.
+pub struct LocalNode {
+    dir: PathBuf,
+    users: File,
+    /// The value of the node's `--idle-timeout`, if it is not the default.
+    idle_timeout: Option<OsString>,
+}
+
+impl LocalNode {
+    /// Creates and starts the node if necessary, and waits until it answers.
+    pub async fn attach(idle_timeout: Option<Duration>) -> Result<Self, CliError> {
+        let dir = state_dir()?;
+        pki::create_private_dir(&dir)?;
+        fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error(&dir))?;
+        let users = open(&dir, USERS_LOCK)?;
+        // The time tells the node about a use that is too short for it to notice the lock.
+        let claimed = users
+            .lock_shared()
+            .and_then(|()| users.set_modified(SystemTime::now()));
+        claimed.map_err(file_error(&dir))?;
+        let idle_timeout = idle_timeout.map(|timeout| humantime::format_duration(timeout).to_string().into());
+        let idle_timeout = idle_timeout.or_else(|| std::env::var_os(IDLE_TIMEOUT_VARIABLE));
+        let node = Self {
+            dir,
+            users,
+            idle_timeout,
+        };
+        let (started, mut starts) = (Instant::now(), 0);
+        loop {
+            starts += u32::from(node.start_if_stopped()?);
+            let Err(status) = fund_organization(&node.admin_pool()?).await else {
+                return Ok(node);
+            };
+            if starts >= STARTS_MAX || started.elapsed() >= STARTUP_TIMEOUT {
+                return Err(node.startup_error(&status));
+            }
+            sleep(POLL_INTERVAL / 10).await;
+        }
+    }
+
+    /// Returns a client for the agent as which all runs act.
+    pub fn agent_client(&self) -> Result<Client, CliError> {
+        let _setup = self.lock_setup()?;
+        Ok(Client::open(&[self.endpoint()?], &self.credentials("agent"))?)
+    }
+
+    /// Restarts the node whenever it has stopped. Requests fail closed in the meantime.
+    pub async fn keep_running(self) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let _ = tokio::task::block_in_place(|| self.start_if_stopped());
+        }
+    }
+
+    /// Starts the node unless it is running. Returns whether it did.
+    fn start_if_stopped(&self) -> Result<bool, CliError> {
+        let mut pid_file = open(&self.dir, NODE_LOCK)?;
+        match pid_file.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Ok(false),
+            Err(TryLockError::Error(error)) => return Err(file_error(&self.dir)(error)),
+        }
+        drop(self.lock_setup()?);
+        self.replace_taken_ports()?;
+        let log = open(&self.dir, LOG_FILE)?;
+        if log
+            .metadata()
+            .is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX)
+        {
+            log.set_len(0).map_err(file_error(&self.dir))?;
+        }
+        // The shell closes the descriptors that this process has inherited. The node would otherwise
+        // keep the caller's pipes and locks open. It also gets none of the caller's variables.
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", r#"exec "$@" 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-"#, "sh"]);
+        command
+            .arg(executable()?)
+            .args(["local", "--serve"])
+            .arg(&self.dir);
+        command.env_clear().current_dir("/");
+        output::silence(&mut command, log);
+        command.envs(
+            self.idle_timeout
+                .iter()
+                .map(|timeout| (IDLE_TIMEOUT_VARIABLE, timeout)),
+        );
+        let mut spawn = || -> io::Result<()> {
+            pid_file.set_len(0)?;
+            let node = command.stdin(pid_file.try_clone()?).spawn()?;
+            writeln!(pid_file, "{}", node.id().unwrap_or_default())
+        };
+        spawn().map_err(|error| CliError::failure(error).context("cannot start the local node"))?;
+        Ok(true)
+    }
+
+    /// Locks the certificates and the configuration, and creates or renews them if necessary. A
+    /// running node reloads its certificate by itself.
+    fn lock_setup(&self) -> Result<File, CliError> {
+        let (dir, lock) = (&self.dir, open(&self.dir, SETUP_LOCK)?);
+        lock.lock().map_err(file_error(dir))?;
+        let is_valid = |name: &str| {
+            dir.join(format!("{name}.key")).exists() && outlasts_margin(&dir.join(format!("{name}.crt")))
+        };
+        if !is_valid("ca") {
+            for name in CERTIFICATES
+                .iter()
+                .map(|(name, _)| format!("{name}.crt"))
+                .chain(["ca.crt".to_owned(), "ca.key".to_owned()])
+            {
+                let _ = fs::remove_file(dir.join(name));
+            }
+            CertificateAuthority::create(dir)?;
+        }
+        for (name, identity) in CERTIFICATES.into_iter().filter(|(name, _)| !is_valid(name)) {
+            let hosts = local_cluster::hosts();
+            let spec = CertificateSpec {
+                identity,
+                agents: &[],
+                hosts: if identity.starts_with("node/") {
+                    &hosts
+                } else {
+                    &[]
+                },
+                lifetime: CERTIFICATE_LIFETIME,
+                replace: true,
+            };
+            CertificateAuthority::open(dir)?.issue(&spec, &dir.join(name))?;
+        }
+        let path = dir.join(CONFIG_FILE);
+        if !path.exists() {
+            let nodes = Vec::from_iter(
+                local_cluster::ports(0, 1)?
+                    .iter()
+                    .map(|ports| Node::new(dir, 1, ports)),
+            );
+            let text = String::from_iter(
+                nodes
+                    .iter()
+                    .map(|node| local_cluster::configuration(node, &nodes, DEV_SETTINGS)),
+            );
+            AtomicFile::write(&path, text.as_bytes()).map_err(file_error(&path))?;
+        }
+        Ok(lock)
+    }
+
+    /// Replaces each port that another program has taken. The others stay the same, so that the
+    /// runs that are in progress can reconnect.
+    fn replace_taken_ports(&self) -> Result<(), CliError> {
+        let (path, listen) = (self.dir.join(CONFIG_FILE), load_config(&self.dir)?.listen);
+        let addresses = [listen.grpc, listen.peer, listen.http]
+            .into_iter()
+            .chain(listen.https);
+        for taken in addresses.filter(|address| TcpListener::bind(address).is_err()) {
+            let mut free = taken;
+            free.set_port(
+                local::free_ports(1)
+                    .map_err(CliError::failure)?
+                    .pop()
+                    .unwrap_or_default(),
+            );
+            let text = fs::read_to_string(&path).map_err(file_error(&path))?;
+            let text = text.replace(&format!("\"{taken}\""), &format!("\"{free}\""));
+            AtomicFile::write(&path, text.as_bytes()).map_err(file_error(&path))?;
+        }
+        Ok(())
+    }
+
+    fn admin_pool(&self) -> Result<Pool, CliError> {
+        let _setup = self.lock_setup()?;
+        Ok(Pool::open(&[self.endpoint()?], &self.credentials("admin"))?)
+    }
+
+    fn endpoint(&self) -> Result<String, CliError> {
+        Ok(load_config(&self.dir)?.member().client)
+    }
+
+    fn credentials(&self, name: &str) -> Credentials {
+        Credentials {
+            ca: self.dir.join("ca.crt"),
+            cert: self.dir.join(format!("{name}.crt")),
+            key: self.dir.join(format!("{name}.key")),
+        }
+    }
+
+    fn startup_error(&self, status: &Status) -> CliError {
+        let path = self.dir.join(LOG_FILE);
+        let log = fs::read_to_string(&path).unwrap_or_default();
+        let logged = log.lines().rev().find_map(|line| line.strip_prefix("error: "));
+        let reason = logged.unwrap_or(status.message());
+        CliError::unavailable(format!("the local node did not start: {reason}"))
+            .with_hint(format!("its log is {}", path.display()))
+    }
+}
+
+/// Gives the organization an unlimited account, unless it has an account already.
+async fn fund_organization(pool: &Pool) -> Result<(), Status> {
+    let scope = ORGANIZATION_SCOPE.to_owned();
+    let get = admin::BudgetsGetRequest { scope: scope.clone() };
+    match pool.call(&get, POLL_INTERVAL * 2).await {
+        Err(status) if status.code() == Code::NotFound => {}
+        result => return result.map(drop),
+    }
+    let set = admin::BudgetsSetRequest {
+        request_id: request_id(),
+        scope,
+        limit: Some(admin::budgets_set_request::Limit::Unlimited(())),
+        justification: "haltgate run".to_owned(),
+    };
+    pool.call(&set, STARTUP_TIMEOUT).await.map(drop)
+}
+
+/// Runs the node in this process until it has been idle for `idle_timeout`.
+async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
+    // Leave the terminal's session, so that its signals do not reach the node.
+    setsid().map_err(|error| CliError::failure(error).context("cannot detach from the terminal"))?;
+    let (config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
+    let stop_when_idle = async {
+        wait_until_idle(&users, idle_timeout).await;
+        let _ = kill_process(getpid(), Signal::TERM);
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = daemon::run(config, || {}) => result.map_err(CliError::failure),
+        never = stop_when_idle => never,
+    }
+}
+
+/// Waits until the node has had no user for `timeout`, or has none and its directory was deleted.
+/// Returns with `users` locked.
+async fn wait_until_idle(users: &File, timeout: Duration) {
+    let (mut last_used, mut last_modified) = (Instant::now(), None);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if users.try_lock().is_err() {
+            last_used = Instant::now();
+            continue;
+        }
+        let metadata = users.metadata().ok();
+        let modified = metadata.as_ref().and_then(|metadata| metadata.modified().ok());
+        if std::mem::replace(&mut last_modified, modified) != modified {
+            last_used = Instant::now();
+        }
+        if last_used.elapsed() >= timeout || metadata.is_some_and(|metadata| metadata.nlink() == 0) {
+            return;
+        }
+        let _ = users.unlock();
+    }
+}
+
+/// Returns the node's directory, according to the XDG Base Directory Specification.
+fn state_dir() -> Result<PathBuf, CliError> {
+    let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
+    let default = std::env::home_dir().map(|home| home.join(".local/state"));
+    let base = configured
+        .into_iter()
+        .chain(default)
+        .find(|path| path.is_absolute());
+    let missing = || {
+        CliError::usage("cannot find a directory for the local node").with_hint("set HOME or XDG_STATE_HOME")
+    };
+    Ok(base.ok_or_else(missing)?.join("haltgate"))
+}
+
+/// Reads the node's configuration. Variables do not override it, because the node is shared.
+fn load_config(dir: &Path) -> Result<Config, CliError> {
+    let path = dir.join(CONFIG_FILE);
+    let text = fs::read_to_string(&path).map_err(file_error(&path))?;
+    Ok(Config::parse(&text, &path, dir, std::iter::empty())?)
+}
+
+/// Returns whether a certificate is valid now, and for longer than `RENEWAL_MARGIN`.
+fn outlasts_margin(path: &Path) -> bool {
+    let pem = fs::read(path).unwrap_or_default();
+    let pem = x509_parser::pem::parse_x509_pem(&pem).ok();
+    let left = pem.and_then(|(_, pem)| pem.parse_x509().ok()?.validity().time_to_expiration());
+    left.is_some_and(|left| left > RENEWAL_MARGIN)
+}
+
+fn open(dir: &Path, name: &str) -> Result<File, CliError> {
+    let path = dir.join(name);
+    File::options()
+        .read(true)
+        .append(true)
+        .create(true)
+        .open(&path)
+        .map_err(file_error(&path))
+}
+
+fn executable() -> Result<PathBuf, CliError> {
+    std::env::current_exe()
+        .map_err(|error| CliError::failure(error).context("cannot find the haltgate executable"))
+}

@@ -1,0 +1,259 @@
+//! `haltgate run`: runs a command whose model requests pass through a proxy in this process.
+//!
+//! The proxy puts every request into one run, which carries the budget and the rules as limits that
+//! were supplied at registration. The command receives the proxy's URLs in its environment, and
+//! keeps its own provider credentials. It owns the terminal and standard output, so this module
+//! prints only before the command starts and after it has ended.
+
+mod base_urls;
+mod child;
+mod codex;
+mod coding_agents;
+mod json_settings;
+mod opencode;
+mod summary;
+
+use std::ffi::OsString;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use client::{Client, Credentials, attempt_token};
+use daemon::identity::Identity;
+use decision::NanoUsd;
+use proxy::{Proxy, SingleRun};
+use tokio::process::Command;
+use tokio::sync::oneshot;
+use tonic::{Code, Status};
+use wire::proto::shackle::v1 as sp;
+
+use self::base_urls::{Upstreams, variable};
+use self::child::Signals;
+use crate::args::Run;
+use crate::command::development::local_node::LocalNode;
+use crate::command::guard;
+use crate::connection::dollars_to_nanos;
+use crate::error::CliError;
+use crate::output;
+
+/// The timeout of each request to the cluster. It is long enough for a leader election or a restart
+/// of the local node, and short compared to a model's response.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long requests may continue after the command has exited. Only processes that it left behind
+/// can still be waiting for them.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the last usage reports have after a signal. Users often press Ctrl+C repeatedly.
+const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(3);
+/// The length at which the program's name is truncated in the session's metadata.
+const PROGRAM_CHARS_MAX: usize = 64;
+
+/// Runs the command. Returns only if it could not be started, and otherwise exits as it did.
+pub async fn run(args: Run) -> Result<(), CliError> {
+    let limits = limits(&args)?;
+    let budget = limits
+        .budget_usd
+        .map(|usd| wire::money::dollars("budget_usd", usd));
+    let budget = budget.transpose().map_err(CliError::usage)?;
+    let (client, local_node) = connect().await?;
+    let registration = sp::RegisterRequest {
+        session_key: format!("run-{}", attempt_token()),
+        framework: "haltgate-run".to_owned(),
+        // The arguments are not recorded, because they can contain a prompt or a key.
+        metadata: [("program".to_owned(), program_name(&args.command))].into(),
+        limits: Some(limits),
+        ..sp::RegisterRequest::default()
+    };
+
+    let mut upstreams = Upstreams::default();
+    let mut redirects = base_urls::redirects(&mut upstreams, &variable);
+    redirects.extend(coding_agents::copilot(&mut upstreams, &variable));
+    let agent = coding_agents::detect(&args.command, &mut upstreams)?;
+    let config = proxy::Config {
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        upstreams: upstreams.into_list(),
+        check_tool_calls: !args.no_tool_checks,
+        shutdown_timeout: SHUTDOWN_TIMEOUT,
+        ..proxy::Config::default()
+    };
+    let path_secret = attempt_token().replace('-', "");
+    let single_run = SingleRun {
+        path_secret: path_secret.clone(),
+        registration: registration.clone(),
+    };
+    let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
+    let proxy = proxy.map_err(|error| {
+        CliError::usage(error).with_hint("check the base URL variables, such as OPENAI_BASE_URL")
+    })?;
+
+    let mut words = args.command;
+    let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
+    variables.extend(base_urls::no_proxy(&variable));
+    variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
+    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
+    let settings_dir = settings_dir.transpose()?.flatten();
+    let mut command = command(&words, variables);
+
+    // Register now, so that the command does not start if its limits cannot be enforced.
+    let session = client.register_request(registration.clone()).await;
+    let session_id = session.map_err(registration_error)?.session_id;
+    let is_local = local_node.is_some();
+    let _supervisor = local_node.map(|node| tokio::spawn(node.keep_running()));
+    let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
+    let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
+    let mut signals = Signals::listen().map_err(CliError::failure)?;
+    let result = child::run(&mut command, &mut signals).await;
+    drop((stop, settings_dir));
+    let finish = async {
+        let _ = serving.await;
+        end_session(&client, registration).await;
+    };
+    let interrupted = async {
+        signals.next().await;
+        tokio::time::sleep(REPORT_GRACE_PERIOD).await;
+    };
+    tokio::select! {
+        () = finish => {}
+        () = interrupted => {}
+    }
+    match result {
+        Ok(status) => {
+            summary::print(&totals.get(), budget, &session_id, is_local);
+            child::exit_like(status)
+        }
+        Err(error) => {
+            let program = command.as_std().get_program().display();
+            output::error(&CliError::failure(&error).context(format!("cannot run {program}")));
+            child::exit_not_started(&error)
+        }
+    }
+}
+
+/// Returns the limits of the run. If both the guard file and `--budget` set a budget, the lower one
+/// applies.
+fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
+    let file = args.guard.as_deref().map(guard::files::read);
+    let mut limits = file.transpose()?.unwrap_or_default();
+    if let Some(budget) = &args.budget {
+        let budget = wire::money::to_dollars(NanoUsd::new(dollars_to_nanos(budget)?));
+        let in_file = limits.budget_usd.filter(|usd| *usd > 0.0);
+        limits.budget_usd = Some(in_file.map_or(budget, |usd| usd.min(budget)));
+    }
+    Ok(limits)
+}
+
+/// Returns a client for the configured cluster, or else for the local node.
+async fn connect() -> Result<(Client, Option<LocalNode>), CliError> {
+    let list = |name| variable(name).map(|text| text.split(',').map(|item| item.trim().to_owned()).collect());
+    let (urls, endpoints): (Option<Vec<_>>, Option<Vec<_>>) =
+        (list("HALTGATE_URL"), list("HALTGATE_ENDPOINTS"));
+    let path = |name: &str| {
+        let missing = || CliError::usage(format!("a cluster is configured, but {name} is not set"));
+        variable(name)
+            .map(PathBuf::from)
+            .ok_or_else(|| missing().with_hint(CREDENTIALS_HINT))
+    };
+    let (client, local_node) = match (urls, variable("HALTGATE_API_KEY"), endpoints) {
+        (Some(urls), Some(key), _) => {
+            let needs_ca = urls.iter().any(|url| url.starts_with("https://"));
+            let ca = if needs_ca {
+                path("HALTGATE_CA")?
+            } else {
+                PathBuf::new()
+            };
+            let client = Client::connect(&urls, &ca);
+            let client = client.map_err(|error| CliError::usage(error).with_hint(CREDENTIALS_HINT))?;
+            (client.with_api_key(key.trim()), None)
+        }
+        (_, _, Some(endpoints)) => {
+            let credentials = Credentials {
+                ca: path("HALTGATE_CA")?,
+                cert: path("HALTGATE_CERT")?,
+                key: path("HALTGATE_KEY")?,
+            };
+            let (_, name) = credentials.name()?;
+            if !is_agent(&credentials) {
+                let message =
+                    format!("HALTGATE_CERT identifies {name}, but a run needs an agent's credentials");
+                return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
+            }
+            (Client::open(&endpoints, &credentials)?, None)
+        }
+        (Some(_), None, None) => {
+            let message = "HALTGATE_URL is set, but HALTGATE_API_KEY is not";
+            return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
+        }
+        // Falling back to the local node would silently bypass the cluster's budgets.
+        (None, Some(_), None) => {
+            let message = "HALTGATE_API_KEY is set, but HALTGATE_URL is not";
+            return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
+        }
+        (None, None, None) => {
+            let node = LocalNode::attach(None).await?;
+            (node.agent_client()?, Some(node))
+        }
+    };
+    Ok((client.timeout(CLUSTER_TIMEOUT), local_node))
+}
+
+const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
+    api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
+    HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
+
+fn is_agent(credentials: &Credentials) -> bool {
+    credentials.name().is_ok_and(|(domain, name)| {
+        let uri = format!("spiffe://{domain}/{name}");
+        matches!(
+            Identity::from_uris(&domain, std::iter::once(uri.as_str())),
+            Ok(Identity::Agent(..))
+        )
+    })
+}
+
+fn registration_error(status: Status) -> CliError {
+    let code = status.code();
+    let error = CliError::from(status).context("cannot start the run");
+    match code {
+        Code::InvalidArgument | Code::FailedPrecondition | Code::ResourceExhausted => error,
+        _ => error
+            .with_hint("check that the cluster is running, and that the HALTGATE_* variables are correct"),
+    }
+}
+
+/// Builds the command. It inherits the environment, except for a certificate that is not an agent's.
+fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
+    let mut words = words.iter();
+    let mut command = Command::new(words.next().cloned().unwrap_or_default());
+    command.args(words).envs(variables);
+    let certificate = Credentials {
+        ca: PathBuf::new(),
+        cert: variable("HALTGATE_CERT").unwrap_or_default().into(),
+        key: PathBuf::new(),
+    };
+    if !is_agent(&certificate) {
+        for name in ["HALTGATE_CERT", "HALTGATE_KEY", "HALTGATE_ENDPOINTS"] {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+fn program_name(words: &[OsString]) -> String {
+    let name = words.first().and_then(|program| Path::new(program).file_name());
+    let name = name.unwrap_or_default().to_string_lossy();
+    name.chars()
+        .filter(char::is_ascii_graphic)
+        .take(PROGRAM_CHARS_MAX)
+        .collect()
+}
+
+/// Ends the run's latest session. If that fails, the session expires by itself.
+async fn end_session(client: &Client, registration: sp::RegisterRequest) {
+    let lookup = sp::RegisterRequest {
+        session_key: registration.session_key,
+        lookup_only: true,
+        ..sp::RegisterRequest::default()
+    };
+    if let Ok(session) = client.register_request(lookup).await {
+        let _ = client.end_session(&session.session_id).await;
+    }
+}

@@ -1,0 +1,145 @@
+//! Runs the command so that it receives signals, and ends, as it would without `haltgate run`.
+//!
+//! The command stays in this process group, so it keeps the terminal and receives Ctrl+C and Ctrl+Z
+//! directly. This process must survive those signals, because the command may make further requests
+//! while it handles them.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{ExitStatus, Stdio};
+use std::task::Poll;
+
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_current_process_group, kill_process,
+    setrlimit, waitid,
+};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::output;
+
+const SHELL: &str = "/bin/sh";
+/// The signals that a terminal sends to the whole process group when the user presses a key.
+const KEYBOARD_SIGNALS: [Signal; 2] = [Signal::INT, Signal::QUIT];
+const OTHER_SIGNALS: [Signal; 4] = [Signal::TERM, Signal::HUP, Signal::USR1, Signal::USR2];
+
+/// The signals that this process catches on behalf of the command.
+pub struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    /// Starts to catch the signals. Those that are ignored, as under `nohup`, are left alone, so
+    /// that the command inherits that setting.
+    pub fn listen() -> io::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = mask
+            .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+            .unwrap_or(0);
+        let signals = KEYBOARD_SIGNALS.into_iter().chain(OTHER_SIGNALS);
+        let caught = signals.filter(|signal| (ignored >> (signal.as_raw() - 1)) & 1 == 0);
+        let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
+        caught.map(listen).collect::<io::Result<_>>().map(Self)
+    }
+
+    pub async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut streams = self.0.iter_mut();
+            let received =
+                streams.find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// Runs the command until it exits, and forwards the signals that it has not received itself.
+pub async fn run(command: &mut Command, signals: &mut Signals) -> io::Result<ExitStatus> {
+    let mut state_changes = unix::signal(SignalKind::child())?;
+    let mut detector = GroupSignalDetector::start();
+    let mut child = command.spawn()?;
+    let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+    let pid = pid.ok_or_else(|| io::Error::other("the process has no ID"))?;
+    loop {
+        tokio::select! {
+            signal = signals.next() => {
+                if !(KEYBOARD_SIGNALS.contains(&signal) && detector.was_signaled().await) {
+                    // The ID cannot have been reused, because the process has not been reaped.
+                    let _ = kill_process(pid, signal);
+                }
+            }
+            status = child.wait() => return status,
+            _ = state_changes.recv() => suspend_if_stopped(pid),
+        }
+    }
+}
+
+/// Tells whether a signal was sent to the whole process group or only to this process, which the
+/// receiver cannot see. It is an idle shell in the same group, which exits if it is signaled.
+struct GroupSignalDetector(Option<Child>);
+
+impl GroupSignalDetector {
+    fn start() -> Self {
+        let mut shell = Command::new(SHELL);
+        shell
+            .args(["-c", "trap 'exit 1' INT QUIT; read line; exit 0"])
+            .env_clear();
+        shell.stdin(Stdio::piped());
+        output::silence(&mut shell, Stdio::null());
+        Self(shell.spawn().ok())
+    }
+
+    /// Returns whether the group has been signaled since the last call.
+    async fn was_signaled(&mut self) -> bool {
+        match std::mem::replace(self, Self::start()).0 {
+            // Waiting closes the shell's input, so it exits in either case.
+            Some(mut shell) => shell.wait().await.is_ok_and(|status| !status.success()),
+            None => is_in_foreground(),
+        }
+    }
+}
+
+/// Suspends the whole job if the command has suspended only itself, as full-screen programs do on
+/// Ctrl+Z. The user's shell watches this process, and would otherwise not show its prompt.
+fn suspend_if_stopped(pid: Pid) {
+    let stopped = waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
+    if matches!(stopped, Ok(Some(_))) && is_in_foreground() {
+        let _ = kill_current_process_group(Signal::TSTP);
+    }
+}
+
+/// Returns whether this process group is the foreground job of a terminal.
+fn is_in_foreground() -> bool {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields = Vec::from_iter(stat.rsplit(')').next().unwrap_or_default().split_whitespace());
+    matches!(fields.as_slice(), [_state, _parent, group, _session, _terminal, foreground, ..] if group == foreground)
+}
+
+/// Ends this process with the command's exit code, or by the signal that ended the command. A shell
+/// aborts a script on Ctrl+C only if the program died of the signal.
+pub fn exit_like(status: ExitStatus) -> ! {
+    let Some(signal) = status.signal() else {
+        std::process::exit(status.code().unwrap_or(1));
+    };
+    let no_core_dump = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    let _ = setrlimit(Resource::Core, no_core_dump);
+    // Executing another program is the only safe way to remove this process's signal handlers.
+    let script = format!("kill -{signal} $$; exit {}", 128 + signal);
+    let _ = std::process::Command::new(SHELL)
+        .args(["-c", &script])
+        .env_clear()
+        .exec();
+    std::process::exit(128 + signal)
+}
+
+/// Exits with the status that a shell uses for a command that it cannot find or cannot execute.
+pub fn exit_not_started(error: &io::Error) -> ! {
+    std::process::exit(if error.kind() == ErrorKind::NotFound {
+        127
+    } else {
+        126
+    })
+}

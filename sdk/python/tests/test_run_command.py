@@ -1,0 +1,414 @@
+"""Tests `haltgate run` and its local node as processes, against the scripted model server."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import pty
+import re
+import select
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import termios
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from model_server import ModelServer, Reply, ToolCall
+from test_real_node import BINARY
+
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+TIMEOUT = 120
+"""The time after which a test gives up, in seconds."""
+
+# Each call costs 0.0125 US dollars at the list price of gpt-4o.
+REPLY = Reply("Hello.", input_tokens=1_000, output_tokens=1_000)
+PRELUDE = """
+import json, os, signal, sys, urllib.error, urllib.request
+
+def post(url, body, run="one"):
+    headers = {"authorization": "Bearer sk-user", "x-haltgate-session": run}
+    request = urllib.request.Request(url, json.dumps(body).encode(), headers)
+    try:
+        return 200, urllib.request.urlopen(request).read().decode()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read().decode()
+
+def ask(model="gpt-4o", run="one"):
+    body = {"model": model, "max_tokens": 1000, "messages": [{"role": "user", "content": "x" * 4000}]}
+    return post(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, run)
+"""
+ASK_ONCE = "print(ask()[0])"
+ASK_PER_LINE = "for _ in sys.stdin: print(ask()[0], flush=True)"
+
+
+def python(code: str) -> list[str]:
+    return [sys.executable, "-c", PRELUDE + code]
+
+
+class User:
+    """A user with an empty home directory, whose OpenAI base URL is the scripted server."""
+
+    def __init__(self, home: Path, server: ModelServer, stack: ExitStack) -> None:
+        self.home, self.server, self._stack = home, server, stack
+        self.state = home / ".local/state/haltgate"
+        self.env = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(home),
+            "OPENAI_BASE_URL": server.openai_url,
+        }
+
+    def haltgate(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [str(BINARY), *arguments],
+            env=self.env,
+            cwd=self.home,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT,
+            check=False,
+        )
+
+    def run(self, code: str, *options: str) -> subprocess.CompletedProcess[str]:
+        return self.haltgate("run", *options, "--", *python(code))
+
+    def start(self, code: str, *options: str) -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [str(BINARY), "run", *options, "--", *python(code)],
+            env=self.env,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def node_pid(self) -> int:
+        return int((self.state / "node.pid").read_text())
+
+    def kill_node(self) -> None:
+        descriptor = os.pidfd_open(self.node_pid())
+        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        assert select.select([descriptor], [], [], TIMEOUT)[0]
+        os.close(descriptor)
+
+    def is_node_running(self) -> bool:
+        with suppress(FileNotFoundError), (self.state / "node.pid").open() as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    def install(self, name: str, code: str) -> str:
+        """Creates a program that takes the place of a coding agent."""
+        path = self.home / name
+        path.write_text(f"#!{sys.executable}\n{PRELUDE}{code}")
+        path.chmod(0o755)
+        return str(path)
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[User]:
+    with ModelServer(REPLY) as server:
+        with ExitStack() as stack:
+            user = User(tmp_path, server, stack)
+            yield user
+        if user.is_node_running():
+            user.kill_node()
+
+
+def read_line(process: subprocess.Popen[str]) -> str:
+    assert process.stdout
+    return process.stdout.readline().strip()
+
+
+def ask(process: subprocess.Popen[str]) -> str:
+    """Makes a run of `ASK_PER_LINE` send a request, and returns its status."""
+    assert process.stdin
+    print(file=process.stdin, flush=True)
+    return read_line(process)
+
+
+def test_budget_covers_the_process_tree_whatever_run_ids_it_sends(user: User) -> None:
+    code = """
+for number in range(12):
+    if os.fork() == 0:
+        print(ask(run=f"run-{number}")[0], flush=True)
+        os._exit(0)
+    os.wait()
+sys.exit(7)
+"""
+    result = user.run(code, "--budget", "0.06")
+    statuses = result.stdout.split()
+    allowed = statuses.count("200")
+    assert statuses == ["200"] * allowed + ["402"] * (12 - allowed), result.stderr
+    spent = user.server.bill.cost("2.50", "10")
+    assert 0.04 < spent <= 0.06
+    assert result.returncode == 7
+    assert f"spent ${spent.normalize()} of $0.06" in result.stderr
+    assert f"for {allowed} calls" in result.stderr
+    assert re.search(r"Denied \d+ calls to gpt-4o: budget", result.stderr)
+    assert "warning" not in result.stderr
+    assert {request.headers["authorization"] for request in user.server.requests} == {
+        "Bearer sk-user"
+    }
+    assert user.state.stat().st_mode & 0o777 == 0o700
+    assert user.run(ASK_ONCE, "--budget", "0.06").stdout == "200\n"
+
+
+def test_summary_warns_about_unknown_models_and_unused_proxies(user: User) -> None:
+    assert "my-model is not in the price table" in user.run("ask('my-model')").stderr
+    result = user.run("pass")
+    assert result.stdout == ""
+    assert "no model request came through the proxy" in result.stderr
+
+
+def test_guard_file_denies_a_tool_unless_tool_checks_are_off(user: User) -> None:
+    user.server.script = Reply(tool_calls=[ToolCall("wipe", {"disk": "marker"})])
+    (user.home / "guard.toml").write_text(
+        'rules = [{id = "no", tools = ["wipe"], effect = "deny"}]'
+    )
+    code = "print(bool(json.loads(ask()[1])['choices'][0]['message'].get('tool_calls')))"
+    denied = user.run(code, "--guard", "guard.toml")
+    assert denied.stdout == "False\n", denied.stderr
+    assert "Denied 1 call to wipe" in denied.stderr
+    assert user.run(code, "--guard", "guard.toml", "--no-tool-checks").stdout == "True\n"
+
+
+def test_each_variable_keeps_its_own_upstream(user: User) -> None:
+    user.env |= {
+        "OPENAI_API_BASE": f"{user.server.url}/other/v1/",
+        "ANTHROPIC_API_BASE": f"{user.server.url}/claude/v1/messages",
+        "GOOGLE_GEMINI_BASE_URL": f"{user.server.url}/google",
+        "COPILOT_PROVIDER_BASE_URL": f"{user.server.url}/copilot/v1",
+        "no_proxy": "example.com",
+    }
+    code = """
+chat = {"model": "gpt-4o", "max_tokens": 9, "messages": [{"role": "user", "content": "Hi"}]}
+gemini = {"contents": [{"parts": [{"text": "Hi"}]}]}
+for name, path, body in [
+    ("OPENAI_API_BASE", "/chat/completions", chat),
+    ("COPILOT_PROVIDER_BASE_URL", "/chat/completions", chat),
+    ("ANTHROPIC_BASE_URL", "/v1/messages", chat),
+    ("ANTHROPIC_API_BASE", "", chat),
+    ("GEMINI_API_BASE", "/models/gemini-2.5-pro:generateContent", gemini),
+]:
+    assert os.environ[name].startswith(os.environ["HALTGATE_PROXY_URL"] + "/")
+    assert post(os.environ[name] + path, body)[0] == 200, name
+print(os.environ["NO_PROXY"], os.environ["no_proxy"])
+"""
+    result = user.run(code)
+    assert result.stdout.split() == ["example.com,127.0.0.1,localhost"] * 2, result.stderr
+    assert [request.path for request in user.server.requests] == [
+        "/other/v1/chat/completions",
+        "/copilot/v1/chat/completions",
+        "/claude/v1/messages",
+        "/claude/v1/messages",
+        "/google/v1beta/models/gemini-2.5-pro:generateContent",
+    ]
+
+
+def test_providers_in_the_files_of_codex_and_opencode_become_upstreams(user: User) -> None:
+    del user.env["OPENAI_BASE_URL"]
+    user.env["SERVER"] = user.server.url
+    (user.home / ".codex").mkdir()
+    (user.home / ".codex/config.toml").write_text(
+        f'[model_providers.mine]\nbase_url = "{user.server.url}/codex/v1"'
+    )
+    (user.home / "opencode.jsonc").write_text("""{
+        // This URL has a variable.
+        "provider": {"mine": {
+            "npm": "@ai-sdk/openai-compatible", /* It is "compatible". */
+            "options": {"baseURL": "{env:SERVER}/opencode/v1",},
+        }},
+    }""")
+    codex = "os.environ['OPENAI_BASE_URL'] = sys.argv[-2].split('mine.base_url=')[1].strip('\"')"
+    opencode = """
+[provider] = json.loads(os.environ["OPENCODE_CONFIG_CONTENT"])["provider"].values()
+os.environ["OPENAI_BASE_URL"] = provider["options"]["baseURL"]"""
+    for command in (
+        [user.install("codex", f"{codex}\nask()"), "exec", "-c", "model_provider=mine", "Hi"],
+        [user.install("opencode", f"{opencode}\nask()")],
+    ):
+        assert "for 1 call" in user.haltgate("run", "--", *command).stderr
+    assert [request.path.split("/")[1] for request in user.server.requests] == ["codex", "opencode"]
+
+
+def test_exit_status_is_that_of_the_command(user: User) -> None:
+    (user.home / "text").write_text("")
+    assert user.haltgate("run", "--", "./missing").returncode == 127
+    assert user.haltgate("run", "--", "./text").returncode == 126
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGKILL, signal.SIGPIPE:
+        result = user.haltgate("run", "--", "sh", "-c", f"kill -{number:d} $$")
+        assert result.returncode == -number
+        assert "this run spent" in result.stderr
+
+
+@pytest.mark.parametrize("option", [["--budget", "0"], ["--budget", "$5"], ["--guard", "missing"]])
+def test_invalid_option_starts_nothing(user: User, option: list[str]) -> None:
+    result = user.run("print('started')", *option)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert not user.state.exists()
+
+
+# The command prints the name of each signal and the status of a request that it makes afterward.
+# SIGUSR1 is forwarded after any earlier signal, so it shows that no duplicate follows.
+REPORT_SIGNALS = """
+numbers = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1}
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print("ready", flush=True)
+while (received := signal.sigwaitinfo(numbers)).si_signo != signal.SIGUSR1:
+    source = "forwarded" if received.si_pid == os.getppid() else "direct"
+    print(signal.Signals(received.si_signo).name, source, ask()[0], flush=True)
+"""
+
+
+def test_each_signal_reaches_the_command_once(user: User) -> None:
+    process = user.start(REPORT_SIGNALS)
+    assert read_line(process) == "ready"
+    for send, number, source in [
+        (os.killpg, signal.SIGINT, "direct"),
+        (os.kill, signal.SIGINT, "forwarded"),
+        (os.killpg, signal.SIGINT, "direct"),
+        (os.kill, signal.SIGTERM, "forwarded"),
+        (os.kill, signal.SIGHUP, "forwarded"),
+    ]:
+        send(process.pid, number)
+        assert read_line(process) == f"{number.name} {source} 200"
+    process.send_signal(signal.SIGUSR1)
+    assert process.communicate(timeout=TIMEOUT)[0] == ""
+    assert process.returncode == 0
+
+
+def test_terminal_interrupts_suspends_and_resumes_the_command(user: User) -> None:
+    code = """
+signal.signal(signal.SIGINT, lambda *_: print("interrupted", ask()[0]))
+signal.signal(signal.SIGCONT, lambda *_: print("resumed"))
+print("terminal", all(map(os.isatty, range(3))))
+while input() == "suspend":
+    os.kill(os.getpid(), signal.SIGSTOP)
+sys.exit(5)
+"""
+    terminal, device = pty.openpty()
+    shell = subprocess.Popen(
+        ["bash", "--norc", "--noediting", "-i"],
+        env=user.env,
+        stdin=device,
+        stdout=device,
+        stderr=device,
+        start_new_session=True,
+        preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),  # noqa: PLW1509
+    )
+
+    def enter(keys: str, expected: str) -> None:
+        os.write(terminal, keys.encode())
+        screen = b""
+        while expected.encode() not in screen:
+            assert select.select([terminal], [], [], TIMEOUT)[0], screen
+            screen += os.read(terminal, 4096)
+
+    try:
+        command = shlex.join([str(BINARY), "run", "--", user.install("agent", code)])
+        enter(f"{command}\n", "terminal True")
+        enter("\x03", "interrupted 200")
+        for keys in "\x1a", "suspend\n":
+            enter(keys, "Stopped")
+            enter("fg\n", "resumed")
+        enter("quit\n", "for 1 call")
+        enter("echo status $?\n", "status 5")
+    finally:
+        os.close(terminal)
+        os.close(device)
+        shell.kill()
+        shell.wait()
+
+
+def test_concurrent_runs_share_a_node_that_survives_them_and_is_restarted(user: User) -> None:
+    runs = [user.start(ASK_PER_LINE) for _ in range(3)]
+    assert [ask(run) for run in runs] == ["200"] * 3
+    pid = user.node_pid()
+    survivor = user.start(ASK_PER_LINE)
+    for run in runs:
+        os.killpg(run.pid, signal.SIGKILL)
+    assert (ask(survivor), user.node_pid()) == ("200", pid)
+    user.kill_node()
+    assert ask(survivor) == "200"
+    assert user.node_pid() != pid
+    assert "for 2 calls" in survivor.communicate(timeout=TIMEOUT)[1]
+
+
+def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user: User) -> None:
+    user.env["HALTGATE_IDLE_TIMEOUT"] = "1s"
+    run = user.start(ASK_PER_LINE)
+    assert ask(run) == "200"
+    node = os.pidfd_open(user.node_pid())
+    halt = user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+    assert halt.returncode == 0, halt.stderr
+    summary = run.communicate(timeout=TIMEOUT)[1]
+    assert select.select([node], [], [], TIMEOUT)[0]
+    os.close(node)
+    console, session = (
+        user.haltgate(*command.split()) for command in re.findall(r": haltgate (.*)", summary)
+    )
+    assert console.stdout.startswith("https://127.0.0.1:"), console.stderr
+    assert "0.0125" in session.stdout, session.stderr
+    assert user.run(ASK_ONCE).stdout != "200\n"
+    assert len(user.server.requests) == 1
+
+
+def test_local_node_replaces_taken_ports_and_unusable_certificates(user: User) -> None:
+    assert user.run(ASK_ONCE).stdout == "200\n"
+    user.kill_node()
+    for name, identity in ("node-1", "node/1"), ("agent", "org/local/agent/run"):
+        options = ["--dir", str(user.state), "--name", name, "--ttl", "1ms", "--force"]
+        issued = user.haltgate("pki", "issue", identity, *options)
+        assert issued.returncode == 0, issued.stderr
+    (user.state / "admin.key").unlink()
+    ports = set(re.findall(r"127\.0\.0\.1:(\d+)", (user.state / "node-1.toml").read_text()))
+    with ExitStack() as stack:
+        for port in ports:
+            stack.enter_context(socket.create_server(("127.0.0.1", int(port))))
+        result = user.run(ASK_ONCE)
+        assert result.stdout == "200\n", result.stderr
+        assert "0.025" in user.haltgate("local", "budget", "show", "org/local").stdout
+        halt = user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+        assert halt.returncode == 0, halt.stderr
+
+
+def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> None:
+    code = "print(json.dumps([ask()[0], sorted(n for n in os.environ if 'HALTGATE' in n)]))"
+
+    def run(**variables: Any) -> subprocess.CompletedProcess[str]:
+        user.env |= {f"HALTGATE_{name}": str(value) for name, value in variables.items()}
+        return user.run(code)
+
+    with Node.dev() as node:
+        clients = Path(node.ca).parent / "clients"
+        admin = {"CERT": clients / "admin.crt", "KEY": clients / "admin.key"}
+        agent = {"CERT": clients / "agent.crt", "KEY": clients / "agent.key"}
+        result = run(ENDPOINTS=node.info["grpc"], CA=node.ca, **agent)
+        assert json.loads(result.stdout)[0] == 200, result.stderr
+        result = run(**admin)
+        assert (result.returncode, result.stdout) == (2, "")
+        assert "needs an agent's credentials" in result.stderr
+        result = run(URL=f"https://{node.info['https']}", API_KEY=node.api_key)
+        inherited = ["HALTGATE_API_KEY", "HALTGATE_CA", "HALTGATE_PROXY_URL", "HALTGATE_URL"]
+        assert json.loads(result.stdout) == [200, inherited], result.stderr
+        assert "0.025" in user.haltgate("budget", "show", "org/acme").stdout
+        result = run(API_KEY="hg_wrong")
+        assert (result.returncode, result.stdout) == (1, "")
+    assert not user.state.exists()
