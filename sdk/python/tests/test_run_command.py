@@ -296,8 +296,8 @@ def test_each_signal_reaches_the_command_once(user: User) -> None:
 
 def test_terminal_interrupts_suspends_and_resumes_the_command(user: User) -> None:
     code = """
-signal.signal(signal.SIGINT, lambda *_: print("interrupted", ask()[0]))
-signal.signal(signal.SIGCONT, lambda *_: print("resumed"))
+signal.signal(signal.SIGINT, lambda *_: os.write(1, b"interrupted %d" % ask()[0]))
+signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"resumed"))
 print("terminal", all(map(os.isatty, range(3))))
 while input() == "suspend":
     os.kill(os.getpid(), signal.SIGSTOP)
