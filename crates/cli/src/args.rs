@@ -83,8 +83,9 @@ pub enum Output {
 pub enum Command {
     /// Run a short demonstration on a temporary three-node cluster.
     ///
-    /// The demonstration stops a looping agent, enforces a budget, kills the leader, engages the
-    /// kill switch and verifies the audit log. It removes the cluster when it finishes.
+    /// The demonstration stops an agent at its LLM budget, cuts a stream with the kill switch,
+    /// stops a loop of tool calls, kills the leader and verifies the audit log. It needs no
+    /// provider key, and removes the cluster when it finishes.
     #[command(after_help = examples!["haltgate demo"])]
     Demo,
     /// Run a command with a budget for its LLM calls.

@@ -1,6 +1,8 @@
 //! `haltgate demo`: demonstrates the main features on three real node processes, and fails if any
 //! of them does not behave as described.
 
+mod model;
+
 use std::time::Instant;
 
 use audit::Unsealed;
@@ -12,6 +14,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::command::audit::export;
 use crate::command::audit::signing_keys::keys;
 use crate::command::audit::verify::{TrustedInputs, verify};
+use crate::command::development::demo::model::{MODEL, ProxiedModel, error_message};
 use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
 use crate::connection::{Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
@@ -31,6 +34,8 @@ fn print_next_steps() {
     let binary =
         std::env::current_exe().map_or_else(|_| "haltgate".to_owned(), |path| path.display().to_string());
     section("Next: try it with your own agent");
+    step(&format!("{binary} run --budget 5 -- python agent.py"));
+    step("This limits what the command can spend on OpenAI, Anthropic and Gemini models to $5.");
     step(&format!("{binary} dev /tmp/haltgate"));
     step("This starts a single node and prints examples for curl, Python and Claude Code.");
 }
@@ -43,10 +48,11 @@ struct Demo {
 impl Demo {
     async fn run_all(&mut self) -> Result<(), CliError> {
         self.start_cluster().await?;
+        self.cap_model_spend().await?;
+        self.cut_stream().await?;
         self.stop_loop().await?;
         self.enforce_budget().await?;
         self.kill_leader().await?;
-        self.engage_kill_switch().await?;
         self.verify_audit_log().await
     }
 
@@ -61,6 +67,69 @@ impl Demo {
         step("cluster initialized; the organization acme gets a budget of $5.00");
         let budget = dollars_to_nanos("5.00")?;
         self.operator.set_budget("org/acme", budget, "demo").await
+    }
+
+    async fn cap_model_spend(&self) -> Result<(), CliError> {
+        section("Stopping an agent that loops on a model at its budget");
+        let model = ProxiedModel::start(self.client("agent")?.timeout(CLUSTER_TIMEOUT), 0.5).await?;
+        step(&format!("the run has a budget of $0.50, and a scripted server stands in for {MODEL}"));
+        for number in 1..=10_u32 {
+            let response = model.request(12_000).await?;
+            let status = response.status();
+            let body = response.bytes().await.map_err(CliError::failure)?;
+            let totals = model.totals.get().models.into_values().next().unwrap_or_default();
+            let Some(message) = error_message(&body) else {
+                let (tokens, cost) = (totals.output_tokens, totals.cost);
+                step(&format!("request {number}: ALLOW; {tokens} output tokens and ${cost} so far"));
+                continue;
+            };
+            step(&format!("request {number}: {status}: {message}"));
+            if status == 402 && (usd("0.45")?..=usd("0.50")?).contains(&totals.cost) {
+                return Ok(());
+            }
+            break;
+        }
+        Err(CliError::failure("the demo failed: the agent was not stopped at its budget"))
+    }
+
+    async fn cut_stream(&self) -> Result<(), CliError> {
+        section("Cutting a stream with the kill switch");
+        let model = ProxiedModel::start(self.client("agent")?.timeout(CLUSTER_TIMEOUT), 4.0).await?;
+        let mut response = model.request(300_000).await?;
+        response.chunk().await.map_err(CliError::failure)?;
+        step("another run is receiving a long response");
+
+        let engage = admin::HaltsEngageRequest {
+            request_id: request_id(),
+            scope: "org/acme".to_owned(),
+            mode: admin::HaltMode::Halt.into(),
+            reason: "runaway spend".to_owned(),
+            ..admin::HaltsEngageRequest::default()
+        };
+        let start = Instant::now();
+        let engaged = self.operator.call(engage).await?;
+        let confirmed = engaged.nodes.iter().filter(|node| node.applied_epoch >= engaged.halt_epoch);
+        step(&format!("engaged the kill switch for org/acme; {} nodes confirmed it", confirmed.count()));
+        let mut rest = Vec::new();
+        while let Ok(Some(chunk)) = response.chunk().await {
+            rest.extend(chunk);
+        }
+        let (elapsed, next) = (start.elapsed().as_millis(), model.request(1_000).await?.status());
+        let Some(message) = error_message(&rest).filter(|_| next == 402) else {
+            return Err(CliError::failure("the demo failed: the kill switch did not stop the run"));
+        };
+        step(&format!("the stream was cut within {elapsed} ms: {message}"));
+        step(&format!("next request: {next}"));
+
+        let release = admin::HaltsReleaseRequest {
+            request_id: request_id(),
+            scope: "org/acme".to_owned(),
+            justification: "the demo continues".to_owned(),
+            ..admin::HaltsReleaseRequest::default()
+        };
+        self.operator.call(release).await?;
+        step("released the kill switch");
+        Ok(())
     }
 
     async fn stop_loop(&self) -> Result<(), CliError> {
@@ -151,40 +220,6 @@ impl Demo {
         self.cluster.wait_for_catch_up().await
     }
 
-    async fn engage_kill_switch(&self) -> Result<(), CliError> {
-        section("Engaging the kill switch for the organization");
-        let agent = self.agent("agent", "bot-1").await?;
-        let request = admin::HaltsEngageRequest {
-            request_id: request_id(),
-            scope: "org/acme".to_owned(),
-            mode: admin::HaltMode::Halt.into(),
-            reason: "runaway spend".to_owned(),
-            incident_id: "INC-7".to_owned(),
-            ttl_seconds: 0,
-            two_person: false,
-        };
-        let engaged = self.operator.call(request).await?;
-        step(&format!(
-            "halt committed (log index {}, halt epoch {})",
-            engaged.log_index, engaged.halt_epoch
-        ));
-        for node in &engaged.nodes {
-            let confirmed = node.reachable && node.applied_epoch >= engaged.halt_epoch;
-            let status = if confirmed { "confirmed" } else { "not confirmed" };
-            step(&format!("node {}: {status}", node.node_id));
-        }
-        let call = Call::new("web_search", json!({ "query": "still there?" })).estimated(usd("0.01")?);
-        match run_tool(&agent, call, ToolOutput::new(())).await {
-            Err(denial) => step(&format!("next call from bot-1: {denial}")),
-            Ok(()) => {
-                return Err(CliError::failure(
-                    "the demo failed: a call was allowed although the kill switch was engaged",
-                ));
-            }
-        }
-        Ok(())
-    }
-
     async fn verify_audit_log(&self) -> Result<(), CliError> {
         section("Verifying the audit log");
         let file = self.cluster.dir.path().join("audit.jsonl");
@@ -216,14 +251,17 @@ impl Demo {
 
     /// Opens a session for `agent`. `credentials` is the name of its certificate in the layout.
     async fn agent(&self, credentials: &str, agent: &str) -> Result<GuardedSession, CliError> {
-        let layout = &self.cluster.layout;
-        let client = Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?;
         let registration = Registration {
             organization: "acme".to_owned(),
             agent: agent.to_owned(),
             ..Registration::default()
         };
-        Ok(client.guarded(&registration).await?)
+        Ok(self.client(credentials)?.guarded(&registration).await?)
+    }
+
+    fn client(&self, credentials: &str) -> Result<Client, CliError> {
+        let layout = &self.cluster.layout;
+        Ok(Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?)
     }
 }
 
