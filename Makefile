@@ -23,7 +23,7 @@ help:
 ##@ Build
 
 .PHONY: demo
-demo: build ## Run a three-node cluster that stops a runaway agent and survives a leader failure.
+demo: build ## Stop an agent at its LLM budget and with the kill switch, on a three-node cluster.
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
 .PHONY: build
@@ -77,9 +77,9 @@ proto-baseline: setup-test ## Update the protobuf baseline after a change to pro
 ##@ Slow test suites (most need root)
 
 .PHONY: test-all
-test-all: ## Run the linters, `make test` and the next six suites.
+test-all: ## Run the linters, `make test` and the next seven suites.
 	@$(MAKE) lint test test-processes test-simulation test-chaos test-injected-bugs test-fuzz \
-	  test-frameworks
+	  test-frameworks test-proxy
 
 .PHONY: test-processes
 test-processes: build-tests build-next ## Run all tests on real processes, including crashes and upgrades.
@@ -106,6 +106,18 @@ test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
 .PHONY: test-frameworks
 test-frameworks: build-tests ## Test three Python adapters; FRAMEWORKS=all tests every integration.
 	@$(STEP) frameworks scripts/test-python-sdk $(or $(FRAMEWORKS),pinned)
+
+.PHONY: test-proxy
+test-proxy: build-tests ## Test the LLM proxy's prices, and its budgets under load and failures.
+	@$(STEP) proxy scripts/test-model-calls proxy
+
+.PHONY: test-clients
+test-clients: build-tests ## Run the providers' SDKs and five coding agents through the proxy.
+	@$(STEP) clients scripts/test-model-calls clients
+
+.PHONY: test-llama
+test-llama: build-tests ## Compare recorded tokens with those of llama-server. Needs micromamba.
+	@$(STEP) llama scripts/test-model-calls llama
 
 .PHONY: test-console
 test-console: build-tests ## Test the web console in Chromium.
@@ -145,6 +157,10 @@ fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TAR
 .PHONY: bench
 bench: release setup-bench ## Compare with Redis and etcd, or with the binary that BEFORE names.
 	@scripts/bench $(or $(REPEATS),5)
+
+.PHONY: bench-proxy
+bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench
 
 # The remaining targets are steps of the targets above.
 

@@ -155,6 +155,13 @@ class ThreeNodeCluster(ClusterAdmin):
         self.cli("budget", "set", "org/acme", "5.00")
         self.api_key = self.cli("api-key", "issue", "org/acme/agent/bot-1")["key"]
 
+    def kill_leader(self) -> int:
+        """Kills the leader and returns its zero-based index."""
+        (leader,) = (member["grpc"] for member in self.cli("members") if member["leader"])
+        index = self.endpoints.split(",").index(leader)
+        self.nodes[index].kill()
+        return index
+
     def stop(self) -> None:
         for node in self.nodes:
             node.kill()

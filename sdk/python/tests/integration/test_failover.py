@@ -71,18 +71,10 @@ def call_body(number: int, run: str = "run") -> dict[str, Any]:
     return {"session_key": run, "tool": "read", "params": {"n": number}, "estimate": "0.001"}
 
 
-def kill_leader(cluster: ThreeNodeCluster) -> int:
-    """Kills the leader and returns its zero-based index."""
-    (leader,) = (member["grpc"] for member in cluster.cli("members") if member["leader"])
-    index = cluster.endpoints.split(",").index(leader)
-    cluster.nodes[index].kill()
-    return index
-
-
 def test_retry_after_failover_returns_the_recorded_verdict(cluster: ThreeNodeCluster) -> None:
     # The test treats this response as lost, and retries the request after a failover.
     lost = post_with_retries(cluster, 0, CALLS, "lost", call_body(1))
-    killed = kill_leader(cluster)
+    killed = cluster.kill_leader()
     retried = post_with_retries(cluster, 2 if killed == 1 else 1, CALLS, "lost", call_body(1))
     assert lost["verdict"] == "ALLOW" and retried == {**lost, "replayed": True}
     # A hold is the budget that an allowed call reserves.
@@ -142,7 +134,7 @@ def test_revoked_api_key_is_never_allowed_even_after_failover(cluster: ThreeNode
             # A key has the form `hg_ID_SECRET`, and the command takes the ID.
             cluster.cli("api-key", "revoke", cluster.api_key.split("_")[1], "--reason", "leaked")
             revoked_at = time.monotonic()
-            kill_leader(cluster)
+            cluster.kill_leader()
             leader_killed_at = time.monotonic()
             # The revocation must also apply under the new leader.
             until(lambda: sum(sent > leader_killed_at for sent in rejected) > 200)

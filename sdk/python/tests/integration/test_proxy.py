@@ -1,0 +1,234 @@
+"""Tests `haltgate proxy` with a real node and a scripted model server. `make test` runs this."""
+
+from __future__ import annotations
+
+import json
+import threading
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from http.client import HTTPResponse
+from typing import Any
+
+import pytest
+from cluster import DevNode, until
+from model_server import Fault, ModelServer, Reply, ToolCall
+from proxy_process import MODELS, PROVIDER_KEY, ProxyProcess, issue_key, model_request, read_rest
+
+each_api = pytest.mark.parametrize("api", MODELS)
+each_mode = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
+
+GUARD = """
+[[rules]]
+id = "no-deleting"
+tools = ["delete"]
+effect = "deny"
+message = "Files must be kept."
+
+[[rules]]
+id = "payments"
+tools = ["pay"]
+effect = "ask"
+"""
+# The list prices of 1,000 input tokens, of which 400 are read from the cache, and 100 output tokens.
+COSTS = {"chat": "0.003", "responses": "0.003", "messages": "0.00342", "gemini": "0.0018"}
+
+
+@pytest.fixture(scope="module")
+def running() -> Iterator[ModelServer]:
+    with ModelServer() as server:
+        yield server
+
+
+@pytest.fixture
+def server(running: ModelServer) -> ModelServer:
+    running.script = "Hello from the model."
+    return running
+
+
+@pytest.fixture(scope="module")
+def proxy(dev_node: DevNode, running: ModelServer) -> Iterator[ProxyProcess]:
+    dev_node.cli("budget", "set", "org/acme", "unlimited")
+    dev_node.put_guard(GUARD)
+    with ProxyProcess(
+        dev_node.url, dev_node.ca, running.url, "max_request_bytes = 100000"
+    ) as proxy:
+        yield proxy
+
+
+class Agent:
+    """An agent with an account of its own, which sends requests through the proxy."""
+
+    def __init__(self, node: DevNode, proxy: ProxyProcess) -> None:
+        name = uuid.uuid4().hex
+        self.node, self.proxy, self.scope = node, proxy, f"org/acme/agent/{name}"
+        self.key = issue_key(node, name)
+
+    def open(self, api: str, stream: bool = False, **options: Any) -> HTTPResponse:
+        return self.proxy.open(self.key, *model_request(api, stream, **options))
+
+    def send(self, api: str, stream: bool = False, **options: Any) -> tuple[int, str]:
+        return self.proxy.send(self.key, *model_request(api, stream, **options))
+
+    def balance(self) -> tuple[Decimal, Decimal]:
+        """Returns the amounts that are spent and held."""
+        account = self.node.cli("budget", "show", self.scope)
+        return Decimal(account["spent"]), Decimal(account["held"])
+
+    def settled_spend(self) -> Decimal:
+        until(lambda: not self.balance()[1])
+        return self.balance()[0]
+
+
+@pytest.fixture
+def agent(dev_node: DevNode, proxy: ProxyProcess) -> Agent:
+    return Agent(dev_node, proxy)
+
+
+@each_api
+@each_mode
+def test_usage_is_charged_before_the_response_ends(
+    agent: Agent, server: ModelServer, api: str, stream: bool
+) -> None:
+    server.script = Reply("Hello.", input_tokens=1000, cache_read_tokens=400, output_tokens=100)
+    status, body = agent.send(api, stream)
+    assert (status, "Hello." in body) == (200, True), body
+    assert agent.balance() == (Decimal(COSTS[api]), 0)
+    forwarded = json.dumps(server.requests[-1].headers)
+    assert PROVIDER_KEY in forwarded
+    assert agent.key not in forwarded
+
+
+@each_api
+def test_output_limit_is_lowered_and_then_the_request_is_refused(
+    agent: Agent, server: ModelServer, api: str
+) -> None:
+    agent.node.cli("budget", "set", agent.scope, "0.05")
+    server.script = Reply("Hello.", input_tokens=5, output_tokens=20_000)
+    assert agent.send(api, limit=20_000)[0] == 200
+    forwarded = server.requests[-1]
+    assert (forwarded.max_output_tokens or 0) in range(3000, 5000)
+    status, body = agent.send(api, limit=20_000)
+    assert status == 402
+    assert agent.scope in json.loads(body)["error"]["message"]
+    assert server.requests[-1] is forwarded
+    assert Decimal("0.045") < agent.settled_spend() <= Decimal("0.05")
+
+    agent.node.cli("budget", "grant", agent.scope, "1.00")
+    assert agent.send(api)[0] == 200
+
+
+@each_api
+@each_mode
+def test_denied_tool_call_is_replaced_with_its_reason(
+    agent: Agent, server: ModelServer, api: str, stream: bool
+) -> None:
+    calls = [ToolCall("delete", {"p": "QQQQQQQQ"}), ToolCall("read", {"p": "ZZZZZZZZ"})]
+    server.script = Reply("Cleaning up.", calls)
+    status, body = agent.send(api, stream)
+    assert status == 200
+    assert "QQQQ" not in body
+    assert "ZZZZ" in body
+    assert "Files must be kept." in body
+
+
+@each_mode
+def test_tool_call_is_delivered_after_its_approval(
+    agent: Agent, server: ModelServer, stream: bool
+) -> None:
+    server.script = Reply("Paying.", [ToolCall("pay", {"to": "QQQQQQQQ"})])
+    with ThreadPoolExecutor() as pool:
+        response = pool.submit(agent.send, "chat", stream)
+        (approval,) = until(agent.node.pending_approvals)
+        assert not response.done()
+        agent.node.cli("approvals", "approve", approval, user="approver")
+        assert "QQQQ" in response.result()[1]
+
+
+def test_loop_of_tool_calls_is_stopped_without_client_code(
+    agent: Agent, server: ModelServer
+) -> None:
+    server.script = Reply(tool_calls=[ToolCall("search", {"query": "same"})])
+    path, body = model_request("chat")
+    for delivered in range(10):
+        _, text = agent.proxy.send(agent.key, path, body, session="loop")
+        message = json.loads(text)["choices"][0]["message"]
+        if not message.get("tool_calls"):
+            assert delivered >= 2
+            break
+        result = {
+            "role": "tool",
+            "tool_call_id": message["tool_calls"][0]["id"],
+            "content": "None.",
+        }
+        body["messages"] += [message, result]
+    assert agent.proxy.send(agent.key, path, body, session="loop")[0] == 402
+
+
+@each_api
+def test_halt_cuts_a_stream_and_refuses_new_requests(
+    agent: Agent, server: ModelServer, api: str
+) -> None:
+    server.script = Reply("One two three.", gate=threading.Event())
+    response = agent.open(api, stream=True)
+    response.read1()
+    agent.node.cli("kill", "engage", agent.scope, "--reason", "test")
+    assert '"error"' in read_rest(response)
+    server.wait_until(lambda: not server.open_streams)
+    last = server.requests[-1]
+    assert agent.send(api)[0] == 402
+    assert server.requests[-1] is last
+    assert agent.settled_spend() > 0
+
+
+@each_api
+@pytest.mark.parametrize(
+    "fault", ["disconnect", "truncate", "malformed", "error_event", "no_usage"]
+)
+def test_broken_stream_is_charged_by_estimate(
+    agent: Agent, server: ModelServer, api: str, fault: Fault
+) -> None:
+    server.script = Reply("One two three.", fault=fault)
+    _, body = agent.send(api, stream=True)
+    assert fault == "no_usage" or '"error"' in body
+    assert agent.settled_spend() > 0
+
+
+def test_client_that_disconnects_is_charged(agent: Agent, server: ModelServer) -> None:
+    server.script = Reply("word " * 2000, output_tokens=900, chunk_delay=0.02)
+    with agent.open("chat", stream=True) as response:
+        response.read1()
+    assert agent.settled_spend() > 0
+
+
+def test_request_that_the_provider_rejects_costs_nothing(agent: Agent, server: ModelServer) -> None:
+    server.script = Reply("The provider is overloaded.", status=529)
+    status, body = agent.send("messages")
+    assert (status, "overloaded" in body) == (529, True)
+    assert agent.settled_spend() == 0
+
+
+def test_bad_input_is_neither_forwarded_nor_charged(agent: Agent, server: ModelServer) -> None:
+    before = len(server.requests) + len(server.other_requests)
+    path, body = model_request("responses")
+    for expected, key, path, body in [  # noqa: B020 (the list is built before the loop starts)
+        (401, "hg_invalid", path, body),
+        (401, "hg_invalid", "/openai/v1/models", None),
+        (400, agent.key, path, b'{"model": '),
+        (400, agent.key, path, {**body, "background": True}),
+        (413, agent.key, path, {**body, "input": "x" * 100_000}),
+        (404, agent.key, "/openai/v1/batches", body),
+        (404, agent.key, "/openai/v1/models/../batches", None),
+    ]:
+        status, text = agent.proxy.send(key, path, body)
+        assert (status, "message" in json.loads(text)["error"]) == (expected, True), text
+    assert len(server.requests) + len(server.other_requests) == before
+    assert agent.balance() == (0, 0)
+
+
+def test_nothing_is_forwarded_without_the_cluster(agent: Agent, server: ModelServer) -> None:
+    before = len(server.requests)
+    with ProxyProcess("https://127.0.0.1:1", agent.node.ca, server.url) as proxy:
+        assert proxy.send(agent.key, *model_request("chat"))[0] == 503
+    assert len(server.requests) == before
