@@ -72,7 +72,9 @@ impl Demo {
     async fn cap_model_spend(&self) -> Result<(), CliError> {
         section("Stopping an agent that loops on a model at its budget");
         let model = ProxiedModel::start(self.client("agent")?.timeout(CLUSTER_TIMEOUT), 0.5).await?;
-        step(&format!("the run has a budget of $0.50, and a scripted server stands in for {MODEL}"));
+        step(&format!(
+            "the run has a budget of $0.50, and a scripted server stands in for {MODEL}"
+        ));
         for number in 1..=10_u32 {
             let response = model.request(12_000).await?;
             let status = response.status();
@@ -80,7 +82,9 @@ impl Demo {
             let totals = model.totals.get().models.into_values().next().unwrap_or_default();
             let Some(message) = error_message(&body) else {
                 let (tokens, cost) = (totals.output_tokens, totals.cost);
-                step(&format!("request {number}: ALLOW; {tokens} output tokens and ${cost} so far"));
+                step(&format!(
+                    "request {number}: ALLOW; {tokens} output tokens and ${cost} so far"
+                ));
                 continue;
             };
             step(&format!("request {number}: {status}: {message}"));
@@ -89,7 +93,9 @@ impl Demo {
             }
             break;
         }
-        Err(CliError::failure("the demo failed: the agent was not stopped at its budget"))
+        Err(CliError::failure(
+            "the demo failed: the agent was not stopped at its budget",
+        ))
     }
 
     async fn cut_stream(&self) -> Result<(), CliError> {
@@ -108,15 +114,23 @@ impl Demo {
         };
         let start = Instant::now();
         let engaged = self.operator.call(engage).await?;
-        let confirmed = engaged.nodes.iter().filter(|node| node.applied_epoch >= engaged.halt_epoch);
-        step(&format!("engaged the kill switch for org/acme; {} nodes confirmed it", confirmed.count()));
+        let confirmed = engaged
+            .nodes
+            .iter()
+            .filter(|node| node.applied_epoch >= engaged.halt_epoch);
+        step(&format!(
+            "engaged the kill switch for org/acme; {} nodes confirmed it",
+            confirmed.count()
+        ));
         let mut rest = Vec::new();
         while let Ok(Some(chunk)) = response.chunk().await {
             rest.extend(chunk);
         }
         let (elapsed, next) = (start.elapsed().as_millis(), model.request(1_000).await?.status());
         let Some(message) = error_message(&rest).filter(|_| next == 402) else {
-            return Err(CliError::failure("the demo failed: the kill switch did not stop the run"));
+            return Err(CliError::failure(
+                "the demo failed: the kill switch did not stop the run",
+            ));
         };
         step(&format!("the stream was cut within {elapsed} ms: {message}"));
         step(&format!("next request: {next}"));
@@ -261,7 +275,10 @@ impl Demo {
 
     fn client(&self, credentials: &str) -> Result<Client, CliError> {
         let layout = &self.cluster.layout;
-        Ok(Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?)
+        Ok(Client::open(
+            &layout.endpoints(),
+            &layout.credentials(credentials)?,
+        )?)
     }
 }
 

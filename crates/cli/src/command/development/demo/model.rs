@@ -55,8 +55,13 @@ impl ProxiedModel {
             path_secret: "demo".to_owned(),
             registration,
         };
-        let proxy = Proxy::bind(config, client, Some(run)).await.map_err(CliError::failure)?;
-        let (url, totals) = (format!("{}/chat/completions", proxy.base_url("openai")), proxy.totals());
+        let proxy = Proxy::bind(config, client, Some(run))
+            .await
+            .map_err(CliError::failure)?;
+        let (url, totals) = (
+            format!("{}/chat/completions", proxy.base_url("openai")),
+            proxy.totals(),
+        );
 
         let mut servers = JoinSet::new();
         servers.spawn(proxy.serve(std::future::pending()));
@@ -65,7 +70,10 @@ impl ProxiedModel {
         });
         // reqwest needs a TLS provider even for plain HTTP. It may have been installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = reqwest::Client::builder().no_proxy().build().map_err(CliError::failure)?;
+        let http = reqwest::Client::builder()
+            .no_proxy()
+            .build()
+            .map_err(CliError::failure)?;
         Ok(Self {
             url,
             http,
@@ -94,7 +102,10 @@ pub fn error_message(bytes: &[u8]) -> Option<String> {
 /// Streams a Chat Completions response that uses all the tokens that the request allows.
 async fn generate(request: Bytes) -> ([(&'static str, &'static str); 1], Body) {
     let request: Value = serde_json::from_slice(&request).unwrap_or_default();
-    let tokens = request.get("max_tokens").and_then(Value::as_u64).unwrap_or_default();
+    let tokens = request
+        .get("max_tokens")
+        .and_then(Value::as_u64)
+        .unwrap_or_default();
     let text = json!({ "choices": [{ "index": 0, "delta": { "content": "Let me try that again. " } }] });
     let last = json!({
         "model": MODEL,
@@ -102,9 +113,10 @@ async fn generate(request: Bytes) -> ([(&'static str, &'static str); 1], Body) {
         "usage": { "prompt_tokens": 15, "completion_tokens": tokens },
     });
     let events = (0..tokens / TOKENS_PER_EVENT).map(move |_| text.to_string());
-    let events = stream::iter(events.chain([last.to_string(), "[DONE]".to_owned()])).then(|data| async move {
-        tokio::time::sleep(EVENT_INTERVAL).await;
-        Ok::<_, Infallible>(format!("data: {data}\n\n"))
-    });
+    let events =
+        stream::iter(events.chain([last.to_string(), "[DONE]".to_owned()])).then(|data| async move {
+            tokio::time::sleep(EVENT_INTERVAL).await;
+            Ok::<_, Infallible>(format!("data: {data}\n\n"))
+        });
     ([("content-type", "text/event-stream")], Body::from_stream(events))
 }
