@@ -28,9 +28,6 @@ const VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The timeout of all other RPCs, as a multiple of the verdict timeout.
 const RPC_TIMEOUT_FACTOR: u32 = 10;
 
-/// The response metadata in which a node states what a report was charged, in nano-USD.
-const CHARGED_KEY: &str = "haltgate-charged-nanos";
-
 /// An agent's connection to a cluster. Clones are cheap and share the connections.
 ///
 /// Requests are retried on other nodes until they time out. A failed request returns the status
@@ -219,10 +216,8 @@ impl Client {
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<Settlement, Status> {
         let authorization = self.authorization.as_ref();
         let response = self.pool.call_as(authorization, report, self.rpc_timeout).await?;
-        let charged = response.metadata().get(CHARGED_KEY);
-        let charged = charged.and_then(|value| value.to_str().ok()?.parse().ok());
         Ok(Settlement {
-            charged: charged.map(NanoUsd::new),
+            charged: wire::agent::report::charged(response.metadata()),
             warnings: wire::agent::report::warnings(response.metadata()),
         })
     }
