@@ -228,8 +228,7 @@ fn settle_call(
         warnings: warnings(&unknown_labels, charge.amount, amount),
     };
     // The verdict of a model call has already warned about the fallback price.
-    let was_warned = quote(report).is_some_and(|quote| quote.requested_model.is_some());
-    if is_fallback && !was_warned && !usage.model.is_empty() {
+    if is_fallback && !call.tool.is_model_call() && !usage.model.is_empty() {
         settled.warnings.push(ReportWarning::FallbackPrice);
     }
     if let Phase::Expired(charged_at_expiry) = &mut call.phase {
