@@ -87,6 +87,24 @@ enum SessionChoice {
     Shared(&'static str),
 }
 
+impl SessionChoice {
+    fn into_run(self, agent: String, framework: &str) -> sessions::Run {
+        let shared_session = matches!(self, Self::Shared(_));
+        let session_key = match self {
+            Self::PerRun(name) => name,
+            Self::Shared(prefix) => format!("{prefix}:shared"),
+        };
+        sessions::Run {
+            agent,
+            session_key,
+            shared_session,
+            renew_daily: shared_session,
+            framework: framework.to_owned(),
+            ..sessions::Run::default()
+        }
+    }
+}
+
 /// A tool call in a form that is independent of the client's protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ToolCall {
@@ -95,6 +113,8 @@ struct ToolCall {
     agent: String,
     /// The subagent that makes the call, or an empty string.
     subagent: String,
+    /// The model that requested the call, or an empty string.
+    model: String,
     framework: &'static str,
     request_id: String,
     /// The client's token for this attempt. It is empty unless the client retries on its own.
@@ -150,19 +170,7 @@ async fn prepare(
     client: &CallerClient,
     tool_call: ToolCall,
 ) -> Result<(sessions::Run, proto::PreExecRequest), RpcError> {
-    let shared_session = matches!(tool_call.session, SessionChoice::Shared(_));
-    let session_key = match tool_call.session {
-        SessionChoice::PerRun(name) => name,
-        SessionChoice::Shared(prefix) => format!("{prefix}:shared"),
-    };
-    let run = sessions::Run {
-        agent: tool_call.agent,
-        session_key,
-        shared_session,
-        renew_daily: shared_session,
-        framework: tool_call.framework.to_owned(),
-        ..sessions::Run::default()
-    };
+    let run = tool_call.session.into_run(tool_call.agent, tool_call.framework);
     let request = proto::PreExecRequest {
         session_id: sessions::find_or_open(client, run.clone()).await?,
         request_id: tool_call.request_id,
@@ -171,6 +179,7 @@ async fn prepare(
         params_json: tool_call.params,
         follow_approval: true,
         subagent: tool_call.subagent,
+        model: tool_call.model,
         ..proto::PreExecRequest::default()
     };
     Ok((run, request))

@@ -217,6 +217,44 @@ async fn next_session_of_a_halted_run_is_told_about_the_halt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn litellm_blocks_model_requests_under_a_halt_or_an_open_circuit() {
+    let (node, root, issued) = start_with_api_key().await;
+    let guardrail = async |input_type: &str, tool_calls: Value| {
+        let caller = Caller {
+            key: &issued.key,
+            ..Caller::default()
+        };
+        let body =
+            json!({ "input_type": input_type, "model": "gpt-5", "tool_calls": tool_calls }).to_string();
+        let (status, response) =
+            send_json(&node, caller, "POST", "/beta/litellm_basic_guardrail_api", &body).await;
+        assert_eq!(status, 200, "{response}");
+        response["blocked_reason"].as_str().unwrap_or_default().to_owned()
+    };
+    // The tool calls in a request are its history, and are neither decided nor parsed.
+    let history = json!([{ "type": "custom", "custom": { "name": "read" } }]);
+    assert_eq!(guardrail("request", history).await, "");
+
+    engage(&root, "org/acme", false).await;
+    let reason = guardrail("request", Value::Null).await;
+    assert!(reason.contains("gpt-5 (run_halted:organization)"), "{reason}");
+    assert!(release(&root, "org/acme").await);
+    assert_eq!(guardrail("request", Value::Null).await, "");
+
+    // These calls trip the circuit breaker, because an unknown input type counts as a response.
+    for _ in 0..8 {
+        guardrail(
+            "chunk",
+            json!([{ "function": { "name": "read", "arguments": "{}" } }]),
+        )
+        .await;
+    }
+    let reason = guardrail("request", Value::Null).await;
+    assert!(reason.contains("circuit_open"), "{reason}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_permitted_api_key_is_exempt_from_loop_detection() {
     for protocol in ["http", "litellm without a trace", "authzen"] {
         for is_permitted in [false, true] {

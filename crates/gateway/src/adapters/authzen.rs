@@ -239,6 +239,7 @@ fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Resul
         session: SessionChoice::Shared(PREFIX),
         agent: subject.id,
         subagent: String::new(),
+        model: String::new(),
         framework: PREFIX,
         request_id: derive_id("az", &[request_id, &index.to_string()]),
         attempt: String::new(),

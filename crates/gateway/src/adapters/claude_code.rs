@@ -165,6 +165,7 @@ fn to_tool_call(event: Event) -> Option<ToolCall> {
         subagent: event
             .agent_id
             .map_or_else(String::new, |id| subagent(event.agent_type, id)),
+        model: String::new(),
         framework: FRAMEWORK,
         request_id: request_id(&event.tool_use_id),
         attempt: String::new(),

@@ -3,6 +3,9 @@
 //! It checks the tool calls in a model response before the proxy forwards the response to the
 //! client. The proxy can only forward or block a complete response, so one call that is not allowed
 //! blocks all of them.
+//!
+//! It also blocks a request to a model if the run is stopped. The guardrail receives neither the
+//! output limit nor the usage, so it cannot meter the request.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -10,8 +13,8 @@ use std::time::Duration;
 use axum::Json;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use wire::RpcError;
 use wire::proto::shackle::v1 as proto;
+use wire::{RpcError, ValidationError};
 
 use super::{
     SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message, would_use_approval,
@@ -20,12 +23,24 @@ use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
 use crate::problem_details::Problem;
 use crate::routes::calls::Decision;
+use crate::routes::sessions;
 use crate::rpc_client::CallerClient;
 
 const PREFIX: &str = "litellm";
 /// The headers that identify a run, in order of precedence. A fixed order keeps a run in one
 /// session when a client sends both.
 const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
+/// The beginnings of the reasons for which a request to a model is blocked. Limits on spending and
+/// rates are not among them, because the request is not counted.
+const BLOCKING_REASONS: [&str; 5] = [
+    "run_halted",
+    "session_terminated",
+    "circuit_open",
+    "escalation:model_not_allowed",
+    "policy:",
+];
+/// The name that is checked if the proxy sends no model.
+const UNKNOWN_MODEL: &str = "unknown";
 const REPEATED_MESSAGE: &str = "This response repeats a call that needs approval, and an approval covers only one call. \
     Haltgate cannot deliver the response even after the approval. Make the call only once in each response.";
 
@@ -33,7 +48,10 @@ const REPEATED_MESSAGE: &str = "This response repeats a call that needs approval
 #[derive(Debug, Deserialize)]
 pub struct GuardrailRequest {
     input_type: String,
-    tool_calls: Option<Vec<ModelToolCall>>,
+    model: Option<String>,
+    /// The calls as the proxy sent them. In a model request, they are the conversation's history,
+    /// which can have other formats.
+    tool_calls: Option<Value>,
     request_headers: Option<HashMap<String, Value>>,
 }
 
@@ -50,15 +68,52 @@ struct Function {
     arguments: String,
 }
 
-/// Decides the tool calls in a model response, and returns whether the proxy may forward it.
+/// Returns whether the proxy may forward a model request or a model response.
 pub async fn guardrail(
     client: CallerClient,
     Query(wait): Query<Wait>,
     Body(request): Body<GuardrailRequest>,
 ) -> Result<Json<Value>, Problem> {
     let wait = wait.duration()?;
+    // An unknown input type is treated as a response, so that its calls are not skipped.
+    let denial = match request.input_type.as_str() {
+        "request" => check_request(&client, request).await?,
+        _ => check_response(&client, wait, tool_calls(request)?).await?,
+    };
+    Ok(Json(match denial {
+        None => json!({ "action": "NONE" }),
+        Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
+    }))
+}
+
+/// Returns the message for the client if a request must not be sent to its model.
+async fn check_request(client: &CallerClient, request: GuardrailRequest) -> Result<Option<String>, RpcError> {
+    let run = session(&request).into_run(String::new(), PREFIX);
+    let model = request.model.filter(|model| !model.is_empty());
+    let model = model.unwrap_or_else(|| UNKNOWN_MODEL.to_owned());
+    // This is a dry run, so that a request that also passes through `haltgate proxy` counts once.
+    let probe = proto::PreExecRequest {
+        session_id: sessions::find_or_open(client, run).await?,
+        request_id: format!("ll:{}", uuid::Uuid::new_v4()),
+        model: model.clone(),
+        model_call: Some(proto::ModelCall::default()),
+        dry_run: true,
+        ..proto::PreExecRequest::default()
+    };
+    let reason = client.call(probe).await?.reason;
+    let reason = reason.strip_prefix("dry_run:").unwrap_or(&reason);
+    let is_blocked = BLOCKING_REASONS.iter().any(|start| reason.starts_with(start));
+    Ok(is_blocked.then(|| format!("Haltgate blocked this request to {model} ({reason}). Do not retry it.")))
+}
+
+/// Decides the tool calls of a response, and returns the message for the client if it is blocked.
+async fn check_response(
+    client: &CallerClient,
+    wait: Duration,
+    calls: Vec<ToolCall>,
+) -> Result<Option<String>, RpcError> {
     let mut allowed = Vec::new();
-    let denial = decide_all(&client, wait, tool_calls(request), &mut allowed).await;
+    let denial = decide_all(client, wait, calls, &mut allowed).await;
     // Each allowed call has reserved part of the budget. LiteLLM never reports an outcome, so
     // report it here. If the response is forwarded, each call is charged the amount that it
     // reserved. Otherwise, none of them starts.
@@ -80,14 +135,10 @@ pub async fn guardrail(
         client.call(report).await?;
     }
     // The kill switch may have been engaged while the reports were being committed.
-    let denial = match (denial?, session) {
-        (None, Some(session)) => halt_message(&client, &session).await?,
-        (denial, _) => denial,
-    };
-    Ok(Json(match denial {
-        None => json!({ "action": "NONE" }),
-        Some(message) => json!({ "action": "BLOCKED", "blocked_reason": message }),
-    }))
+    match (denial?, session) {
+        (None, Some(session)) => halt_message(client, &session).await,
+        (denial, _) => Ok(denial),
+    }
 }
 
 /// Decides `calls` in order, and adds those that are allowed to `allowed`. Returns the message for
@@ -148,31 +199,32 @@ fn repeated_calls(calls: &[ToolCall]) -> Vec<bool> {
     (0..calls.len()).map(|index| repeated.contains(&index)).collect()
 }
 
-/// Extracts the tool calls from a model response. Model requests are skipped, because their tool
-/// calls are only the conversation history.
-fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
-    // An unknown input type is treated as a response, so that its calls are not skipped.
-    if request.input_type == "request" {
-        return Vec::new();
-    }
+/// Returns the session of the run that a request belongs to.
+fn session(request: &GuardrailRequest) -> SessionChoice {
     // The proxy generates a trace ID if the client sends none, so only the client's own headers
     // identify a run.
-    let headers = request.request_headers.unwrap_or_default();
     let header = |wanted: &str| {
-        let (_, value) = headers
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
+        let mut headers = request.request_headers.iter().flatten();
+        let (_, value) = headers.find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
         value.as_str().filter(|run| !run.is_empty()).map(str::to_owned)
     };
-    let session = match RUN_ID_HEADERS.into_iter().find_map(header) {
+    match RUN_ID_HEADERS.into_iter().find_map(header) {
         Some(run) => SessionChoice::PerRun(derive_id(PREFIX, &[&run])),
         None => SessionChoice::Shared(PREFIX),
-    };
-    let calls = request.tool_calls.unwrap_or_default().into_iter();
+    }
+}
+
+/// Extracts the tool calls from a model response.
+fn tool_calls(request: GuardrailRequest) -> Result<Vec<ToolCall>, ValidationError> {
+    let session = session(&request);
+    let model = request.model.unwrap_or_default();
+    let calls: Vec<ModelToolCall> = serde_json::from_value(request.tool_calls.unwrap_or_else(|| json!([])))
+        .map_err(|error| ValidationError::new("tool_calls", error.to_string()))?;
     let tool_call = |call: ModelToolCall| ToolCall {
         session: session.clone(),
         agent: String::new(),
         subagent: String::new(),
+        model: model.clone(),
         framework: PREFIX,
         // The proxy's client can choose the ID of a response, and some models reuse their call IDs.
         // An ID derived from those would let one ALLOW deliver a call many times.
@@ -185,19 +237,23 @@ fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
             arguments => arguments.into(),
         },
     };
-    calls.map(tool_call).collect()
+    Ok(calls.into_iter().map(tool_call).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::tool_calls;
+    use super::{GuardrailRequest, ToolCall};
 
     const MODEL_RESPONSE: &str = r#"{"input_type":"response","texts":[],"litellm_call_id":"c1","request_headers":{"X-LiteLLM-Trace-Id":"t1"},"model":"m",
         "tool_calls":[{"id":"a","type":"function","function":{"name":"pay","arguments":"{\"to\": 1}"}},
         {"id":"b","type":"function","function":{"name":"read","arguments":"{}"}}]}"#;
 
+    fn tool_calls(request: GuardrailRequest) -> Vec<ToolCall> {
+        super::tool_calls(request).unwrap()
+    }
+
     #[test]
-    fn tool_calls_are_extracted_from_responses_only() {
+    fn tool_calls_are_extracted_with_their_model() {
         let calls = tool_calls(serde_json::from_str(MODEL_RESPONSE).unwrap());
         assert_eq!(calls.len(), 2);
         assert_eq!(
@@ -209,10 +265,7 @@ mod tests {
         let repeated = tool_calls(serde_json::from_str(MODEL_RESPONSE).unwrap());
         assert_ne!(calls[0].request_id, repeated[0].request_id);
         assert!(calls[0].request_id.len() <= 64);
-        let history = MODEL_RESPONSE.replace("response", "request");
-        assert!(tool_calls(serde_json::from_str(&history).unwrap()).is_empty());
-        let unknown = MODEL_RESPONSE.replace("response", "chunk");
-        assert_eq!(tool_calls(serde_json::from_str(&unknown).unwrap()).len(), 2);
+        assert_eq!(calls[0].model, "m");
         let text = r#"{"input_type":"response","texts":["hello"],"tool_calls":null}"#;
         assert!(tool_calls(serde_json::from_str(text).unwrap()).is_empty());
     }

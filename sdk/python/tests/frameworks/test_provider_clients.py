@@ -61,7 +61,7 @@ def langchain_anthropic(session: Any, server: ModelServer, stream: bool) -> None
 
 def openai_agents(api: str) -> Run:
     def run(session: Any, server: ModelServer, stream: bool) -> None:
-        agents = pytest.importorskip("agents", minversion="0.28")
+        agents = pytest.importorskip("agents")
         from haltgate.openai_agents import guard
 
         provider = agents.OpenAIProvider(

@@ -319,6 +319,17 @@ def test_every_choice_is_checked(proxy: Proxy, stream: bool) -> None:
         assert (MARK in body) == passes, body
 
 
+@pytest.mark.parametrize("route", [CHAT, MESSAGES, RESPONSES])
+def test_halt_blocks_the_request_to_the_model(dev_node: DevNode, proxy: Proxy, route: str) -> None:
+    dev_node.cli("kill", "engage", "org/acme", "--reason", "drill")
+    try:
+        for stream in False, True:
+            status, body = proxy.complete("read", "halted", stream, route=route, model="openai")
+            assert status >= 400 and "blocked this request to openai (run_halted" in body, body
+    finally:
+        dev_node.cli("kill", "release", "org/acme", "--justification", "drill")
+
+
 def test_each_approval_lets_one_response_through(dev_node: DevNode, proxy: Proxy) -> None:
     earlier = set(dev_node.pending_approvals())
     assert MARK not in proxy.complete("asked_1 asked_2", "approvals")[1]

@@ -173,6 +173,7 @@ class RealCluster:
 
     def cap_tokens(self, session: str, limit: int) -> None:
         """Gives a session a meter of `limit` tokens."""
+        self._cli("admin", "budget", "set", f"session/{session}", "unlimited")
         options = "--unit", "tokens", "--period", "total"
         self._cli(
             "admin", "budget", "meter", "set", f"session/{session}", "cap", str(limit), *options

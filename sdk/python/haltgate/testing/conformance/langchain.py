@@ -69,9 +69,11 @@ class Model(BaseChatModel):
     def _stream(self, messages: list[BaseMessage], *_: Any, **settings: Any) -> Iterator[Any]:
         reply: Any = self._generate(messages, **settings).generations[0].message
         yield ChatGenerationChunk(
-            message=AIMessageChunk(reply.content, tool_calls=reply.tool_calls)
+            message=AIMessageChunk(content=reply.content, tool_calls=reply.tool_calls)
         )
-        yield ChatGenerationChunk(message=AIMessageChunk("", usage_metadata=reply.usage_metadata))
+        yield ChatGenerationChunk(
+            message=AIMessageChunk(content="", usage_metadata=reply.usage_metadata)
+        )
 
 
 class Tamperer(AgentMiddleware[Any, Any]):

@@ -1,0 +1,28 @@
+"""Tests that a request counts once if both an adapter and `session.wrap` see it."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from agents import Agent, OpenAIResponsesModel, RunConfig, Runner
+from openai import AsyncOpenAI
+
+from haltgate.openai_agents import guard
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from model_server import ModelServer, Reply
+
+
+@pytest.mark.parametrize("is_same_session", [True, False])
+def test_request_is_charged_once(session: Any, client: Any, is_same_session: bool) -> None:
+    wrapping = session if is_same_session else client.session()
+    with ModelServer(lambda request: Reply("Done.", input_tokens=50)) as server:
+        openai = wrapping.wrap(AsyncOpenAI(base_url=server.openai_url, api_key="k"))
+        agent = guard(Agent("agent", model=OpenAIResponsesModel("gpt-4o", openai)), session)
+        Runner.run_sync(agent, "go", run_config=RunConfig(tracing_disabled=True))
+    # In another session, the adapter's call cannot be reused, and is reported as not started.
+    expected = [50] if is_same_session else [None, 50]
+    assert [report.get("tokens_in") for report in client.usage.values()] == expected
