@@ -109,3 +109,23 @@ async fn run_limits_that_could_loosen_a_guard_are_rejected_by_name() {
     assert_eq!(state["limits"], json!([]));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_limits_restrict_the_model_and_the_output_of_a_model_call() {
+    let (node, _root, issued) = start_with_api_key().await;
+    let call = |model: &str| {
+        json!({
+            "session_key": "job",
+            "limits": { "budget_usd": 0.15, "allowed_models": ["claude-*"] },
+            "model": model,
+            "model_call": { "input_tokens": 1_000, "max_output_tokens": 64_000, "min_output_tokens": 100 },
+        })
+    };
+    let (_, denied) = post(&node, &issued.key, "a", CALLS, call("gpt-4o")).await;
+    assert_eq!(denied["reason"], "escalation:model_not_allowed", "{denied}");
+    // At 15 USD per million tokens, the budget pays for fewer than 10,000 output tokens.
+    let (_, allowed) = post(&node, &issued.key, "b", CALLS, call("claude-sonnet-4-5")).await;
+    let granted = allowed["max_output_tokens"].as_u64().unwrap_or_default();
+    assert!((100..10_000).contains(&granted), "{allowed}");
+    node.stop().await;
+}
