@@ -112,6 +112,20 @@ pub fn openapi_document() -> Value {
     for body in ["Call", "CallOfRun", "Outcome", "OutcomeOfRun", "Run", "Ticket"] {
         add_constraints(&mut schemas[body]);
     }
+    // A call is either a tool call or a model call.
+    for body in ["Call", "CallOfRun"] {
+        let (text, absent) = (json!({ "type": "string", "minLength": 1 }), json!(false));
+        schemas[body]["oneOf"] = json!([
+            { "required": ["tool", "params"], "properties": { "tool": text, "model_call": absent } },
+            {
+                "required": ["model", "model_call"],
+                "properties": {
+                    "model": text, "model_call": { "type": "object" }, "tool": absent, "params": absent,
+                    "secret_params": absent, "estimate": absent, "estimated_tokens": absent,
+                },
+            },
+        ]);
+    }
     let paths = &mut document["paths"];
     // Make each of those paths refer to its own schema.
     for variant in &BODY_VARIANTS {

@@ -83,10 +83,10 @@ fn requests_with_id() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-/// Checks that `rows` covers every field of the message `name`, and that each change to `base` has
-/// the expected effect. `request` parses a message into its request ID and fingerprint (`payload`).
-/// `unchecked` maps the remaining messages to their fields, and this function removes `name` from
-/// it.
+/// Checks that each change to `base`, a message of the type `name`, has the expected effect.
+/// `request` parses a message into its request ID and fingerprint (`payload`). `unchecked` maps
+/// messages to their remaining fields. This function removes the fields in `rows` from it, and the
+/// message once it has none left.
 fn check_fields<M: Clone + Debug>(
     unchecked: &mut BTreeMap<String, BTreeSet<String>>,
     name: &str,
@@ -94,10 +94,14 @@ fn check_fields<M: Clone + Debug>(
     request: impl Fn(&M) -> Request,
     rows: &[Row<M>],
 ) {
-    let fields = unchecked.remove(name).unwrap();
+    let mut fields = unchecked.remove(name).unwrap();
     let listed = rows.iter().map(|(field, ..)| (*field).to_owned());
-    let listed: BTreeSet<String> = listed.chain([text("request_id")]).collect();
-    assert_eq!(listed, fields, "{name}");
+    let listed: BTreeSet<String> = listed.collect();
+    assert!(listed.is_subset(&fields), "{name}: {listed:?}");
+    fields.retain(|field| field != "request_id" && !listed.contains(field));
+    if !fields.is_empty() {
+        unchecked.insert(name.to_owned(), fields);
+    }
     let original = request(base).payload;
     let mut seen = vec![original];
     for (field, effect, change) in rows {
@@ -256,6 +260,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );
+    check_model_call(unchecked);
 
     let base = proto::PostExecNotification {
         session_id: text("ses_1"),
@@ -361,6 +366,51 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         &[("authorization", Changed, |message| {
             message.authorization = vec![2]
         })],
+    );
+}
+
+fn check_model_call(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    fn call(message: &mut proto::PreExecRequest) -> &mut proto::ModelCall {
+        message.model_call.as_mut().unwrap()
+    }
+    let base = proto::PreExecRequest {
+        session_id: text("ses_1"),
+        request_id: text("r"),
+        model: text("gpt-5"),
+        model_call: Some(proto::ModelCall::default()),
+        ..Default::default()
+    };
+    check_fields(
+        unchecked,
+        "PreExecRequest",
+        &base,
+        |message| agent::pre_exec(message, caller()).unwrap().call.request.unwrap(),
+        &[
+            ("model_call", Changed, |message| call(message).input_tokens = 1),
+            ("model_call", Changed, |message| {
+                call(message).max_output_tokens = 1
+            }),
+            ("model_call", Changed, |message| {
+                call(message).min_output_tokens = 1
+            }),
+            ("model_call", Unchanged, |message| {
+                call(message).preferred_output_tokens = 1
+            }),
+            ("model_call", Changed, |message| call(message).candidates = 2),
+            ("model_call", Changed, |message| call(message).cache_write = 1),
+            ("model_call", Changed, |message| {
+                call(message).provider = text("openai")
+            }),
+            ("model_call", Changed, |message| {
+                call(message).price_context = HashMap::from([(text("a"), text("b"))])
+            }),
+            ("model_call", Changed, |message| {
+                call(message).hosted_tools = vec![text("web_search")]
+            }),
+            ("model_call", Changed, |message| {
+                call(message).usage_details = HashMap::from([(text("a"), 1)])
+            }),
+        ],
     );
 }
 

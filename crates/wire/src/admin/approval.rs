@@ -9,7 +9,9 @@
 
 use decision::params::secret::MarkedParams;
 use decision::session_labels::Findings;
-use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, params};
+use decision::{
+    AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, ToolName, params,
+};
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
 use machine::reply::ApprovalReply;
 use machine::row::approval::Metering;
@@ -231,7 +233,10 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
         agent: id("agent_id", AgentId::parse(&message.agent_id))?,
         requested_by: message.requested_by.clone(),
         call_number: message.call_number,
-        tool: crate::agent::tool_name(&message.tool_name)?,
+        tool: match ToolName::parse(&message.tool_name) {
+            Ok(name) if name.is_model_call() => name,
+            _ => crate::agent::tool_name(&message.tool_name)?,
+        },
         digest: Digest::from_slice(&message.params_hash),
         nonce: message.nonce,
         estimate: NanoUsd::new(message.estimate_nanos),
