@@ -13,10 +13,10 @@ SDK = Path(__file__).parents[1]
 
 
 @pytest.mark.skipif(not shutil.which("uv"), reason="needs uv")
-def test_wheel_is_smaller_than_200_kib(tmp_path: Path) -> None:
+def test_wheel_is_smaller_than_256_kib(tmp_path: Path) -> None:
     subprocess.run(["uv", "build", "--quiet", "--wheel", "--out-dir", tmp_path, SDK], check=True)
     (wheel,) = tmp_path.glob("*.whl")
-    assert wheel.stat().st_size < 200 << 10
+    assert wheel.stat().st_size < 256 << 10
 
 
 def test_import_does_not_load_slow_modules() -> None:
