@@ -64,9 +64,9 @@ def openai_agents(api: str) -> Run:
         agents = pytest.importorskip("agents")
         from haltgate.openai_agents import guard
 
-        provider = agents.OpenAIProvider(
-            api_key="k", base_url=server.openai_url, use_responses=api == "responses"
-        )
+        # The SDK's default client is shared, and would keep connections of a closed event loop.
+        client = pytest.importorskip("openai").AsyncOpenAI(api_key="k", base_url=server.openai_url)
+        provider = agents.OpenAIProvider(openai_client=client, use_responses=api == "responses")
         config = agents.RunConfig(model_provider=provider, tracing_disabled=True)
         agent = guard(
             agents.Agent("agent", model=GPT, tools=[agents.function_tool(search)]), session
