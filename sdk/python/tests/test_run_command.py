@@ -366,7 +366,7 @@ def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user:
     )
     assert console.stdout.startswith("https://127.0.0.1:"), console.stderr
     assert "0.0125" in session.stdout, session.stderr
-    assert user.run(ASK_ONCE).stdout != "200\n"
+    assert user.run(ASK_ONCE).stdout == "402\n"
     assert len(user.server.requests) == 1
 
 
