@@ -127,7 +127,9 @@ async def main(stack: ExitStack, litellm: str) -> None:
     upstream = start(sys.executable, model_server, "--script", directory / "script.py")
     node = start(BINARY, "dev", directory / "node", "--base-port=0", "--output=json")
     unlimited = '. ./env; "$0" budget set org/acme unlimited >/dev/null'
-    subprocess.run(["sh", "-c", unlimited, BINARY], cwd=directory / "node", check=True)
+    await asyncio.to_thread(
+        subprocess.run, ["sh", "-c", unlimited, BINARY], cwd=directory / "node", check=True
+    )
     proxy = ProxyProcess(f"https://{node['https']}", node["ca"], upstream["url"], log_level="warn")
     stack.enter_context(proxy)
 
