@@ -90,7 +90,7 @@ class Meter:
             "wait": authorizer.wait,
         }
         self._call: ModelCall | None = None
-        self._has_usage = False
+        self._has_usage = self._is_cut_off = False
         # An estimate of the output that has arrived, or `None` if none has.
         self._output_tokens: int | None = None
         self.limit: int | None = None
@@ -158,6 +158,11 @@ class Meter:
         if self._call and (usage.input_tokens or usage.output_tokens):
             self._has_usage = True
             self._call.done(usage)
+            self._is_cut_off = bool(
+                self.limit
+                and self.limit < self._options["max_output_tokens"]
+                and usage.output_tokens >= self.limit
+            )
 
     def not_started(self) -> None:
         """Records that the request was not sent."""
@@ -211,10 +216,17 @@ class Meter:
             call.not_started()
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
-        """Raises `RunStopped` if `error` hides one, or is the proxy's refusal of the request."""
-        if not isinstance(error, Exception):
+        """Raises `RunStopped` if a stop or the budget ended the request, whatever `error` says."""
+        if error is not None and not isinstance(error, Exception):
             return
         with self._authorizer.stopping():
+            if self._is_cut_off:
+                # The framework would otherwise take the incomplete response for the final answer.
+                message = (
+                    f"Haltgate stopped the run, because its budget paid for only {self.limit} "
+                    f"tokens of the response from {self._model} (budget_exhausted)"
+                )
+                raise RunStopped(message, reason="budget_exhausted", model_message=message)
             for cause in _causes(error):
                 if isinstance(cause, RunStopped):
                     raise cause
