@@ -36,6 +36,10 @@ UNKNOWN_MODEL = "unknown"
 """The name of a model that the framework does not name. It has the fallback price."""
 # A response that is shorter than this is unlikely to be useful.
 _MIN_OUTPUT_TOKENS = 256
+# An adapter sees a request before it is put into the provider's format, which adds IDs and markup
+# to each message and tool. Providers also add their own instructions on how to use tools.
+_TOKENS_PER_ITEM = 32
+_TOKENS_PER_REQUEST = 512
 # A request waits this many seconds for a rate limit, as a provider's SDK would.
 _MAX_RATE_LIMIT_WAIT = 60.0
 # The prefixes with which LiteLLM and Google's SDK qualify the name of a model.
@@ -76,11 +80,14 @@ class Meter:
         self._authorizer, self._session = authorizer, authorizer.session
         self._model = _model_name(model) or UNKNOWN_MODEL
         self._input_tokens = input_tokens + estimate_input_tokens(prompt)
+        parts = prompt if isinstance(prompt, list) else []
+        items = sum(len(part) for part in parts if isinstance(part, list))
+        overhead = _TOKENS_PER_REQUEST + items * _TOKENS_PER_ITEM
         self._is_proxied = _is_proxied(client)
         self._own_limit, self._can_limit = int(limit) if limit else None, can_limit
         budget = thinking.get("budget_tokens") or 0 if isinstance(thinking, Mapping) else 0
         self._options: dict[str, Any] = {
-            "input_tokens": self._input_tokens,
+            "input_tokens": self._input_tokens + overhead,
             "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
             "min_output_tokens": budget + _MIN_OUTPUT_TOKENS,
             "provider": provider,
