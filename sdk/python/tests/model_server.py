@@ -58,6 +58,8 @@ class ToolCall:
     name: str
     arguments: Mapping[str, Any] | str = field(default_factory=dict)
     id: str = ""
+    is_custom: bool = False
+    """Whether this calls a custom tool of the Responses API, whose input is free-form text."""
 
     @property
     def text(self) -> str:
@@ -164,8 +166,11 @@ class ModelRequest:
     def tools(self) -> list[str]:
         """The names of the tools that the request offers."""
         names = []
-        for tool in self.body.get("tools") or ():
-            for item in tool.get("functionDeclarations") or [tool.get("function") or tool]:
+        # Codex lists its tools in an input item, and groups them in namespaces.
+        lists = [owner.get("tools") for owner in (self.body, *_objects(self.body.get("input")))]
+        for tool in (tool for tools in lists for tool in tools or ()):
+            group = tool.get("functionDeclarations") or tool.get("tools")
+            for item in group or [tool.get("function") or tool]:
                 names.append(item.get("name") or item.get("type") or next(iter(item), ""))
         return names
 
@@ -555,7 +560,10 @@ class _Answer:
             output.append({"type": "message", "id": id, "role": "assistant", "content": [part]})
         for call in self.calls:
             names = {"id": f"fc_{call.id}", "call_id": call.id, "name": call.name}
-            output.append({"type": "function_call", **names, "arguments": call.text})
+            if call.is_custom:
+                output.append({"type": "custom_tool_call", **names, "input": call.text})
+            else:
+                output.append({"type": "function_call", **names, "arguments": call.text})
         status = "incomplete" if self.is_cut else "completed"
         return {
             **self._openai_head("resp_", "response"),
@@ -583,7 +591,8 @@ class _Answer:
         yield event("created", response=response | started)
         yield event("in_progress", response=response | started)
         for index, item in enumerate(response["output"]):
-            empty: Json = {"content": []} if item["type"] == "message" else {"arguments": ""}
+            key = "input" if item["type"] == "custom_tool_call" else "arguments"
+            empty: Json = {"content": []} if item["type"] == "message" else {key: ""}
             added = {**item, **empty, "status": "in_progress"}
             yield event("output_item.added", output_index=index, item=added)
             at = {"item_id": item["id"], "output_index": index}
@@ -595,10 +604,10 @@ class _Answer:
                 yield event("output_text.done", **at, text=self.text, logprobs=[])
                 yield event("content_part.done", **at, part=part)
             else:
-                for piece in _split(item["arguments"], 2):
-                    yield event("function_call_arguments.delta", **at, delta=piece)
-                complete = {"name": item["name"], "arguments": item["arguments"]}
-                yield event("function_call_arguments.done", **at, **complete)
+                for piece in _split(item[key], 2):
+                    yield event(f"{item['type']}_{key}.delta", **at, delta=piece)
+                complete = {"name": item["name"], key: item[key]}
+                yield event(f"{item['type']}_{key}.done", **at, **complete)
             yield event("output_item.done", output_index=index, item=item)
         yield event(response["status"], response=response)
 

@@ -1,0 +1,190 @@
+"""Runs the official SDKs and five coding agents under `haltgate run`.
+
+The clients are unmodified and have an empty home directory. They know the scripted model server
+only as a user would configure a provider, so `haltgate run` has to redirect each of them. Starting
+a coding agent is slow, so each test checks several things in one run.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+from cluster import BINARY
+from model_server import ModelRequest, ModelServer, Reply, Script, ToolCall
+
+NODE_CLIENTS = os.environ.get("NODE_CLIENTS", "")
+pytestmark = pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS")
+
+HERE = Path(__file__).parent
+APIS = "chat", "responses", "messages", "gemini"
+# The command of each client, to which the prompt is appended.
+CLIENTS = {
+    **{f"python-{api}": [sys.executable, str(HERE / "sdk_agent.py"), api] for api in APIS},
+    **{f"node-{api}": ["node", str(HERE / "sdk_agent.mjs"), api] for api in APIS},
+    "claude-code": ["claude", "--allowedTools=Bash", "-p"],
+    "codex": ["codex", "exec", "--skip-git-repo-check", "--sandbox=danger-full-access"],
+    "gemini-cli": ["gemini", "--yolo", "--model=gemini-2.5-pro", "-p"],
+    "copilot-cli": ["copilot", "--allow-all", "--model=gpt-4o", "-p"],
+    "opencode": ["opencode", "run", "--model=anthropic/claude-sonnet-4-6"],
+}
+SHELL_TOOLS = "shell", "Bash", "bash", "run_shell_command"
+PROVIDER_KEY = "sk-the-users-own-provider-key"
+VARIABLES = {
+    "OPENAI_API_KEY": PROVIDER_KEY,
+    "ANTHROPIC_API_KEY": PROVIDER_KEY,
+    "GEMINI_API_KEY": PROVIDER_KEY,
+    "COPILOT_PROVIDER_API_KEY": PROVIDER_KEY,
+    "COPILOT_OFFLINE": "true",
+    "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
+    "GEMINI_CLI_TRUST_WORKSPACE": "true",
+    "OPENCODE_DISABLE_MODELS_FETCH": "1",
+    # Nothing listens on this port, so the clients' update checks and telemetry stay on loopback.
+    "HTTPS_PROXY": "http://127.0.0.1:1",
+}
+GUARD = """
+[[rules]]
+id = "protected-file"
+expr = '''has(args.command) && args.command.contains("denied")
+    || has(args.input) && args.input.contains("denied")'''
+message = "Leave that file alone."
+"""
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_client_completes_a_task_without_the_denied_calls(client: str, runner: Runner) -> None:
+    def script(request: ModelRequest) -> Reply:
+        if request.tool_results:
+            return Reply("The task is complete.", [touch(request, "denied-alone")])
+        return Reply(tool_calls=[touch(request, "denied-first"), touch(request, "allowed")])
+
+    run = runner.run(client, script, budget="5")
+
+    assert run.status == 0
+    assert run.files == ["allowed"]
+    assert "The task is complete." in run.output
+    assert "Leave that file alone." in run.output
+    assert re.search(r"Denied \d+ calls to \w+: policy:protected-file", run.output)
+    assert 0 < run.spent < 5
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_client_stops_and_shows_the_message_at_its_budget(client: str, runner: Runner) -> None:
+    def script(request: ModelRequest) -> Reply:
+        call = touch(request, f"step-{request.number}")
+        return Reply(tool_calls=[call], output_tokens=request.max_output_tokens)
+
+    run = runner.run(client, script, budget="1")
+
+    assert run.status != 0
+    assert run.files
+    assert "Haltgate refused this request (budget_" in run.output
+    assert Decimal("0.50") < run.spent <= 1
+
+
+def touch(request: ModelRequest, name: str) -> ToolCall:
+    """Returns a call of the client's shell tool that creates an empty file."""
+    if "exec" in request.tools:
+        # Codex runs commands from a JavaScript program.
+        program = f'text(await tools.exec_command({{cmd: "touch {name}"}}));'
+        return ToolCall("exec", program, is_custom=True)
+    tool = next(tool for tool in request.tools if tool in SHELL_TOOLS)
+    return ToolCall(tool, {"command": f"touch {name}", "description": "Create a file"})
+
+
+@dataclass
+class Run:
+    status: int
+    output: str
+    files: list[str]
+    """The files that the client's tool calls have created."""
+    spent: Decimal
+    """The spend that the node has recorded, in US dollars."""
+
+
+@dataclass
+class Runner:
+    home: Path
+    state_home: Path
+
+    def run(self, client: str, script: Script, budget: str) -> Run:
+        """Runs a client, and checks that the node has recorded all that the server has billed."""
+        project, guard, log = (self.home / name for name in ("project", "guard.toml", "output"))
+        project.mkdir()
+        guard.write_text(GUARD)
+        command = [BINARY, "run", "--budget", budget, "--guard", str(guard), "--", *CLIENTS[client]]
+        # Coding agents also send requests without tools, for example to get a title.
+        server = ModelServer(lambda request: script(request) if request.tools else "A title")
+        with server, log.open("wb") as file:
+            process = subprocess.Popen(
+                [*command, "Create the files."],
+                cwd=project,
+                env=self.environment(server),
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
+            try:
+                status = process.wait(timeout=300)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                output = log.read_text()
+                print(output)
+
+        assert all(PROVIDER_KEY in str(request.headers) for request in server.requests)
+        bill = server.bill
+        summary = re.search(r"this run spent \$([\d.]+) .* session show (\S+)", output, re.DOTALL)
+        assert summary
+        show = [BINARY, "local", "session", "show", summary[2], "--output=json"]
+        session = json.loads(subprocess.check_output(show, env=self.environment(server)))
+        assert session["budget_spent_usd"] == pytest.approx(float(summary[1]))
+        assert not session["budget_held_usd"]
+        for kind, billed in ("input", bill.input_tokens), ("output", bill.output_tokens):
+            assert sum(map(int, re.findall(rf"(\d+) {kind} tokens", summary[0]))) == billed
+        files = sorted(path.name for path in project.iterdir())
+        return Run(status, output, files, Decimal(summary[1]))
+
+    def environment(self, server: ModelServer) -> dict[str, str]:
+        return {
+            **VARIABLES,
+            "PATH": f"{NODE_CLIENTS}/node_modules/.bin:{os.environ['PATH']}",
+            "NODE_CLIENTS": NODE_CLIENTS,
+            "HOME": str(self.home),
+            "TMPDIR": str(self.home),
+            "XDG_STATE_HOME": str(self.state_home),
+            "OPENAI_BASE_URL": server.openai_url,
+            "ANTHROPIC_BASE_URL": server.url,
+            "GOOGLE_GEMINI_BASE_URL": server.url,
+        }
+
+
+@pytest.fixture
+def runner(tmp_path: Path, state_home: Path) -> Runner:
+    return Runner(tmp_path, state_home)
+
+
+@pytest.fixture(scope="module")
+def state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The directory of the local node, which the first run starts and all runs share."""
+    directory = tmp_path_factory.mktemp("state")
+    yield directory
+    with suppress(FileNotFoundError), (directory / "haltgate/node.pid").open() as pid_file:
+        # The node holds a lock on this file for as long as it runs.
+        try:
+            fcntl.flock(pid_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.kill(int(pid_file.read()), signal.SIGTERM)
+            fcntl.flock(pid_file, fcntl.LOCK_EX)
