@@ -71,7 +71,7 @@ impl Demo {
 
     async fn cap_model_spend(&self) -> Result<(), CliError> {
         section("Stopping an agent that loops on a model at its budget");
-        let model = ProxiedModel::start(self.client("agent")?.timeout(CLUSTER_TIMEOUT), 0.5).await?;
+        let model = ProxiedModel::start(self.client("agent")?, 0.5).await?;
         step(&format!(
             "the run has a budget of $0.50, and a scripted server stands in for {MODEL}"
         ));
@@ -100,7 +100,7 @@ impl Demo {
 
     async fn cut_stream(&self) -> Result<(), CliError> {
         section("Cutting a stream with the kill switch");
-        let model = ProxiedModel::start(self.client("agent")?.timeout(CLUSTER_TIMEOUT), 4.0).await?;
+        let model = ProxiedModel::start(self.client("agent")?, 4.0).await?;
         let mut response = model.request(300_000).await?;
         response.chunk().await.map_err(CliError::failure)?;
         step("another run is receiving a long response");
@@ -223,7 +223,7 @@ impl Demo {
         }
         let downtime = killed.elapsed();
         let next = self.cluster.leader().await?;
-        step("until a new leader is elected, calls fail closed with daemon_unavailable");
+        step("until a new leader is elected, no call is allowed");
         step(&format!(
             "calls were allowed again after {} ms; node {} is the new leader",
             downtime.as_millis(),
@@ -275,10 +275,7 @@ impl Demo {
 
     fn client(&self, credentials: &str) -> Result<Client, CliError> {
         let layout = &self.cluster.layout;
-        Ok(Client::open(
-            &layout.endpoints(),
-            &layout.credentials(credentials)?,
-        )?)
+        Ok(Client::open(&layout.endpoints(), &layout.credentials(credentials)?)?.timeout(CLUSTER_TIMEOUT))
     }
 }
 
