@@ -115,12 +115,14 @@ impl GuardPath {
             .map(|row| cost(row.price))
             .max()
         };
-        let listing = self.enforced().filter_map(|(scope, guard)| {
-            let is_operators = scope.organization().is_none() || guard.prices.by_operator;
-            Some((in_guard(guard)?, scope, is_operators))
+        let guard_prices = self.enforced().filter_map(|(scope, guard)| {
+            let is_operator_price = scope.organization().is_none() || guard.prices.by_operator;
+            Some((in_guard(guard)?, scope, is_operator_price))
         });
-        let has_operator_price = listing.clone().any(|(_, _, is_operators)| is_operators);
-        let highest = listing
+        let has_operator_price = guard_prices
+            .clone()
+            .any(|(_, _, is_operator_price)| is_operator_price);
+        let highest = guard_prices
             .map(|(cost, scope, _)| (cost, scope))
             .max_by_key(|(cost, _)| *cost);
         let fallback = |guard: &Guard| cost(guard.prices.other_models);

@@ -419,7 +419,7 @@ impl<'p> Charge<'p> {
         let at_least = hold.at_least || (is_redeemed && !is_completed);
         let is_released = !is_completed && !at_least;
         let reported = report.actual.map(|actual| (actual, CostSource::Reported));
-        let priced = usage_cost(path, report);
+        let priced = usage_cost(path, report, hold);
         let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));
         let partial_charges = hold.charged.saturating_sub(charged_at_expiry);
         let rest_of_hold = hold.amount.saturating_sub(partial_charges).max(NanoUsd::ZERO);
@@ -481,9 +481,18 @@ fn usage_fingerprint(report: &PostExec) -> u64 {
 
 /// Prices the reported usage, for a report without a cost. Returns `None` if the agent declared the
 /// cost unknown, or if the report has neither tokens nor other units with a price.
-fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec) -> Option<(NanoUsd, PriceSource<'p>)> {
+fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option<(NanoUsd, PriceSource<'p>)> {
     let model = report.model.as_ref().filter(|_| report.actual.is_none())?;
-    let priced = path.usage_cost(model, report.tokens(), quote(report).unwrap_or(&Quote::default()));
+    let no_quote = Quote::default();
+    let quote = quote(report).unwrap_or(&no_quote);
+    let mut priced = path.usage_cost(model, report.tokens(), quote);
+    // A guard may have a higher price for the requested name, such as that of a deployment.
+    if let Some(requested) = &hold.model {
+        let as_requested = path.usage_cost(requested, report.tokens(), quote);
+        if matches!(as_requested.1, PriceSource::Guard(_)) && as_requested.0 > priced.0 {
+            priced = as_requested;
+        }
+    }
     (tokens(report) > 0 || priced.0 > NanoUsd::ZERO).then_some(priced)
 }
 

@@ -560,8 +560,8 @@ impl UnappliedDecision<'_> {
     /// never does.
     fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
-        // Nor does a model call that lacks budget, so that its client keeps getting the message that
-        // names the budget, and can continue as soon as the budget is raised.
+        // A model call that lacks budget does not trip the breaker, so that its client keeps getting
+        // the message that names the budget, and can continue as soon as the budget is raised.
         let is_exempt_model_call =
             self.model.is_some() && self.path.effective().trip_policy != TripPolicy::EveryDenial;
         if (is_transient || is_exempt_model_call) && is_budget_rule(decision.rule) {

@@ -471,7 +471,7 @@ impl BlockingAccounts {
 
 /// Returns whether a guard in observe mode opened the account, and neither an operator nor an
 /// enforced guard has given it a limit since.
-fn is_only_observed(account: &Record<Account>, path: &GuardPath) -> bool {
+pub(crate) fn is_only_observed(account: &Record<Account>, path: &GuardPath) -> bool {
     let kind = match account.id {
         AccountId::Session(_) => BudgetScope::Session,
         AccountId::Agent(..) => BudgetScope::Agent,

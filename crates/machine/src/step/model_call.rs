@@ -67,19 +67,21 @@ impl ModelPlan {
                     demand.cost <= approval.estimate && demand.tokens <= approval.metering.tokens
                 })
         };
-        let highest = largest(min, max, |tokens| is_within_bounds(demand(tokens))).unwrap_or(min);
+        let per_call_limit = largest(min, max, |tokens| is_within_bounds(demand(tokens))).unwrap_or(min);
         let without_holds = |tokens| Demand {
             ignores_holds: true,
             ..demand(tokens)
         };
         let blocking = |demand: Demand| balances().filter(move |balance| !balance.covers(demand));
-        let fits_now = largest(min, highest, |tokens| blocking(demand(tokens)).next().is_none());
-        let fits_later = largest(min, highest, |tokens| {
+        let limit_with_holds = largest(min, per_call_limit, |tokens| {
+            blocking(demand(tokens)).next().is_none()
+        });
+        let limit_without_holds = largest(min, per_call_limit, |tokens| {
             blocking(without_holds(tokens)).next().is_none()
         });
 
-        let wanted = fits_later.map_or(min, |later| later.min(request.preferred_output_tokens));
-        let output_tokens = fits_now.unwrap_or(min);
+        let wanted = limit_without_holds.map_or(min, |later| later.min(request.preferred_output_tokens));
+        let output_tokens = limit_with_holds.unwrap_or(min);
         // A limit that never resets is named first, because waiting would not help.
         let exhausted = blocking(without_holds(min)).min_by_key(|balance| balance.resets_at.is_some());
         let shortage = match exhausted.or_else(|| blocking(demand(wanted)).next()) {

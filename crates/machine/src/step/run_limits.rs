@@ -44,7 +44,8 @@ pub(crate) fn write(ctx: &mut ApplyContext<'_>, id: &RunId, layers: Vec<(u8, Gua
     if run.is_open {
         session.limit_layers = run.limit_layers();
         if let Some(budget) = budget {
-            limit_account(ctx, &session, budget, NanoUsd::ZERO)?;
+            let path = GuardPath::for_session(&*ctx.rows, &session)?;
+            limit_account(ctx, &session, &path, budget, NanoUsd::ZERO)?;
         }
         ctx.save(session);
     }
@@ -64,7 +65,7 @@ pub(crate) fn enter(
     let run = runs::of_session(ctx, session)?;
     let used = run.and_then(|run| run.row.limits).unwrap_or_default().used;
     if let Some(budget) = path.run_limits().find_map(|limits| limits.budget) {
-        limit_account(ctx, session, budget, used.spent)?;
+        limit_account(ctx, session, path, budget, used.spent)?;
     }
     // The guards use the same counters, so only those that the limits need are continued.
     let needs = |is_set: fn(&Guard) -> bool| path.run_limits().any(is_set);
@@ -196,18 +197,21 @@ fn budget_account(
 fn limit_account(
     ctx: &mut ApplyContext<'_>,
     session: &Record<Session>,
+    path: &GuardPath,
     budget: NanoUsd,
     earlier: NanoUsd,
 ) -> Result<(), Fault> {
     let id = AccountId::Session(session.id.clone());
-    let mut account = ctx.rows.account(&id)?.unwrap_or_else(|| Account {
+    let account = ctx.rows.account(&id)?.unwrap_or_else(|| Account {
         spent: session.cost.max(NanoUsd::ZERO),
         ..accounts::new_account(ctx, Limit::Unlimited)
     });
+    let mut account = Record::new(id, account);
     // An account has one limit, so an enforced budget replaces one that is only observed.
-    if account.observed.take().is_some() {
+    if accounts::is_only_observed(&account, path) {
         account.limit = Limit::Unlimited;
     }
+    account.observed = None;
     let session_limit = match account.run_budget {
         // An operator may have raised the limit since, which the same budget must not undo.
         Some(known) if known.total <= budget => return Ok(()),
@@ -222,7 +226,7 @@ fn limit_account(
         account.limit = Limit::Amount(account.granted().map_or(budget, |limit| limit.min(budget)));
     }
     add_earlier_spend(&mut account, earlier);
-    ctx.save(Record::new(id, account));
+    ctx.save(account);
     Ok(())
 }
 
