@@ -84,7 +84,7 @@ pub enum StartError {
     Invalid {
         /// The setting or the file.
         setting: String,
-        /// What is wrong with it.
+        /// The reason why it is invalid.
         reason: String,
     },
     /// The proxy cannot listen on its address.

@@ -58,6 +58,15 @@ impl Failure {
         Self::unavailable("proxy_unavailable", message)
     }
 
+    /// Describes a bug in the proxy, which a retry would only trigger again.
+    pub fn internal() -> Self {
+        let message = "The Haltgate proxy failed because of an internal error. Please report this as a bug.";
+        Self {
+            retry_after: None,
+            ..Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", message)
+        }
+    }
+
     /// Describes a verdict other than ALLOW.
     pub fn denied(verdict: &sp::PreExecResponse) -> Self {
         let reason = &verdict.reason;
@@ -70,7 +79,7 @@ impl Failure {
         if !scope.is_empty() && !message.contains(scope) {
             message += &format!(" The request was blocked by {scope}.");
         }
-        if !wait.is_zero() {
+        if !wait.is_zero() && !message.contains(" resets at ") {
             message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
         }
         if ["rate_exceeded", "window_exceeded", "session_paused"].contains(&reason.as_str()) {
@@ -131,6 +140,16 @@ mod tests {
     use wire::proto::shackle::v1::PreExecResponse;
 
     use super::Failure;
+
+    #[test]
+    fn reset_time_is_stated_once() {
+        let failure = Failure::denied(&PreExecResponse {
+            human_readable_reason: "The meter is used up. It resets at 2030-01-01T00:00:00Z.".to_owned(),
+            retry_after_ms: 1_000,
+            ..PreExecResponse::default()
+        });
+        assert_eq!(failure.message.matches("resets").count(), 1);
+    }
 
     #[test]
     fn only_denials_that_end_soon_invite_a_retry() {

@@ -86,7 +86,7 @@ async fn forward<'a>(
     let forwarder = state
         .forwarders
         .get(target.upstream)
-        .ok_or_else(Failure::overloaded)?;
+        .ok_or_else(Failure::internal)?;
     labels.upstream = &forwarder.upstream.name;
     labels.api = target.api.map_or("free", |api| api.name());
     let mut interrupts = Interrupts {
@@ -96,7 +96,7 @@ async fn forward<'a>(
     };
     // The session comes first, so that a caller without a valid key cannot use up the memory.
     let session = interrupts.guard(state.sessions.get(&caller, None)).await?;
-    let unread = incoming.as_mut().ok_or_else(Failure::overloaded)?;
+    let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
     let read = inbound::read_body(unread, state.config.max_request_bytes, &state.body_memory);
     let body = interrupts.guard(read).await?;
     *incoming = None;

@@ -228,7 +228,7 @@ impl<'a> ModelCall<'a> {
             .send_then(&hold.session.client, report, record)
     }
 
-    /// Returns the hold of a request that the provider has rejected or never received.
+    /// Releases the hold of a request that the provider has rejected or never received.
     fn release(&self, hold: &Hold) -> impl Future<Output = ()> + use<> {
         self.state.reporter.send(&hold.session.client, hold.not_started())
     }
@@ -255,7 +255,7 @@ async fn parse<T: Send + 'static>(
         true => work(),
         false => tokio::task::spawn_blocking(work)
             .await
-            .map_err(|_| Failure::overloaded())?,
+            .map_err(|_| Failure::internal())?,
     };
     result.map_err(Failure::invalid_request)
 }

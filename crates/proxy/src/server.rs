@@ -61,7 +61,7 @@ impl fmt::Debug for Proxy {
 
 impl Proxy {
     /// Checks the configuration and starts to listen. Each request supplies its own API key for
-    /// `client`, unless there is a `single_run`.
+    /// `client`, unless there is a `single_run`. The client's timeout should cover a leader election.
     ///
     /// # Errors
     /// Fails if a setting is invalid or the address is not available.

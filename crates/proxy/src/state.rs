@@ -1,7 +1,6 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use client::Client;
 use decision::Digest;
@@ -19,8 +18,6 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
 
-/// The timeout of a request to the cluster, including its retries. It covers a leader election.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total size of the request bodies that have not been forwarded yet.
 const BODY_MEMORY_BYTES: usize = 1 << 30;
 
@@ -49,7 +46,6 @@ pub struct State {
 impl State {
     pub fn new(config: Config, client: Client, single_run: Option<SingleRun>) -> Result<Self, StartError> {
         config.validate()?;
-        let client = client.timeout(CLUSTER_TIMEOUT);
         let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
         let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
         let forwarders = config.upstreams.iter().cloned().map(Forwarder::new);

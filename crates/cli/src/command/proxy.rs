@@ -1,5 +1,7 @@
 //! The `proxy` command, which runs the proxy for LLM providers in the foreground.
 
+use std::time::Duration;
+
 use client::Client;
 use proxy::{Config, Proxy, StartError};
 use tokio::signal::unix::{SignalKind, signal};
@@ -7,6 +9,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::args;
 use crate::error::CliError;
 use crate::output;
+
+/// The timeout of a request to the cluster, including its retries. It covers a leader election.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves requests until SIGINT or SIGTERM.
 pub async fn run(args: args::Proxy) -> Result<(), CliError> {
@@ -18,6 +23,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
     let client = Client::connect(&args.url, &args.ca.unwrap_or_default()).map_err(CliError::usage)?;
+    let client = client.timeout(CLUSTER_TIMEOUT);
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
     let logger = tracing_subscriber::fmt().with_env_filter("proxy=info");
     let _ = logger.with_ansi(false).with_writer(output::log_writer).try_init();

@@ -72,6 +72,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         upstreams: upstreams.into_list(),
         check_tool_calls: !args.no_tool_checks,
+        default_max_output_tokens: args.default_max_output_tokens,
         shutdown_timeout: SHUTDOWN_TIMEOUT,
         ..proxy::Config::default()
     };

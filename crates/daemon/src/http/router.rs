@@ -30,6 +30,7 @@ use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
 use crate::identity::bearer_credential::ApiKey;
 use crate::identity::caller::{Caller, PresentedCredential};
+use crate::net::connection::ConnectionUse;
 use crate::state::ServerState;
 use crate::telemetry::metrics::Metrics;
 
@@ -73,6 +74,9 @@ async fn serve_grpc(
         let caller = http.caller(&parts).await?;
         // Reject the caller before its message is read.
         http.state.admission.authenticate(&caller)?;
+        if let Some(connection) = parts.extensions.get::<ConnectionUse>() {
+            connection.mark_authenticated();
+        }
         Ok(caller)
     };
     match admitted.await {

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{Request, Response, Version};
 use tower::{Service, ServiceExt as _};
 
 use crate::auth::admission::Admission;
@@ -44,14 +44,27 @@ const SEND_BUFFER_BYTES: usize = 32 << 10;
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time that an HTTP/1.1 client has to send the headers of a request, including idle time
-/// between requests. It also limits the time until the first request of any client without a
-/// certificate. This defends against slowloris attacks.
+/// between requests. A client without a certificate must also send its first HTTP/1.1 request, or
+/// its first authenticated HTTP/2 request, within this time. This defends against slowloris attacks.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of HTTP/1.1 request headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// The HTTP protocol settings of a port.
 pub type Http = auto::Builder<FairExecutor>;
+
+/// A request extension with which a handler exempts an HTTP/2 connection from [`HEADER_TIMEOUT`].
+#[derive(Clone)]
+pub struct ConnectionUse {
+    is_unused: Arc<AtomicBool>,
+}
+
+impl ConnectionUse {
+    /// Records that a request on the connection has been authenticated.
+    pub fn mark_authenticated(&self) {
+        self.is_unused.store(false, Ordering::Relaxed);
+    }
+}
 
 /// Returns the settings of the HTTPS port and the Unix socket, which serve the HTTP API and the
 /// console over HTTP/1.1, and the agent RPCs over HTTP/2.
@@ -161,11 +174,16 @@ async fn serve_connection<I, S, B>(
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
     let caller = connection.caller;
-    // Hyper applies no timeout until it knows the protocol, nor to the HTTP/2 handshake.
-    let is_unused = AtomicBool::new(caller.identity.is_err());
+    // Hyper applies no timeout until it knows the protocol, nor to an HTTP/2 connection.
+    let is_unused = Arc::new(AtomicBool::new(caller.identity.is_err()));
     let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
     let handle = |mut request: Request<Incoming>| {
-        is_unused.store(false, Ordering::Relaxed);
+        if request.version() == Version::HTTP_2 {
+            let is_unused = Arc::clone(&is_unused);
+            request.extensions_mut().insert(ConnectionUse { is_unused });
+        } else {
+            is_unused.store(false, Ordering::Relaxed);
+        }
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))
     };

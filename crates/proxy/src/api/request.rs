@@ -1,4 +1,4 @@
-//! What the proxy reads from a request, and the steps that the APIs share.
+//! The parsed form of a request, and the parsing code that the APIs share.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ pub enum CacheWrite {
     Long,
 }
 
-/// What the proxy needs to know about a request. It keeps no part of the prompt, apart from the
+/// The request fields that the proxy uses. They include no part of the prompt, apart from the
 /// errors in `tool_results`.
 #[derive(Debug, Clone)]
 pub struct Request {

@@ -69,10 +69,10 @@ fn text(bytes: &[u8]) -> String {
     str::from_utf8(bytes).unwrap().to_owned()
 }
 
-/// What a filter made of a response.
+/// The result of filtering a response.
 #[derive(Debug)]
 struct Filtered {
-    /// What the client received before the verdicts.
+    /// The output that the client received before the verdicts.
     early: String,
     /// Everything that the client received.
     all: String,

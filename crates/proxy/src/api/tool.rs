@@ -26,7 +26,7 @@ pub struct ToolCall {
     pub arguments: Vec<u8>,
 }
 
-/// What happens to a tool call.
+/// The action that the proxy takes on a tool call.
 #[derive(Debug, Clone)]
 pub enum ToolVerdict {
     /// The client receives the call unchanged.

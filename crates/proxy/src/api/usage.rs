@@ -10,7 +10,7 @@ use super::{Api, estimate};
 const COUNT_MAX: u64 = 1_000_000_000;
 /// The allowance for reasoning that the provider bills but does not show.
 const HIDDEN_REASONING: u64 = 8192;
-/// The allowance for what the provider generates before it notices that a stream was cut.
+/// The estimated number of tokens that a provider generates before it detects a closed stream.
 const UNDELIVERED_OUTPUT: u64 = 128;
 
 /// The billed units of a response.
@@ -81,7 +81,7 @@ pub(super) fn count(value: &Json) -> Option<u64> {
     }
 }
 
-/// Collects what a response reveals about its cost.
+/// Collects the usage information in a response.
 #[derive(Debug)]
 pub(super) struct Meter {
     /// The usage that the hold was computed for.
@@ -164,7 +164,7 @@ impl Meter {
         *self.uses.entry(unit).or_default() += 1;
     }
 
-    /// Records the totals that the provider reported. `None` stands for malformed ones.
+    /// Records the totals that the provider reported. `None` means that they were malformed.
     pub fn report(&mut self, usage: Option<Usage>) {
         self.is_current = usage.is_some();
         if let Some(mut usage) = usage {

@@ -1,4 +1,4 @@
-//! Tells open requests when their session is stopped.
+//! Notifies open requests when their session is stopped.
 //!
 //! A node limits the number of `WatchControl` streams, so the sessions of one API key share a
 //! stream. A stream's sessions are fixed. To add one, the proxy opens a new stream and then closes
@@ -58,7 +58,7 @@ struct Member {
     used: Instant,
 }
 
-/// What is known about the stops of one session.
+/// The stop state of one session.
 #[derive(Default)]
 struct Control {
     /// The latest stop, and the log index at which it was in effect.
@@ -67,7 +67,7 @@ struct Control {
     loss: Option<(Instant, Failure)>,
 }
 
-/// Tells one request that it must stop.
+/// Notifies one request that it must stop.
 pub struct StopSignal {
     control: watch::Receiver<Control>,
     /// The log index and the time of the request's verdict, once it has one.

@@ -157,7 +157,7 @@ impl Sessions {
                 run,
             }))
         });
-        let registration = task.map(|result| result.unwrap_or_else(|_| Err(Failure::overloaded())));
+        let registration = task.map(|result| result.unwrap_or_else(|_| Err(Failure::internal())));
         let registration = registration.boxed().shared();
         let entry = Entry {
             registration: registration.clone(),

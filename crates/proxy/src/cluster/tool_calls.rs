@@ -32,8 +32,8 @@ const REUSED_ID_REASONS: [&str; 3] = [
     "hitl_transition:terminal_no_effect",
 ];
 
-/// The request IDs of the delivered calls that have no result yet. The key stands for the
-/// provider's call ID, or for the tool if there is none. An empty entry marks a call ID as used.
+/// The request IDs of the delivered calls that have no result yet. The key is a hash of the
+/// provider's call ID, or of the tool if there is none. An empty entry marks a call ID as used.
 pub struct DeliveredCalls(Mutex<BoundedMap<VecDeque<String>>>);
 
 impl Default for DeliveredCalls {

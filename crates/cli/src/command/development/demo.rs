@@ -73,7 +73,7 @@ impl Demo {
         section("Stopping an agent that loops on a model at its budget");
         let model = ProxiedModel::start(self.client("agent")?, 0.5).await?;
         step(&format!(
-            "the run has a budget of $0.50, and a scripted server stands in for {MODEL}"
+            "the run has a budget of $0.50, and a scripted server simulates {MODEL}"
         ));
         for number in 1..=10_u32 {
             let response = model.request(12_000).await?;

@@ -95,7 +95,7 @@ impl LocalNode {
         pki::create_private_dir(&dir)?;
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).map_err(file_error(&dir))?;
         let users = open(&dir, USERS_LOCK)?;
-        // The time tells the node about a use that is too short for it to notice the lock.
+        // The node also checks the modification time, because it can miss a briefly held lock.
         let claimed = users
             .lock_shared()
             .and_then(|()| users.set_modified(SystemTime::now()));

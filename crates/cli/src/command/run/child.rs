@@ -74,7 +74,7 @@ pub async fn run(command: &mut Command, signals: &mut Signals) -> io::Result<Exi
     }
 }
 
-/// Tells whether a signal was sent to the whole process group or only to this process, which the
+/// Detects whether a signal was sent to the whole process group or only to this process, which the
 /// receiver cannot see. It is an idle shell in the same group, which exits if it is signaled.
 struct GroupSignalDetector(Option<Child>);
 

@@ -102,7 +102,7 @@ fn api(id: &str, settings: &Value) -> Option<Provider> {
     }
 }
 
-/// Returns a provider's base URL, in which `{env:NAME}` stands for a variable.
+/// Returns a provider's base URL, in which `{env:NAME}` refers to an environment variable.
 fn configured_url(settings: &Value) -> Option<String> {
     let mut url = settings.pointer("/options/baseURL")?.as_str()?.to_owned();
     if let Some((before, rest)) = url.split_once("{env:") {

@@ -4,7 +4,7 @@ use super::{GENERATIVE_APIS, body, parse, request, text};
 use crate::api::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
 use crate::api::{Api, CacheWrite, Provider, Request, Route, estimate, route};
 
-/// Returns what the upstream receives if the cluster grants `limit`.
+/// Returns the body that the upstream receives if the cluster grants `limit`.
 fn forwarded(api: Api, extra: Value, limit: u64) -> Value {
     let body = body(api, extra);
     let forwarded = parse(api, &body)
