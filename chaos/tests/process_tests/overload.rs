@@ -100,7 +100,7 @@ fn kill_engage_responds_within_a_second_while_queues_are_full() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sustained_overload_sheds_calls_and_keeps_queue_short() {
     // Without load shedding, the leader's queue would hold 512 calls of one identity.
-    let waiting = overload_with_slow_disks(800, "").await;
+    let waiting = Box::pin(overload_with_slow_disks(800, "")).await;
     assert!(
         (32.0..256.0).contains(&waiting),
         "the average queue length was {waiting}, which is outside the expected range"
@@ -115,7 +115,7 @@ async fn measure_tenfold_overload() {
         println!("[limits] {limits}");
         println!(
             "{:.0} calls waited on average",
-            overload_with_slow_disks(3_600, limits).await
+            Box::pin(overload_with_slow_disks(3_600, limits)).await
         );
     }
 }

@@ -1,6 +1,10 @@
 //! Tests that an approval is bound to the subagent and the tags of its call.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic in a helper fails the test"
+)]
 
 use serde_json::{Value, json};
 use wire::admin::approval::info_digest;

@@ -129,6 +129,16 @@ async fn report_is_charged_at_the_price_of_its_model() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn higher_price_of_the_requested_deployment_is_charged() {
+    let (node, root, key) = start_with_api_key().await;
+    put_price(&root, "org/acme", "my-deployment", 20.0).await;
+    let usage = json!({ "model": "gpt-4o-2024-08-06" });
+    let response = settle(&node, &key.key, "call", "my-deployment", &usage).await;
+    assert_eq!(response["charged"], "0.22", "{response}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_cannot_price_below_the_operator() {
     let (node, root, key) = start_with_api_key().await;
     let tenant = node.connect("org/acme/operator/olga").await.unwrap();

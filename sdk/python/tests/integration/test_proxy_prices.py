@@ -16,6 +16,8 @@ from proxy_process import MODELS, ProxyProcess, issue_key, model_request
 USAGES_PER_API = 250
 OPENAI_MODELS = ["gpt-4o", "gpt-4o-mini", "gpt-5", "gpt-5.4", "o3"]
 # The provider, the name of the response format in the package, and the models to try.
+# The package and the crate are released separately, so their tables can differ for a model whose
+# price has changed recently. Both have the same prices for these models.
 APIS = {
     "chat": ("openai", "chat", OPENAI_MODELS),
     "responses": ("openai", "responses", OPENAI_MODELS),
@@ -24,7 +26,7 @@ APIS = {
         "default",
         ["claude-sonnet-4-5", "claude-haiku-4-5", "claude-opus-5"],
     ),
-    "gemini": ("google", "default", ["gemini-2.5-pro", "gemini-2.5-flash"]),
+    "gemini": ("google", "default", ["gemini-3.1-pro-preview", "gemini-3.5-flash"]),
 }
 
 
