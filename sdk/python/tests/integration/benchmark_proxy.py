@@ -88,7 +88,7 @@ async def chunk_latency_ms(http: aiohttp.ClientSession, node: dict[str, str]) ->
     server = await asyncio.start_server(send_timestamps, "127.0.0.1", 0)
     upstream = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     results = []
-    with ProxyProcess(f"https://{node['https']}", node["ca"], upstream, log_level="warn") as proxy:
+    with ProxyProcess(f"https://{node['https']}", node["ca"], upstream) as proxy:
         for url in upstream, f"{proxy.url}/openai/v1":
             async with Target(http, url, node["key"]).post("timed", True) as response:
                 delays = [
@@ -130,7 +130,7 @@ async def main(stack: ExitStack, litellm: str) -> None:
     await asyncio.to_thread(
         subprocess.run, ["sh", "-c", unlimited, BINARY], cwd=directory / "node", check=True
     )
-    proxy = ProxyProcess(f"https://{node['https']}", node["ca"], upstream["url"], log_level="warn")
+    proxy = ProxyProcess(f"https://{node['https']}", node["ca"], upstream["url"])
     stack.enter_context(proxy)
 
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -26,7 +26,7 @@ class ProxyProcess:
     """A proxy with managed credentials, whose three upstreams are all the server at `upstream`."""
 
     def __init__(
-        self, urls: str, ca: str | Path, upstream: str, settings: str = "", log_level: str = "debug"
+        self, urls: str, ca: str | Path, upstream: str, settings: str = "", **variables: str
     ) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="haltgate-proxy-")
         config, self.log = (Path(self._directory.name, name) for name in ("proxy.toml", "log"))
@@ -34,11 +34,11 @@ class ProxyProcess:
             settings += f'\n[[upstreams]]\nname = "{api}"\napi = "{api}"\n'
             settings += f'url = "{upstream}{path}"\napi_key_env = "PROVIDER_KEY"\n'
         config.write_text(f'listen = "127.0.0.1:0"\n{settings}')
-        variables = {"HALTGATE_URL": urls, "HALTGATE_CA": str(ca), "PROVIDER_KEY": PROVIDER_KEY}
+        variables |= {"HALTGATE_URL": urls, "HALTGATE_CA": str(ca), "PROVIDER_KEY": PROVIDER_KEY}
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", BINARY, "proxy", "--config", config],
-                env={"PATH": os.environ["PATH"], "RUST_LOG": log_level, **variables},
+                env={"PATH": os.environ["PATH"], **variables},
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,

@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import json
+import os
+import re
+import socket
+import subprocess
 import threading
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from decimal import Decimal
 from http.client import HTTPResponse
+from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 import pytest
-from cluster import DevNode, until
+from cluster import BINARY, DevNode, until
 from model_server import Fault, ModelServer, Reply, ToolCall
-from proxy_process import MODELS, PROVIDER_KEY, ProxyProcess, issue_key, model_request, read_rest
+from proxy_process import (
+    MODELS,
+    PROVIDER_KEY,
+    ProxyProcess,
+    headers,
+    issue_key,
+    model_request,
+    read_rest,
+)
 
 each_api = pytest.mark.parametrize("api", MODELS)
 each_mode = pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
@@ -232,3 +247,117 @@ def test_nothing_is_forwarded_without_the_cluster(agent: Agent, server: ModelSer
     with ProxyProcess("https://127.0.0.1:1", agent.node.ca, server.url) as proxy:
         assert proxy.send(agent.key, *model_request("chat"))[0] == 503
     assert len(server.requests) == before
+
+
+def test_shutdown_lets_an_open_stream_finish(agent: Agent, server: ModelServer) -> None:
+    gate = threading.Event()
+    server.script = Reply("One two.", gate=gate)
+    with ProxyProcess(agent.node.url, agent.node.ca, server.url) as proxy:
+        response = proxy.open(agent.key, *model_request("chat", stream=True))
+        proxy.process.terminate()
+        port = int(proxy.url.rpartition(":")[2])
+
+        def is_listening() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        until(lambda: not is_listening())
+        gate.set()
+        assert "[DONE]" in read_rest(response)
+        assert proxy.process.wait(60) == 0
+    spent, held = agent.balance()
+    assert (spent > 0, held) == (True, 0)
+
+
+def test_upstream_is_reached_through_an_http_proxy(agent: Agent, server: ModelServer) -> None:
+    # The model server acts as the HTTP proxy, so it receives the complete URL.
+    node, upstream = agent.node, "http://provider.invalid"
+    with ProxyProcess(node.url, node.ca, upstream, HTTP_PROXY=server.url) as proxy:
+        assert proxy.send(agent.key, *model_request("chat"))[0] == 200
+    assert server.requests[-1].path == f"{upstream}/v1/chat/completions"
+
+
+def test_pass_through_forwards_only_the_provider_key(agent: Agent, server: ModelServer) -> None:
+    node = agent.node
+    settings = f'[[upstreams]]\nname = "own"\napi = "openai"\nurl = "{server.openai_url}"'
+    with ProxyProcess(node.url, node.ca, server.url, settings) as proxy:
+        path = f"/{agent.key}/own/v1/chat/completions"
+        assert proxy.send("sk-own", path, model_request("chat")[1])[0] == 200
+    forwarded = server.requests[-1]
+    assert forwarded.headers["authorization"] == "Bearer sk-own"
+    assert agent.key not in repr(forwarded)
+    assert agent.settled_spend() > 0
+
+
+def test_proxy_serves_https(agent: Agent, server: ModelServer) -> None:
+    node = agent.node
+    config = (node.directory / "node-1.toml").read_text()
+    files = re.findall(r'^(cert|key) = "(.*)"', config, re.MULTILINE)[:2]
+    settings = "".join(f'tls.{name} = "{node.directory / path}"\n' for name, path in files)
+    with ProxyProcess(node.url, node.ca, server.url, settings) as proxy:
+        assert proxy.url.startswith("https://")
+        path, body = model_request("chat")
+        request = Request(proxy.url + path, json.dumps(body).encode(), headers(agent.key))
+        with urlopen(request, context=node.tls) as response:
+            assert b"Hello" in response.read()
+
+
+def test_prompt_and_keys_are_not_logged_traced_or_stored(
+    server: ModelServer, tmp_path: Path
+) -> None:
+    prompt, answer = uuid.uuid4().hex, uuid.uuid4().hex
+    with ExitStack() as stack:
+        command = ["setpriv", "--pdeathsig", "KILL", BINARY, "dev", str(tmp_path)]
+        dev = subprocess.Popen(
+            [*command, "--base-port=0", "--output=json"],
+            stdout=subprocess.PIPE,
+            stderr=stack.enter_context((tmp_path / "node.log").open("w")),
+            env={**os.environ, "HALTGATE_LOG_LEVEL": "debug"},
+        )
+        stack.enter_context(dev)
+        stack.callback(dev.kill)
+        assert dev.stdout
+        node = json.loads(dev.stdout.readline())
+        collector = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        settings = f'traces.endpoint = "http://127.0.0.1:{collector.getsockname()[1]}"'
+        proxy = ProxyProcess(f"https://{node['https']}", node["ca"], server.url, settings)
+        stack.enter_context(proxy)
+
+        for reply in Reply(answer), Reply(answer, fault="malformed"), Reply(answer, status=400):
+            server.script = reply
+            for api in MODELS:
+                proxy.send(node["key"], *model_request(api, stream=True, prompt=prompt))
+        proxy.send(node["key"], *model_request("chat", prompt=prompt, model="gpt-4o-mini"))
+
+        # The spans arrive as uncompressed protobuf.
+        places = {"traces": receive_spans(collector, last=b"gpt-4o-mini")}
+        places["log"] = proxy.log.read_bytes()
+        places["metrics"] = proxy.send("", "/metrics")[1].encode()
+        with urlopen(f"http://{node['http']}/metrics") as response:
+            places["node metrics"] = response.read()
+        dev.kill()
+        dev.wait()
+        files = [*(tmp_path / "data-1").rglob("*"), tmp_path / "node.log"]
+        places |= {str(path): path.read_bytes() for path in files if path.is_file()}
+
+    def find(text: str) -> list[str]:
+        return [name for name, content in places.items() if text.encode() in content]
+
+    # The model's name is recorded, so finding it shows that the search covers the requests.
+    assert find("gen_ai.usage.output_tokens") == ["traces"]
+    assert {"traces", "metrics"} < set(find("gpt-4o"))
+    for secret in prompt, answer, PROVIDER_KEY, node["key"]:
+        assert find(secret) == []
+
+
+def receive_spans(collector: socket.socket, last: bytes) -> bytes:
+    """Returns the raw bytes that an OTLP exporter sends over HTTP/2, up to the text `last`."""
+    empty_settings_frame, data = b"\0\0\0\4\0\0\0\0\0", b""
+    collector.settimeout(60)
+    while last not in data:
+        with collector.accept()[0] as connection:
+            connection.settimeout(60)
+            connection.sendall(empty_settings_frame)
+            while last not in data and (chunk := connection.recv(65536)):
+                data += chunk
+    return data
