@@ -56,6 +56,9 @@ fn report_usage(error: &clap::Error) -> ExitCode {
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; for a cluster created by \
              `haltgate dev` or `haltgate local-cluster`, run `. DIR/env`",
         );
+        if error.to_string().contains(" kill engage ") {
+            output::hint("to stop a `haltgate run`, use `haltgate local kill engage global --reason TEXT`");
+        }
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }

@@ -111,6 +111,7 @@ async fn forward<'a>(
         caller: &caller,
         reply,
         interrupts,
+        is_denied: false,
     };
     Box::pin(call.run(api, session, (head, body), &target.path)).await
 }

@@ -43,6 +43,8 @@ pub struct ModelCall<'a> {
     pub reply: &'a mut Reply,
     pub interrupts: Interrupts,
     pub span: Span,
+    /// Whether the request was counted as a denial, so that it does not also count as a failure.
+    pub is_denied: bool,
 }
 
 impl<'a> ModelCall<'a> {
@@ -55,6 +57,14 @@ impl<'a> ModelCall<'a> {
         path: &str,
     ) -> Result<(), Failure> {
         let result = self.serve(api, session, request, path).await;
+        match &result {
+            Err(failure) if !self.is_denied => self.state.totals.record_failure(&failure.code),
+            Ok(()) if !self.reply.status.is_success() => {
+                let reason = format!("the provider returned HTTP status {}", self.reply.status.as_u16());
+                self.state.totals.record_failure(&reason);
+            }
+            Ok(()) | Err(_) => {}
+        }
         self.span.end(result.as_ref().map(|()| self.reply.status));
         result
     }
@@ -159,6 +169,7 @@ impl<'a> ModelCall<'a> {
                     .contains(&failure.status) =>
             {
                 state.totals.record_denial(&request.model, &failure.code);
+                self.is_denied = true;
             }
             Err(_) => {}
         }

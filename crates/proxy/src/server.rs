@@ -119,7 +119,11 @@ impl Proxy {
             } else {
                 "pass-through"
             };
-            tracing::info!(upstream = upstream.name, credentials, "forwarding requests");
+            // The user information and the query are left out, because they can contain a key.
+            let url = reqwest::Url::parse(&upstream.url)
+                .map(|url| url.origin().ascii_serialization() + url.path())
+                .unwrap_or_default();
+            tracing::info!(upstream = upstream.name, url, credentials, "forwarding requests");
         }
         loop {
             tokio::select! {

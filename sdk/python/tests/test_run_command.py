@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import termios
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -159,7 +160,10 @@ sys.exit(7)
     spent = user.server.bill.cost("2.50", "10")
     assert 0.04 < spent <= 0.06
     assert result.returncode == 7
-    assert f"spent ${spent.normalize()} of $0.06" in result.stderr
+    shown = re.search(r"spent \$(0\.\d{2,4}) of \$0\.06", result.stderr)
+    assert shown, result.stderr
+    assert float(shown[1]) == pytest.approx(float(spent), abs=0.000051)
+    assert "did not complete" not in result.stderr
     assert f"for {allowed} calls" in result.stderr
     assert re.search(r"Denied \d+ calls to gpt-4o: budget", result.stderr)
     assert "warning" not in result.stderr
@@ -175,6 +179,46 @@ def test_summary_warns_about_unknown_models_and_unused_proxies(user: User) -> No
     result = user.run("pass")
     assert result.stdout == ""
     assert "no model request came through the proxy" in result.stderr
+
+
+def test_summary_counts_failed_calls_and_says_that_there_was_no_limit(user: User) -> None:
+    user.server.script = Reply("Bad gateway.", status=502)
+    summary = user.run("ask(); ask(); ask()").stderr
+    assert "spent $0.00 and had no limit" in summary
+    assert "3 calls did not complete: the provider returned HTTP status 502" in summary
+
+
+def test_summary_says_that_the_kill_switch_cut_a_stream(user: User) -> None:
+    gate = threading.Event()
+    user.server.script = Reply("One two three.", gate=gate)
+    run = user.start("""
+body = {"model": "gpt-4o", "stream": True, "messages": [{"role": "user", "content": "Hi"}]}
+url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
+response = urllib.request.urlopen(url, json.dumps(body).encode())
+print(response.status, flush=True)
+response.read()
+""")
+    try:
+        assert read_line(run) == "200"
+        user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+        summary = run.communicate(timeout=TIMEOUT)[1]
+    finally:
+        gate.set()
+    assert "The kill switch cut 1 call: run_halted:global" in summary
+    assert "charged by estimate" in summary
+    assert "`haltgate local kill release SCOPE --justification TEXT`" in summary
+
+
+def test_hints_lead_to_the_local_node(user: User) -> None:
+    assert "haltgate local kill engage" in user.haltgate("kill", "engage", "global").stderr
+    assert "browser will warn" in user.haltgate("local", "console").stderr
+    (user.home / "prices.toml").write_text(
+        'model_prices = [{model = "my-model", price = {input_usd = 0.1, output_usd = 0.4}}]'
+    )
+    rejected = user.run("pass", "--guard", "prices.toml")
+    assert "`haltgate local guard put org/local FILE`" in rejected.stderr
+    user.haltgate("local", "guard", "put", "org/local", "prices.toml")
+    assert "guard org/local" in user.haltgate("local", "prices", "show", "my-model").stdout
 
 
 def test_guard_file_denies_a_tool_unless_tool_checks_are_off(user: User) -> None:

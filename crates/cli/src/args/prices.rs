@@ -31,6 +31,7 @@ pub struct ShowPrices {
     #[arg(long)]
     pub provider: Option<String>,
     /// Also apply the guards of this agent (`org/ORG/agent/AGENT`) or organization (`org/ORG`).
+    /// With `haltgate local`, the default is the agent that `haltgate run` uses.
     #[arg(long, value_name = "SCOPE", conflicts_with_all = ["table", "built_in"])]
     pub agent: Option<String>,
     /// Use the price table in this file, and no cluster.

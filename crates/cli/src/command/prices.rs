@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Output, Prices, ShowPrices};
+use crate::command::development::local_node;
 use crate::error::CliError;
 use crate::output::{self, outln};
 
@@ -28,6 +29,13 @@ pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliEr
         outln!("{value}");
         return Ok(());
     }
+    if prices.source == "fallback" {
+        output::warning(&format!(
+            "the price table {} has no token prices for {}",
+            prices.table, args.model
+        ));
+        output::hint("check the name, give --provider, or add the model to model_prices in a guard");
+    }
     let source = match prices.source.as_str() {
         "table" => format!(
             "the price table {}, as {}/{}",
@@ -39,13 +47,6 @@ pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliEr
     output.object(&json!({ "model": args.model, "source": source }), "model source");
     outln!("\nUSD per million tokens:");
     output::table(&tiers, COLUMNS);
-    if prices.source == "fallback" {
-        output::warning(&format!(
-            "the price table {} has no token prices for {}",
-            prices.table, args.model
-        ));
-        output::hint("check the name, give --provider, or add the model to model_prices in a guard");
-    }
     Ok(())
 }
 
@@ -59,11 +60,13 @@ async fn fetch(args: &ShowPrices) -> Result<admin::PriceList, CliError> {
         let table = PriceTable::load(args.table.as_deref()).map_err(CliError::usage)?;
         return Ok(table.describe(&args.model, &provider, None));
     };
+    let default_scope = if local_node::is_admin_certificate(&remote.cert) {
+        local_node::AGENT_SCOPE.to_owned()
+    } else {
+        GuardScope::Default.to_string()
+    };
     let request = admin::GuardsGetRequest {
-        scope: args
-            .agent
-            .clone()
-            .unwrap_or_else(|| GuardScope::Default.to_string()),
+        scope: args.agent.clone().unwrap_or(default_scope),
         effective: true,
         model: args.model.clone(),
         provider,

@@ -19,7 +19,8 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     config.listen = args.listen.unwrap_or(config.listen);
     let needs_ca = args.url.iter().any(|url| url.starts_with("https://"));
     if args.url.is_empty() || (needs_ca && args.ca.is_none()) {
-        let hint = "set HALTGATE_URL and HALTGATE_CA; for a node created by `haltgate dev`, run `. DIR/env`";
+        let hint =
+            "set HALTGATE_URL and HALTGATE_CA; for a node created by `haltgate dev`, run `. DIR/agent-env`";
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
     let client = Client::connect(&args.url, &args.ca.unwrap_or_default()).map_err(CliError::usage)?;

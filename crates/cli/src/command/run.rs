@@ -96,8 +96,8 @@ pub async fn run(args: Run) -> Result<(), CliError> {
 
     // Register now, so that the command does not start if its limits cannot be enforced.
     let session = client.register_request(registration.clone()).await;
-    let session_id = session.map_err(registration_error)?.session_id;
     let is_local = local_node.is_some();
+    let session = session.map_err(|status| registration_error(status, is_local))?;
     let _supervisor = local_node.map(|node| tokio::spawn(node.keep_running()));
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
@@ -118,7 +118,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     }
     match result {
         Ok(status) => {
-            summary::print(&totals.get(), budget, &session_id, is_local);
+            summary::print(&totals.get(), budget, &session.session_id, is_local);
             child::exit_like(status)
         }
         Err(error) => {
@@ -210,10 +210,16 @@ fn is_agent(credentials: &Credentials) -> bool {
     })
 }
 
-fn registration_error(status: Status) -> CliError {
+fn registration_error(status: Status, is_local: bool) -> CliError {
     let code = status.code();
+    let field = client::error_detail(&status).unwrap_or_default().field;
+    let is_price =
+        ["limits.model_prices", "limits.other_models", "limits.tool_prices"].contains(&field.as_str());
     let error = CliError::from(status).context("cannot start the run");
     match code {
+        Code::InvalidArgument if is_local && is_price => error.with_hint(
+            "move the prices to their own file, and set them for all runs with `haltgate local guard put org/local FILE`",
+        ),
         Code::InvalidArgument | Code::FailedPrecondition | Code::ResourceExhausted => error,
         _ => error
             .with_hint("check that the cluster is running, and that the HALTGATE_* variables are correct"),

@@ -23,6 +23,8 @@ pub struct Totals {
     pub models: BTreeMap<String, ModelTotals>,
     /// The number of denials by model or tool, and by reason.
     pub denials: BTreeMap<(String, String), u64>,
+    /// The number of model calls that failed or were cut, by reason. It excludes denials.
+    pub failures: BTreeMap<String, u64>,
 }
 
 /// The usage of one model.
@@ -68,6 +70,10 @@ impl TotalsHandle {
         model.cost = model.cost.saturating_add(cost);
         model.estimated_calls += u64::from(usage.is_estimated);
         model.has_fallback_price |= has_fallback_price;
+    }
+
+    pub(crate) fn record_failure(&self, reason: &str) {
+        *row(&mut self.0.lock().failures, truncate(reason), || OTHER.to_owned()) += 1;
     }
 
     pub(crate) fn record_denial(&self, name: &str, reason: &str) {

@@ -150,7 +150,7 @@ class Runner:
         assert summary
         show = [BINARY, "local", "session", "show", summary[2], "--output=json"]
         session = json.loads(subprocess.check_output(show, env=self.environment(server)))
-        assert session["budget_spent_usd"] == pytest.approx(float(summary[1]))
+        assert session["budget_spent_usd"] == pytest.approx(float(summary[1]), abs=0.000051)
         assert not session["budget_held_usd"]
         for kind, billed in ("input", bill.input_tokens), ("output", bill.output_tokens):
             assert sum(map(int, re.findall(rf"(\d+) {kind} tokens", summary[0]))) == billed

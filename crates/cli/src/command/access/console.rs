@@ -4,6 +4,7 @@ use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Console, ConsoleCommand, Output};
+use crate::command::development::local_node;
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::output;
@@ -13,7 +14,15 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
         (Some(ConsoleCommand::Revoke { remote, name, reason }), _) => {
             sign_out(&remote.connect()?, name, reason, output).await
         }
-        (None, Some(remote)) => create_link(&remote.connect()?, output).await,
+        (None, Some(remote)) => {
+            create_link(&remote.connect()?, output).await?;
+            if output == Output::Table && local_node::is_admin_certificate(&remote.cert) {
+                output::note(
+                    "your browser will warn about the certificate, because the local node created its own",
+                );
+            }
+            Ok(())
+        }
         (None, None) => {
             Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key"))
         }

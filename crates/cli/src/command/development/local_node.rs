@@ -36,11 +36,13 @@ use crate::error::{CliError, file_error};
 use crate::output;
 
 const ORGANIZATION_SCOPE: &str = "org/local";
+/// The scope of the agent as which all runs act.
+pub const AGENT_SCOPE: &str = "org/local/agent/run";
 /// The base name of the files of each certificate, and its identity.
 const CERTIFICATES: [(&str, &str); 3] = [
     ("node-1", "node/1"),
     ("admin", "cluster/admin/root"),
-    ("agent", "org/local/agent/run"),
+    ("agent", AGENT_SCOPE),
 ];
 /// A certificate is replaced if it has less than this time left, so that it outlasts any run.
 const RENEWAL_MARGIN: time::Duration = time::Duration::days(90);
@@ -78,6 +80,11 @@ pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
         ])
         .exec();
     Err(CliError::failure(error).context("cannot run the command"))
+}
+
+/// Returns whether a certificate is that of the local node's admin, which `haltgate local` uses.
+pub fn is_admin_certificate(path: &Path) -> bool {
+    state_dir().is_ok_and(|dir| path == dir.join("admin.crt"))
 }
 
 /// A claim on the local node, which does not exit while this value exists.

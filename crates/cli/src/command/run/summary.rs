@@ -5,10 +5,16 @@ use proxy::Totals;
 
 use crate::output::{self, one_line};
 
+/// Costs are shown with at most four decimal places.
+const ROUNDING_NANOS: i64 = 100_000;
+
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
     let costs = totals.models.values().map(|model| model.cost);
-    let spent = costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add);
-    let of_budget = budget.map(|budget| format!(" of ${budget}")).unwrap_or_default();
+    let spent = round(costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add));
+    let of_budget = match budget {
+        Some(budget) => format!(" of ${budget}"),
+        None => " and had no limit of its own. Use --budget to set one".to_owned(),
+    };
     let mut lines = vec![format!("\nHaltgate: this run spent ${spent}{of_budget}.")];
     for (name, model) in &totals.models {
         let part = |count: u64, label: &str| match count {
@@ -18,7 +24,7 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         lines.push(format!(
             "  {}: ${} for {}{}, {} input tokens{}, {} output tokens",
             one_line(name),
-            model.cost,
+            round(model.cost),
             count(model.calls, "call"),
             part(model.estimated_calls, "estimated"),
             model.input_tokens,
@@ -29,6 +35,14 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     for ((name, reason), denials) in &totals.denials {
         let (calls, name, reason) = (count(*denials, "call"), one_line(name), one_line(reason));
         lines.push(format!("  Denied {calls} to {name}: {reason}"));
+    }
+    for (reason, failures) in &totals.failures {
+        let (calls, reason) = (count(*failures, "call"), one_line(reason));
+        lines.push(if is_halt(&reason) {
+            format!("  The kill switch cut {calls}: {reason}")
+        } else {
+            format!("  {calls} did not complete: {reason}")
+        });
     }
     let haltgate = if is_local { "haltgate local" } else { "haltgate" };
     let condition = if is_local {
@@ -42,6 +56,20 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
     ));
     output::report(&lines.join("\n"));
 
+    if !totals.failures.is_empty() && totals.models.values().any(|model| model.estimated_calls > 0) {
+        output::note("calls that were interrupted are charged by estimate");
+    }
+    let denial_reasons = totals.denials.keys().map(|(_, reason)| reason);
+    if denial_reasons
+        .chain(totals.failures.keys())
+        .any(|reason| is_halt(reason))
+    {
+        output::warning("the kill switch stopped this run, and a halt stays in effect until it is released");
+        output::hint(&format!(
+            "list the halts with `{haltgate} kill list`, and release one with \
+             `{haltgate} kill release SCOPE --justification TEXT`"
+        ));
+    }
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {
         output::warning(&format!(
             "{} is not in the price table, so it was charged at the fallback price, which is deliberately high",
@@ -56,6 +84,14 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
              see docs/how-to/cap-llm-spend.md",
         );
     }
+}
+
+fn is_halt(reason: &str) -> bool {
+    reason.starts_with("run_halted")
+}
+
+fn round(cost: NanoUsd) -> NanoUsd {
+    NanoUsd::new(cost.nanos().saturating_add(ROUNDING_NANOS / 2) / ROUNDING_NANOS * ROUNDING_NANOS)
 }
 
 fn count(number: u64, noun: &str) -> String {
