@@ -97,7 +97,8 @@ async fn forward<'a>(
     // The session comes first, so that a caller without a valid key cannot use up the memory.
     let session = interrupts.guard(state.sessions.get(&caller, None)).await?;
     let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
-    let read = inbound::read_body(unread, state.config.max_request_bytes, &state.body_memory);
+    let memory = state.body_memory.pools(session.identity);
+    let read = inbound::read_body(unread, state.config.max_request_bytes, memory);
     let body = interrupts.guard(read).await?;
     *incoming = None;
     let Some(api) = target.api else {

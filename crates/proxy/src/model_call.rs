@@ -129,8 +129,22 @@ impl<'a> ModelCall<'a> {
         self.reply
             .headers
             .insert("x-haltgate-max-output-tokens", limit.into());
-        let relay = relay(self.forwarder, response, is_event_stream, &mut filter, self.reply);
-        let calls = match renewing(&hold, self.interrupts.guard(relay)).await {
+        // Only the reported usage shows how much a model has reasoned, so the proxy reads such a
+        // stream to its end even if the client has gone.
+        let needs_usage = is_event_stream && request.may_reason;
+        let relay = Box::pin(relay(
+            self.forwarder,
+            response,
+            is_event_stream,
+            needs_usage,
+            &mut filter,
+            self.reply,
+        ));
+        let relayed = match needs_usage {
+            true => renewing(&hold, self.interrupts.guard_without_client(relay)).await,
+            false => renewing(&hold, self.interrupts.guard(relay)).await,
+        };
+        let calls = match relayed {
             Ok(calls) => calls,
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
@@ -285,6 +299,7 @@ async fn relay(
     forwarder: &Forwarder,
     mut response: reqwest::Response,
     is_event_stream: bool,
+    needs_usage: bool,
     filter: &mut ResponseFilter,
     reply: &mut Reply,
 ) -> Result<Vec<ToolCall>, Failure> {
@@ -306,8 +321,14 @@ async fn relay(
             output = filter.keep_alive();
         }
         if !output.is_empty() {
-            let sent = timeout(CLIENT_STALL_MAX, reply.send(output)).await;
-            sent.map_err(|_| interrupts::disconnected())?;
+            if timeout(CLIENT_STALL_MAX, reply.send(output)).await.is_err() {
+                let failure = interrupts::disconnected();
+                if !needs_usage {
+                    return Err(failure);
+                }
+                reply.cut(&failure, filter.error_event(&failure.code, &failure.message));
+                reply.disconnected.cancel();
+            }
             last_write = Instant::now();
         }
         if filter.is_complete() {

@@ -1,10 +1,7 @@
 //! The state that all requests of a proxy share. None of it must survive a restart.
 
-use std::sync::Arc;
-
 use client::Client;
 use decision::Digest;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,6 +11,7 @@ use crate::cluster::sessions::{Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
+use crate::http::inbound::BodyMemory;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
@@ -33,7 +31,7 @@ pub struct State {
     pub halt_watch: HaltWatch,
     pub reporter: Reporter,
     pub delivered_calls: DeliveredCalls,
-    pub body_memory: Arc<Semaphore>,
+    pub body_memory: BodyMemory,
     pub metrics: Metrics,
     pub spans: Spans,
     pub totals: TotalsHandle,
@@ -48,7 +46,10 @@ impl State {
         config.validate()?;
         let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
         let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
-        let forwarders = config.upstreams.iter().cloned().map(Forwarder::new);
+        let forwarders = config
+            .upstreams
+            .iter()
+            .map(|upstream| Forwarder::new(upstream.clone(), single_run.is_some()));
         Ok(Self {
             forwarders: forwarders.collect::<Result<_, _>>()?,
             path_secret: single_run
@@ -63,7 +64,7 @@ impl State {
                 metrics.lost_reports.clone(),
             ),
             delivered_calls: DeliveredCalls::default(),
-            body_memory: Arc::new(Semaphore::new(BODY_MEMORY_BYTES)),
+            body_memory: BodyMemory::new(BODY_MEMORY_BYTES),
             spans: Spans::new(config.traces.as_ref())?,
             totals: TotalsHandle::default(),
             config,

@@ -28,20 +28,60 @@ const VIDEO: u64 = 60_000;
 /// Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
 const ENCRYPTED_BYTES_PER_TOKEN: u64 = 5;
 
-/// Estimates the tokens of any part of a request or a response.
+/// The members that lead to the parts of a message. Elsewhere, such as in a schema or in the
+/// arguments of a call, the model reads an object as text even if it looks like an image.
+const CONTENT_KEYS: [&str; 17] = [
+    "messages",
+    "contents",
+    "content",
+    "parts",
+    "output",
+    "source",
+    "system",
+    "systemInstruction",
+    "system_instruction",
+    "functionResponse",
+    "function_response",
+    "citations",
+    "reasoning_details",
+    "thinking_blocks",
+    "tool_calls",
+    "extra_content",
+    "google",
+];
+/// The members that have the data, the URL or the ID of an image, a recording or a file.
+const PAYLOAD_KEYS: [&str; 6] = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
+
+/// Estimates the tokens of a request, or of a part of its messages.
 pub(super) fn value(json: &Json) -> u64 {
+    let member = |(key, member): (&str, &Json)| match member.escaped() {
+        Some(data) if is_encrypted(json, key) => length(data).div_ceil(ENCRYPTED_BYTES_PER_TOKEN),
+        // In a block with a type, `input` has the arguments of a call.
+        None if key == "input" && !json.has("type") => text(key) + value(member) + 1,
+        _ => media(json, key).unwrap_or_else(|| match CONTENT_KEYS.contains(&key) {
+            true => text(key) + value(member) + 1,
+            false => literal_member((key, member)),
+        }),
+    };
+    match json {
+        Json::Array(items) => items.iter().map(|item| value(item) + 1).sum(),
+        Json::Object(_) => json.members().map(member).sum(),
+        Json::Null | Json::Raw(_) => literal(json),
+    }
+}
+
+/// Estimates the tokens of a value that the model reads entirely as text.
+fn literal(json: &Json) -> u64 {
     match json {
         Json::Null => 1,
         Json::Raw(raw) => text(json.as_str().as_deref().unwrap_or(raw)),
-        Json::Array(items) => items.iter().map(|item| value(item) + 1).sum(),
-        Json::Object(_) => media(json).unwrap_or_else(|| {
-            let member = |(key, member): (&str, &Json)| match member.escaped() {
-                Some(data) if is_encrypted(json, key) => length(data).div_ceil(ENCRYPTED_BYTES_PER_TOKEN),
-                _ => text(key) + value(member) + 1,
-            };
-            json.members().map(member).sum()
-        }),
+        Json::Array(items) => items.iter().map(|item| literal(item) + 1).sum(),
+        Json::Object(_) => json.members().map(literal_member).sum(),
     }
+}
+
+fn literal_member((key, member): (&str, &Json)) -> u64 {
+    text(key) + literal(member) + 1
 }
 
 /// Estimates the tokens that the model generated for a part of a response. Unlike [`value`], it
@@ -55,15 +95,15 @@ pub(super) fn output(json: &Json) -> u64 {
             cost => ((cost + 50) / 100).max(1),
         },
         Json::Array(items) => items.iter().map(output).sum(),
-        Json::Object(_) => media(json).unwrap_or_else(|| {
+        Json::Object(_) => {
             let member = |(key, member): (&str, &Json)| match key {
                 "type" | "role" | "id" | "call_id" | "index" | "status" | "logprobs" => 0,
-                "input" | "args" if member.is_object() => value(member),
+                "input" | "args" if member.is_object() => literal(member),
                 _ if is_encrypted(json, key) => 0,
-                _ => output(member),
+                _ => media(json, key).unwrap_or_else(|| output(member)),
             };
             json.members().map(member).sum()
-        }),
+        }
     }
 }
 
@@ -79,35 +119,43 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
     }
 }
 
-/// Returns the allowance for an object that is an image, a recording or a file.
-fn media(part: &Json) -> Option<u64> {
-    let source = &part["source"];
-    match &*part["type"].text() {
-        "image" if source.is_object() => return Some(IMAGE),
-        "document" if matches!(&*source["type"].text(), "base64" | "url" | "file") => return Some(FILE),
-        "image_url" | "input_image" | "computer_screenshot" | "image_generation_call" => return Some(IMAGE),
-        "input_audio" | "audio_url" => return Some(AUDIO),
-        "input_video" | "video_url" => return Some(VIDEO),
-        "input_file" => return Some(FILE),
-        "file" if part["file"].is_object() => return Some(FILE),
-        _ => {}
+/// Estimates a member of `part` that is an image, a recording or a file. The allowance replaces
+/// only the payload, and everything next to the payload counts as text.
+fn media(part: &Json, key: &str) -> Option<u64> {
+    let member = &part[key];
+    if !member.is_object() && member.escaped().is_none() {
+        return None;
     }
-    let keys = ["inlineData", "inline_data", "fileData", "file_data"];
-    let blob = keys
-        .into_iter()
-        .map(|key| &part[key])
-        .find(|blob| blob.is_object())?;
+    let allowance = match (&*part["type"].text(), key) {
+        ("image", "source")
+        | ("image_url" | "input_image" | "computer_screenshot", "image_url" | "file_id")
+        | ("image_generation_call", "result") => IMAGE,
+        ("document", "source") if matches!(&*member["type"].text(), "base64" | "url" | "file") => FILE,
+        ("input_audio" | "audio_url", "input_audio" | "audio_url") => AUDIO,
+        ("input_video" | "video_url", "input_video" | "video_url") => VIDEO,
+        ("input_file", "file_data" | "file_url" | "file_id") | ("file", "file") => FILE,
+        (_, "inlineData" | "inline_data" | "fileData" | "file_data") if member.is_object() => {
+            blob_allowance(member)
+        }
+        _ => return None,
+    };
+    let is_text = |(key, value): &(&str, &Json)| !PAYLOAD_KEYS.contains(key) || value.escaped().is_none();
+    Some(allowance + member.members().filter(is_text).map(literal_member).sum::<u64>())
+}
+
+/// Returns the allowance for a file in Gemini's format.
+fn blob_allowance(blob: &Json) -> u64 {
     let mime_type = blob["mimeType"]
         .as_str()
         .unwrap_or_else(|| blob["mime_type"].text());
-    Some(match (mime_type.split('/').next(), blob["data"].escaped()) {
+    match (mime_type.split('/').next(), blob["data"].escaped()) {
         (Some("image"), _) => IMAGE,
         (Some("audio"), _) => AUDIO,
         (Some("video"), _) => VIDEO,
         // The model reads the decoded text, so here the length does matter.
         (Some("text"), Some(data)) => length(data).div_ceil(3),
         _ => FILE,
-    })
+    }
 }
 
 /// Estimates the tokens of a text.

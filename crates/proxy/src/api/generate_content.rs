@@ -53,6 +53,19 @@ pub(super) fn read_request(
     request::check_object(config, "generationConfig")?;
     request.read_limit(field(config, "maxOutputTokens")?, "maxOutputTokens")?;
     request.read_candidates(field(config, "candidateCount")?, "candidateCount")?;
+    let modalities = field(config, "responseModalities")?;
+    for modality in modalities.as_list().unwrap_or(std::slice::from_ref(modalities)) {
+        // An enumeration can also be given by its number.
+        match modality.as_u64() {
+            Some(2) => request.add_output_modality("image"),
+            Some(3) => request.add_output_modality("audio"),
+            _ => request.add_output_modality(&modality.text()),
+        }
+    }
+    // These models generate images without being asked to.
+    if model.contains("-image") {
+        request.add_output_modality("image");
+    }
     // Thinking is on by default, and its tokens count toward the output limit.
     request.may_reason = field(field(config, "thinkingConfig")?, "thinkingBudget")?.as_u64() != Some(0);
     request.read_price_option(field(body, "serviceTier")?, "service_tier")?;

@@ -53,6 +53,11 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         request.read_limit(&body["max_tokens"], "max_tokens")?;
     }
     for attempt in [body].into_iter().chain(body["fallbacks"].items()) {
+        if request.is_other_model(&attempt["model"]) {
+            return Err(InvalidRequest::Unsupported(
+                "the hold covers only one model; remove the other models from `fallbacks`",
+            ));
+        }
         // A fallback can have its own limit, thinking budget and speed.
         if request.max_output_tokens.is_some() && attempt["max_tokens"].as_u64() != Some(0) {
             request.read_limit(&attempt["max_tokens"], "max_tokens")?;
@@ -79,6 +84,11 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
     for tool in request::list(&body["tools"], "tools")? {
         match request::without_version(&tool["type"].text()) {
             "" | "custom" => {}
+            "advisor" if request.is_other_model(&tool["model"]) => {
+                return Err(InvalidRequest::Unsupported(
+                    "the hold covers only one model; remove the tool `advisor`",
+                ));
+            }
             "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
             kind if CLIENT_TOOLS.contains(&kind) => request.input_tokens += estimate::BUILT_IN_TOOL,
             hosted => request.add_hosted_tool(hosted, request::positive(&tool["max_uses"], "max_uses")?)?,

@@ -91,7 +91,7 @@ pub struct Request {
     /// Whether the proxy asks for a usage chunk that the client does not expect.
     pub(super) adds_usage_chunk: bool,
     /// Whether the model may generate reasoning tokens that the response does not show.
-    pub(super) may_reason: bool,
+    pub may_reason: bool,
 }
 
 impl Request {
@@ -123,6 +123,15 @@ impl Request {
         }?;
         if !is_name(&request.model, MODEL_MAX) {
             return Err(invalid("model", "the name of a model, of at most 256 bytes"));
+        }
+        check_spelling(&body, &["models"])?;
+        if list(&body["models"], "models")?
+            .iter()
+            .any(|model| request.is_other_model(model))
+        {
+            return Err(InvalidRequest::Unsupported(
+                "the hold covers only one model; remove `models`",
+            ));
         }
         if api != Api::Embeddings {
             request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
@@ -166,6 +175,22 @@ impl Request {
         Ok(json.to_string().into())
     }
 
+    /// Returns whether `model` names a model other than the one that is checked and priced.
+    pub(super) fn is_other_model(&self, model: &Json) -> bool {
+        !model.is_null() && model.text() != self.model
+    }
+
+    /// Makes the hold use the price of audio or image output, if `modality` is one of them.
+    pub(super) fn add_output_modality(&mut self, modality: &str) {
+        let unit = match modality.to_ascii_lowercase().as_str() {
+            "audio" => "output_audio_tokens",
+            "image" => "output_image_tokens",
+            _ => return,
+        };
+        // The cluster applies the price to all output, whatever the count is.
+        self.usage_details.insert(unit.to_owned(), 1);
+    }
+
     /// Reads one spelling of the output limit. Servers differ in which one they prefer, so the
     /// highest one counts. Zero is rejected, because some servers take it to mean no limit.
     pub(super) fn read_limit(&mut self, value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
@@ -203,6 +228,11 @@ impl Request {
 
     /// Records a tool that the provider runs. `uses` is the request's limit on its calls, if any.
     pub(super) fn add_hosted_tool(&mut self, name: &str, uses: Option<u64>) -> Result<(), InvalidRequest> {
+        if name == "image_generation" {
+            return Err(InvalidRequest::Unsupported(
+                "the usage omits the fee for generated images; remove the tool `image_generation`",
+            ));
+        }
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }
@@ -236,6 +266,10 @@ impl Request {
             ));
         }
         self.is_streamed = flag(body, "stream")?;
+        check_spelling(body, &["modalities"])?;
+        for modality in list(&body["modalities"], "modalities")? {
+            self.add_output_modality(&modality.text());
+        }
         // OpenAI writes to its cache without being asked, and charges for that on newer models.
         self.cache_write = match &*body["prompt_cache_options"]["ttl"].text() {
             "" | "30m" => CacheWrite::Default,

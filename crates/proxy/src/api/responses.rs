@@ -25,6 +25,15 @@ const FIELDS: [&str; 8] = [
     "tools",
     "service_tier",
 ];
+/// The fields of other APIs with which llama-server overrides or multiplies the output limit.
+const FOREIGN_LIMITS: [&str; 6] = [
+    "n_predict",
+    "max_tokens",
+    "max_completion_tokens",
+    "n",
+    "n_cmpl",
+    "best_of",
+];
 /// The fields that refer to input that is stored at the provider.
 const STORED_INPUT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
 /// The items that a client never runs. Every other type is a call, unless it is a call's output.
@@ -66,7 +75,16 @@ const ITEM_ADDED: &str = "response.output_item.added";
 const ITEM_DONE: &str = "response.output_item.done";
 
 pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
-    request::check_spelling(body, &[&FIELDS[..], &STORED_INPUT_FIELDS].concat())?;
+    request::check_spelling(
+        body,
+        &[&FIELDS[..], &STORED_INPUT_FIELDS, &FOREIGN_LIMITS].concat(),
+    )?;
+    if let Some(field) = FOREIGN_LIMITS.into_iter().find(|field| body.has(field)) {
+        return Err(request::invalid(
+            field,
+            "absent, because only `max_output_tokens` may set the amount of output",
+        ));
+    }
     request.read_openai_options(body, &body["reasoning"]["effort"])?;
     request.read_limit(&body["max_output_tokens"], "max_output_tokens")?;
     let input = body["input"].items();

@@ -205,6 +205,10 @@ impl Meter {
         if !has_ended && !is_event_stream {
             return self.held.output_tokens;
         }
+        // The estimate can be up to twice the real count. Beyond that, the server ignored the limit.
+        if self.output_seen / 2 > self.held.output_tokens {
+            return self.output_seen;
+        }
         let hidden = if self.may_reason {
             HIDDEN_REASONING.max(self.output_seen)
         } else {

@@ -39,6 +39,21 @@ impl Interrupts {
         }
     }
 
+    /// Does the same as [`Self::guard`], but continues `work` if the client disconnects.
+    pub async fn guard_without_client<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut others = Self {
+            disconnected: CancellationToken::new(),
+            shutdown_deadline: self.shutdown_deadline.clone(),
+            stop: self.stop.take(),
+        };
+        let result = others.guard(work).await;
+        self.stop = others.stop;
+        result
+    }
+
     /// Fails if the request has been interrupted.
     pub fn check(&mut self) -> Result<(), Failure> {
         let guarded = tokio::task::unconstrained(self.guard(std::future::pending()));
@@ -52,4 +67,23 @@ pub fn disconnected() -> Failure {
         DISCONNECTED,
         "The client has disconnected.",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CancellationToken, DISCONNECTED, Interrupts};
+
+    #[tokio::test]
+    async fn work_can_outlast_the_client_but_not_a_shutdown() {
+        let mut interrupts = Interrupts {
+            disconnected: CancellationToken::new(),
+            shutdown_deadline: CancellationToken::new(),
+            stop: None,
+        };
+        interrupts.disconnected.cancel();
+        assert!(interrupts.guard_without_client(async { Ok(()) }).await.is_ok());
+        assert_eq!(interrupts.check().unwrap_err().code, DISCONNECTED);
+        interrupts.shutdown_deadline.cancel();
+        assert!(interrupts.guard_without_client(async { Ok(()) }).await.is_err());
+    }
 }

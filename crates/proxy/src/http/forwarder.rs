@@ -48,11 +48,12 @@ const CONNECTION_HEADERS: [&str; 10] = [
     "upgrade",
 ];
 /// Further request headers that are not forwarded. Most of them could make the upstream serve
-/// another method or path than the one that was checked.
-const REMOVED_REQUEST_HEADERS: [&str; 8] = [
+/// another method or path than the one that was checked, or omit the usage.
+const REMOVED_REQUEST_HEADERS: [&str; 9] = [
     "cookie",
     "expect",
     "host",
+    "x-goog-fieldmask",
     "x-http-method",
     "x-http-method-override",
     "x-method-override",
@@ -70,6 +71,9 @@ pub struct Forwarder {
     pub base_url: Url,
     /// The header with the provider key, if the proxy has one.
     credential: Option<(HeaderName, HeaderValue)>,
+    /// Whether the client's Haltgate key is meant for the upstream. The proxy of a single run takes
+    /// no keys, and its upstream can be another Haltgate proxy.
+    forwards_api_key: bool,
     client: reqwest::Client,
 }
 
@@ -90,7 +94,7 @@ impl PendingBody {
 }
 
 impl Forwarder {
-    pub fn new(upstream: Upstream) -> Result<Self, StartError> {
+    pub fn new(upstream: Upstream, is_single_run: bool) -> Result<Self, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", upstream.name), reason);
         let base_url = Url::parse(&upstream.url)
             .ok()
@@ -131,6 +135,7 @@ impl Forwarder {
             client: builder.build().map_err(|error| invalid(&describe(error)))?,
             upstream,
             base_url,
+            forwards_api_key: is_single_run && credential.is_none(),
             credential,
         })
     }
@@ -170,7 +175,7 @@ impl Forwarder {
                 .next()
                 .is_some_and(|(name, value)| {
                     let is_replaced = self.credential.is_some() && ["key", "access_token"].contains(&&*name);
-                    !is_replaced && !contains_api_key(value.as_bytes())
+                    !is_replaced && (self.forwards_api_key || !contains_api_key(value.as_bytes()))
                 })
         };
         let pairs = query.split('&').filter(is_forwarded);
@@ -190,6 +195,13 @@ impl Forwarder {
     fn request_headers(&self, received: &HeaderMap) -> HeaderMap {
         let mut headers = forwarded_headers(received, &REMOVED_REQUEST_HEADERS);
         headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        if self.forwards_api_key {
+            for name in KEY_HEADERS.into_iter().chain(["x-haltgate-key"]) {
+                if let Some(value) = received.get(name) {
+                    headers.insert(name, value.clone());
+                }
+            }
+        }
         if let Some((name, value)) = &self.credential {
             for name in KEY_HEADERS {
                 headers.remove(name);
@@ -203,6 +215,19 @@ impl Forwarder {
     pub fn copy_head(&self, response: &reqwest::Response, reply: &mut Reply) {
         reply.status = response.status();
         reply.headers = forwarded_headers(response.headers(), &REMOVED_RESPONSE_HEADERS);
+        if let Some(key) = self.secret_key() {
+            for (name, value) in response.headers() {
+                if String::from_utf8_lossy(value.as_bytes()).contains(key) {
+                    reply.headers.remove(name);
+                }
+            }
+        }
+    }
+
+    /// Returns the provider key, if it must not appear in a response.
+    fn secret_key(&self) -> Option<&str> {
+        let key = self.upstream.api_key.as_ref()?.expose();
+        (key.len() >= MASKED_KEY_BYTES_MIN).then_some(key)
     }
 
     /// Reads an error, or the response to a free request. The provider key is masked, because some
@@ -215,11 +240,8 @@ impl Forwarder {
             }
             body.extend_from_slice(&chunk);
         }
-        let key = self.upstream.api_key.as_ref().map(|key| key.expose());
-        Ok(match (key, std::str::from_utf8(&body)) {
-            (Some(key), Ok(text)) if key.len() >= MASKED_KEY_BYTES_MIN => {
-                text.replace(key, "[masked]").into()
-            }
+        Ok(match (self.secret_key(), std::str::from_utf8(&body)) {
+            (Some(key), Ok(text)) => text.replace(key, "[masked]").into(),
             _ => body.into(),
         })
     }
@@ -295,7 +317,7 @@ mod tests {
     fn forwarder(provider: Provider, url: &str, key: Option<&str>) -> Forwarder {
         let mut upstream = Upstream::new("test", provider, url);
         upstream.api_key = key.map(Secret::new);
-        Forwarder::new(upstream).unwrap()
+        Forwarder::new(upstream, false).unwrap()
     }
 
     #[test]
@@ -316,6 +338,7 @@ mod tests {
         let forwarder = forwarder(Provider::OpenAi, "http://host", Some("sk-provider"));
         let response = hyper::Response::builder()
             .status(307)
+            .header("x-echo", "Bearer sk-provider")
             .header("location", "http://other");
         let response = reqwest::Response::from(response.body("bad key sk-provider").unwrap());
         let (mut reply, _) = Reply::new();
@@ -336,6 +359,7 @@ mod tests {
             ("connection", "x-hop"),
             ("referer", "http://proxy/hg_a_b/v1"),
             ("x-api-key", "hg_a_b"),
+            ("x-goog-fieldmask", "candidates"),
             ("x-haltgate-session", "run"),
             ("x-hop", "1"),
         ];
@@ -361,5 +385,19 @@ mod tests {
                 ]
             );
         }
+    }
+
+    #[test]
+    fn single_run_forwards_the_key_for_another_proxy() {
+        let forwarder = Forwarder::new(Upstream::new("test", Provider::Gemini, "http://host"), true).unwrap();
+        for name in ["authorization", "x-api-key", "x-haltgate-key"] {
+            let mut received = HeaderMap::new();
+            received.insert(name, "hg_a_b".parse().unwrap());
+            assert_eq!(forwarder.request_headers(&received).get(name), received.get(name));
+        }
+        assert_eq!(
+            forwarder.url("/v1/models", "key=hg_a_b").query(),
+            Some("key=hg_a_b")
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Reads the destination and the caller of a request from its path and headers, and reads its body.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::api::{self, Api, Provider, Route};
@@ -115,6 +117,13 @@ impl Target {
             Route::Free if Provider::from_path(&path).is_none_or(|owner| owner == provider) => None,
             Route::Metered(_) | Route::Free | Route::Unsupported => return Err(not_found()),
         };
+        if provider == Provider::Gemini {
+            // A colon selects a method, and only the methods for POST have been checked.
+            if request.method == Method::GET && path.contains(':') {
+                return Err(not_found());
+            }
+            check_gemini_query(request.uri.query().unwrap_or_default())?;
+        }
         let encoding = header(&request.headers, CONTENT_ENCODING.as_str());
         if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case("identity")) {
             let message = "The Haltgate proxy cannot read a compressed request. Send it uncompressed.";
@@ -126,6 +135,22 @@ impl Target {
         }
         Ok(Self { upstream, path, api })
     }
+}
+
+/// Accepts only known parameters. Google's servers have others that change the method, or that
+/// remove the usage from the response.
+fn check_gemini_query(query: &str) -> Result<(), Failure> {
+    let is_known = form_urlencoded::parse(query.as_bytes()).all(|(name, value)| match &*name {
+        "alt" | "$alt" => matches!(&*value, "sse" | "json"),
+        // Some servers treat a semicolon as a separator.
+        "key" | "pageSize" | "page_size" | "pageToken" | "page_token" => !value.contains(';'),
+        _ => false,
+    });
+    is_known.then_some(()).ok_or_else(|| {
+        Failure::invalid_request(
+            "its query may contain only `alt=sse`, `alt=json`, `key`, `pageSize` and `pageToken`",
+        )
+    })
 }
 
 impl Caller {
@@ -190,7 +215,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 /// A request body, and the memory that is reserved for it until it is dropped.
 pub struct RequestBody {
     pub bytes: Bytes,
-    _memory: OwnedSemaphorePermit,
+    _memory: [OwnedSemaphorePermit; 2],
 }
 
 impl AsRef<[u8]> for RequestBody {
@@ -199,17 +224,47 @@ impl AsRef<[u8]> for RequestBody {
     }
 }
 
-/// Reads a body of at most `limit` bytes. Each byte takes one permit of `memory`.
+/// The memory for request bodies, of which one identity can use at most a quarter.
+pub struct BodyMemory {
+    total: Arc<Semaphore>,
+    share_bytes: usize,
+    /// The shares of the identities. An entry is removed once no request uses it.
+    shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
+}
+
+impl BodyMemory {
+    pub fn new(bytes: usize) -> Self {
+        Self {
+            total: Arc::new(Semaphore::new(bytes)),
+            share_bytes: bytes / 4,
+            shares: Mutex::default(),
+        }
+    }
+
+    /// Returns the pools from which `identity` takes its memory.
+    pub fn pools(&self, identity: Digest) -> [Arc<Semaphore>; 2] {
+        let mut shares = self.shares.lock();
+        if !shares.contains_key(&identity) {
+            shares.retain(|_, share| Arc::strong_count(share) > 1);
+        }
+        let share = shares
+            .entry(identity)
+            .or_insert_with(|| Arc::new(Semaphore::new(self.share_bytes)));
+        [Arc::clone(share), Arc::clone(&self.total)]
+    }
+}
+
+/// Reads a body of at most `limit` bytes. Each byte takes one permit of both pools.
 pub async fn read_body(
     body: &mut Incoming,
     limit: usize,
-    memory: &Arc<Semaphore>,
+    [share, total]: [Arc<Semaphore>; 2],
 ) -> Result<RequestBody, Failure> {
     let too_large = || {
         let message = format!("The request is larger than the Haltgate proxy's limit of {limit} bytes.");
         Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", message)
     };
-    let reserve = |length: usize| {
+    let reserve = |memory: &Arc<Semaphore>, length: usize| {
         let permits = u32::try_from(length).map_err(|_| too_large())?;
         let permit = Arc::clone(memory).try_acquire_many_owned(permits);
         permit.map_err(|_| Failure::overloaded())
@@ -219,19 +274,21 @@ pub async fn read_body(
         return Err(too_large());
     }
     let read = async {
-        let (mut bytes, mut reserved) = (Vec::new(), reserve(0)?);
+        let mut bytes = Vec::new();
+        let (mut from_share, mut from_total) = (reserve(&share, 0)?, reserve(&total, 0)?);
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| Failure::invalid_request("its body is incomplete"))?;
             let chunk = frame.into_data().unwrap_or_default();
             if bytes.len() + chunk.len() > limit {
                 return Err(too_large());
             }
-            reserved.merge(reserve(chunk.len())?);
+            from_share.merge(reserve(&share, chunk.len())?);
+            from_total.merge(reserve(&total, chunk.len())?);
             bytes.extend_from_slice(&chunk);
         }
         Ok(RequestBody {
             bytes: bytes.into(),
-            _memory: reserved,
+            _memory: [from_share, from_total],
         })
     };
     tokio::time::timeout(BODY_TIMEOUT, read)
@@ -258,7 +315,7 @@ mod tests {
     use hyper::Request;
     use hyper::http::request::Parts;
 
-    use super::{Caller, Target};
+    use super::{BodyMemory, Caller, Digest, Target};
     use crate::config::Config;
 
     fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
@@ -320,5 +377,38 @@ mod tests {
             let caller = Caller::read(None, &request("POST", uri, headers)).unwrap();
             assert_eq!(caller.api_key.as_ref().map(|key| key.expose()), expected);
         }
+    }
+
+    #[test]
+    fn gemini_request_cannot_hide_its_usage_or_change_its_method() {
+        for (method, rest, expected) in [
+            ("POST", "/m:streamGenerateContent?alt=sse&key=k", None),
+            ("GET", "?pageSize=5&pageToken=t", None),
+            ("POST", "/m:generateContent?fields=candidates", Some(400)),
+            ("POST", "/m:generateContent?%24fields=candidates", Some(400)),
+            ("POST", "/m:generateContent?key=k;fields=candidates", Some(400)),
+            ("GET", "/m?$httpMethod=POST", Some(400)),
+            ("GET", "/m:generateContent", Some(404)),
+        ] {
+            let request = request(method, &format!("/gemini/v1/models{rest}"), &[]);
+            let target = Target::find(&Config::default().upstreams, request.uri.path(), &request);
+            assert_eq!(
+                target.err().map(|failure| failure.status.as_u16()),
+                expected,
+                "{rest}"
+            );
+        }
+    }
+
+    #[test]
+    fn identity_has_a_quarter_of_the_body_memory() {
+        let memory = BodyMemory::new(400);
+        let share = |name: &[u8]| {
+            let [share, _] = memory.pools(Digest::sha256(name));
+            share
+        };
+        let _used = share(b"a").try_acquire_many_owned(100).unwrap();
+        assert_eq!(share(b"b").available_permits(), 100);
+        assert_eq!(share(b"a").available_permits(), 0);
     }
 }

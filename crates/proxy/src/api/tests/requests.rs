@@ -70,6 +70,37 @@ fn request_that_cannot_be_metered_is_rejected() {
     for (api, extra, expected) in [
         (Responses, json!({"background": true}), "background"),
         (Responses, json!({"max_output_tokens": 1.5}), "positive integer"),
+        (
+            Responses,
+            json!({"n_predict": 9000}),
+            "`n_predict` must be absent",
+        ),
+        (
+            Responses,
+            json!({"max_tokens": 9000}),
+            "`max_tokens` must be absent",
+        ),
+        (Responses, json!({"n": 8}), "`n` must be absent"),
+        (
+            Responses,
+            json!({"tools": [{"type": "image_generation"}]}),
+            "remove the tool",
+        ),
+        (
+            ChatCompletions,
+            json!({"models": ["m", "other"]}),
+            "remove `models`",
+        ),
+        (
+            Messages,
+            json!({"fallbacks": [{"model": "other"}]}),
+            "`fallbacks`",
+        ),
+        (
+            Messages,
+            json!({"tools": [{"type": "advisor_20260301", "model": "other"}]}),
+            "`advisor`",
+        ),
         (Responses, json!({"model": null}), "name of a model"),
         (ChatCompletions, json!({"max_tokens": -1}), "positive integer"),
         (ChatCompletions, json!({"max_tokens": 0}), "positive integer"),
@@ -371,6 +402,54 @@ fn only_tool_results_after_the_last_turn_of_the_model_are_reported() {
         assert_eq!(
             result.hash,
             <[u8; 32]>::from(<sha2::Sha256 as sha2::Digest>::digest("gone"))
+        );
+    }
+}
+
+#[test]
+fn text_cannot_be_disguised_as_media() {
+    let text = "word ".repeat(100_000);
+    let image = json!({"type": "image_url", "image_url": text});
+    let message = |part: Value| json!({"messages": [{"role": "user", "content": [part]}]});
+    for extra in [
+        json!({"messages": [{"role": "user", "type": "image_url", "content": text}]}),
+        json!({"tools": [{"input_schema": {"properties": {"file_data": {"data": text}}}}]}),
+        json!({"response_format": {"content": image}}),
+        message(json!({"type": "image_url", "image_url": {"url": "u", "text": text}})),
+        message(json!({"type": "tool_use", "input": image})),
+        message(json!({"type": "tool_use", "input": {"encrypted_content": "1".repeat(100_000)}})),
+        message(json!({"functionResponse": {"response": image}})),
+    ] {
+        assert!(request(Messages, extra).input_tokens >= 100_000);
+    }
+}
+
+#[test]
+fn fallbacks_that_name_no_other_model_are_accepted() {
+    for fallbacks in [json!("default"), json!([{"model": "m"}])] {
+        assert!(parse(Messages, &body(Messages, json!({"fallbacks": fallbacks}))).is_ok());
+    }
+}
+
+#[test]
+fn hold_covers_audio_and_image_output() {
+    let gemini = |modalities| json!({"generationConfig": {"responseModalities": modalities}});
+    for (api, extra, unit) in [
+        (
+            ChatCompletions,
+            json!({"modalities": ["text", "audio"]}),
+            "output_audio_tokens",
+        ),
+        (
+            GenerateContent,
+            gemini(json!(["TEXT", "IMAGE"])),
+            "output_image_tokens",
+        ),
+        (GenerateContent, gemini(json!([3])), "output_audio_tokens"),
+    ] {
+        assert_eq!(
+            Vec::from_iter(request(api, extra).usage_details.into_keys()),
+            [unit]
         );
     }
 }

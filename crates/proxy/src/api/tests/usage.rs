@@ -236,3 +236,11 @@ fn estimate_allows_for_hidden_reasoning_but_never_exceeds_the_hold() {
     );
     assert_eq!(output(json!({}), LIMIT, false), LIMIT);
 }
+
+#[test]
+fn output_far_beyond_the_limit_is_charged() {
+    let mut filter = ResponseFilter::new(&request(ChatCompletions, json!({})), 10, true, true);
+    let events = vec![chat_delta(json!({"content": "word"})); 500];
+    filter.feed(sse(&events).as_bytes()).unwrap();
+    assert_eq!(filter.usage().output_tokens, 500);
+}
