@@ -15,6 +15,7 @@ import subprocess
 import sys
 import termios
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -101,10 +102,9 @@ class User:
         return int((self.state / "node.pid").read_text())
 
     def kill_node(self) -> None:
-        descriptor = os.pidfd_open(self.node_pid())
-        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
-        assert select.select([descriptor], [], [], TIMEOUT)[0]
-        os.close(descriptor)
+        pid = self.node_pid()
+        os.kill(pid, signal.SIGKILL)
+        wait_for_exit(pid)
 
     def is_node_running(self) -> bool:
         with suppress(FileNotFoundError), (self.state / "node.pid").open() as file:
@@ -399,12 +399,11 @@ def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user:
     user.env["HALTGATE_IDLE_TIMEOUT"] = "1s"
     run = user.start(ASK_PER_LINE)
     assert ask(run) == "200"
-    node = os.pidfd_open(user.node_pid())
+    node = user.node_pid()
     halt = user.haltgate("local", "kill", "engage", "global", "--reason", "test")
     assert halt.returncode == 0, halt.stderr
     summary = run.communicate(timeout=TIMEOUT)[1]
-    assert select.select([node], [], [], TIMEOUT)[0]
-    os.close(node)
+    wait_for_exit(node)
     console, session = (
         user.haltgate(*command.split()) for command in re.findall(r": haltgate (.*)", summary)
     )
@@ -456,3 +455,15 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
         result = run(API_KEY="hg_wrong")
         assert (result.returncode, result.stdout) == (1, "")
     assert not user.state.exists()
+
+
+def wait_for_exit(pid: int) -> None:
+    """Waits until all threads of a process that is not our child have exited."""
+    deadline = time.monotonic() + TIMEOUT
+    with suppress(FileNotFoundError, ProcessLookupError):
+        while True:
+            status = Path(f"/proc/{pid}/status").read_text()
+            if "State:\tZ" in status and "Threads:\t1\n" in status:
+                return
+            assert time.monotonic() < deadline, f"process {pid} did not exit"
+            time.sleep(0.02)
