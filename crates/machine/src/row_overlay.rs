@@ -10,6 +10,10 @@ use std::collections::BTreeMap;
 use crate::encoding::{append, bytes};
 use crate::row::{Fault, Key, Row, Rows};
 
+/// The most guards or agents that one command reads to find out whether a guard or an account is
+/// in use. Other commands wait while it does so.
+pub(crate) const SCAN_MAX: usize = 4_096;
+
 /// A change to one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "almost all changes are puts")]

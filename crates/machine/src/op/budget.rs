@@ -7,10 +7,10 @@ use decision::{AgentId, Limit, NanoUsd, OrganizationId};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdjustSpend, DeleteBudget, GrantBudget, Principal, SetBudget};
 use crate::guard::applicable_guards::GuardPath;
-use crate::op::put_guard::SCAN_MAX;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
 use crate::row::{Account, BudgetScope, Fault, Key, Read as _, Row, Rows};
+use crate::row_overlay::SCAN_MAX;
 use crate::scope::{AccountId, GuardScope};
 use crate::step::accounts::{AccountCommand, account_command, audited_balance, fits, new_account};
 

@@ -29,13 +29,10 @@ use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, Pr
 use crate::row::guard::BudgetScope;
 use crate::row::reply::Reply;
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
+use crate::row_overlay::SCAN_MAX;
 use crate::row_overlay::{Overlay, RowsMut as _};
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
-
-/// The most guards or agents that one command reads to find out whether a guard or an account is
-/// in use. Other commands wait while it does so.
-pub(crate) const SCAN_MAX: usize = 4_096;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let error = || AccessError::Guard(put.scope.clone());
