@@ -467,3 +467,18 @@ def wait_for_exit(pid: int) -> None:
                 return
             assert time.monotonic() < deadline, f"process {pid} did not exit"
             time.sleep(0.02)
+
+
+@pytest.fixture(autouse=True)
+def _do_not_inherit_ignored_signals() -> Iterator[None]:
+    """Gives child processes the default actions, even if pytest runs under `nohup` or `&`.
+
+    A child inherits a signal that is ignored, but not one that has a handler.
+    """
+    numbers = signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP
+    ignored = [number for number in numbers if signal.getsignal(number) == signal.SIG_IGN]
+    for number in ignored:
+        signal.signal(number, lambda *_: None)
+    yield
+    for number in ignored:
+        signal.signal(number, signal.SIG_IGN)

@@ -103,10 +103,8 @@ async def chunk_latency_ms(http: aiohttp.ClientSession, node: dict[str, str]) ->
 async def memory_mib(target: Target, pid: int) -> float:
     """Returns the resident memory of a process while it forwards many streams."""
     responses = []
-    for batch in range(0, STREAMS, 50):
-        responses += await asyncio.gather(
-            *(target.post("slow", True, batch + n) for n in range(50))
-        )
+    for _ in range(0, STREAMS, 50):
+        responses += await asyncio.gather(*(target.post("slow", True, n) for n in range(50)))
     await asyncio.gather(*(response.content.readuntil(b"word") for response in responses[-50:]))
     resident = re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]
     for response in responses:
