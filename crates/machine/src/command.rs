@@ -145,7 +145,7 @@ decision::stored! {
         43 DeleteBudget(DeleteBudget),
         /// Records that an approver requested the secret parameters of a call.
         50 RevealSecrets(RevealSecrets),
-        /// Postpones the expiry of the holds of calls that are still running.
+        /// Extends the budget holds for calls that are still running.
         51 RenewHolds(RenewHolds),
     }
 }
@@ -325,7 +325,7 @@ decision::stored! {
         8 writes_long_cache: bool,
     }
 
-    /// Postpones the expiry of the holds of calls that are still running.
+    /// Extends the budget holds for calls that are still running.
     pub struct RenewHolds {
         /// The authenticated caller.
         0 by: Principal,

@@ -73,7 +73,7 @@ pub enum Refusal {
         #[from]
         PreconditionError,
     ),
-    /// A model call does not fit now, but more would be available without the holds of other calls.
+    /// A model call does not fit now, but more would be available without other calls' holds.
     /// The value names the budget or limit.
     #[error("other calls have reserved what is left of {0}; retry when they have finished")]
     #[n(8)]

@@ -34,7 +34,7 @@ pub enum Code {
     PermissionDenied,
     /// The caller exceeded a rate limit.
     RateLimited,
-    /// The holds of other calls reserve the budget that a model call needs. Nothing was recorded,
+    /// Other calls have reserved the budget that a model call needs. Nothing was recorded,
     /// and the client can send the request again after a delay.
     BudgetHeld,
     /// The request exceeds a size limit.

@@ -22,7 +22,7 @@ pub struct ModelRate {
     pub input: NanoUsd,
     /// The price of a million output tokens.
     pub output_price: NanoUsd,
-    /// Whether the model has no price of its own, so that the fallback price was used.
+    /// Whether the model has no known price, so that the fallback price was used.
     pub is_fallback: bool,
 }
 

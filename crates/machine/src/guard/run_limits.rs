@@ -26,7 +26,7 @@ use crate::scope::{GuardScope, RunId};
 pub const LIMIT_LAYERS_MAX: u8 = 8;
 
 /// The settings whose values are tightened in the first layer.
-const VALUES: SettingSet = SettingSet::of(&[
+const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::budget,
     Setting::max_call,
     Setting::max_cost,
@@ -63,7 +63,7 @@ const VALUES: SettingSet = SettingSet::of(&[
 ]);
 
 /// The settings that apply separately for each layer.
-const LISTS: SettingSet = SettingSet::of(&[
+const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::rules,
     Setting::tools,
     Setting::types,
@@ -85,7 +85,7 @@ pub fn forbidden_setting(limits: &Guard) -> Option<&'static Setting> {
         setting if setting == Setting::budget_scope => limits.budget_scope == BudgetScope::Session,
         setting if setting == Setting::unsettled => limits.unsettled == Unsettled::Charge,
         setting if setting == Setting::hitl => limits.hitl != HitlRule::OnDeny,
-        setting => VALUES.union(LISTS).contains(&setting),
+        setting => MERGED_SETTINGS.union(LAYERED_SETTINGS).contains(&setting),
     };
     let mut settings = limits.explicit_settings().iter();
     settings.find(|setting| !is_permitted(setting))
@@ -134,25 +134,29 @@ pub(crate) fn changes(
     let settings = limits.explicit_settings();
     let is_given = |setting: &&Setting| settings.contains(setting);
     let Some((_, first)) = layers.first() else {
-        let kept: SettingSet = VALUES.union(LISTS).iter().filter(is_given).collect();
+        let kept: SettingSet = MERGED_SETTINGS
+            .union(LAYERED_SETTINGS)
+            .iter()
+            .filter(is_given)
+            .collect();
         let layer = (kept != SettingSet::EMPTY).then(|| (0, next_version(limits.only(kept))));
         return Ok(Ok(Vec::from_iter(layer)));
     };
     let mut changes = Vec::new();
     let mut values = Guard::clone(first);
-    for setting in VALUES.iter().filter(is_given) {
+    for setting in MERGED_SETTINGS.iter().filter(is_given) {
         match first.explicit_settings().contains(setting) {
             true => setting.tighten(&mut values, limits),
             false => setting.copy(&mut values, limits),
         }
     }
     let values = values.with_explicit(first.explicit_settings());
-    let values = values.with_explicit(VALUES.iter().filter(is_given).collect());
+    let values = values.with_explicit(MERGED_SETTINGS.iter().filter(is_given).collect());
     if values != **first {
         changes.push((0, next_version(values)));
     }
     let is_new = |setting: &&Setting| layers.iter().all(|(_, layer)| !setting.is_equal(layer, limits));
-    let lists: SettingSet = LISTS.iter().filter(is_given).filter(is_new).collect();
+    let lists: SettingSet = LAYERED_SETTINGS.iter().filter(is_given).filter(is_new).collect();
     if lists != SettingSet::EMPTY {
         if count >= LIMIT_LAYERS_MAX {
             let error = PreconditionError::TooManyLimitLayers(run.clone(), LIMIT_LAYERS_MAX);

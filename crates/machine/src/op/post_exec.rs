@@ -180,9 +180,9 @@ fn settle_call(
     let available_before = own_available(ctx, path, &session)?;
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
-    let unsettled = BeforeSettlement::of(&hold);
+    let before = BeforeSettlement::of(&hold);
     let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path, &mut hold, &charge)?;
-    unsettled.carry_over(ctx, &session, &hold, tokens(report))?;
+    before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(ctx, path, &session)?;
     update_session(ctx, report, path, &mut session, &call, amount);
     let (known_labels, unknown_labels) = partition_labels(report, path);

@@ -116,7 +116,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         facts.pending_limit_reached = true;
         (decision, inputs) = facts.decide();
     }
-    // A model call that only the holds of other calls stop gets no verdict, so that it can wait.
+    // If only other calls' holds block a model call, it gets no verdict, so that it can wait.
     if let Some(shortage) = shortage.filter(|_| decision.verdict != Verdict::Deny) {
         // `look_up` may have withdrawn approvals.
         if session.waiting.len() != pending_calls {
@@ -154,7 +154,7 @@ fn load_accounts(
     let min_cost = rule_cost(path, &evaluation.matched);
     if let Some(request) = call.model_call.as_deref() {
         let approval = approval.approval.as_deref();
-        let (plan, accounts) = ModelPlan::new(ctx, (call, request), session, path, min_cost, approval)?;
+        let (plan, accounts) = ModelPlan::new(ctx, call, request, session, path, min_cost, approval)?;
         return Ok((Some(plan), accounts));
     }
     let demand = Demand {

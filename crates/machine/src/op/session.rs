@@ -44,7 +44,7 @@ pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordH
     Ok(Reply::Done(ctx.position(0)))
 }
 
-/// Gives the open holds of the listed calls a new lifetime. Other request IDs are ignored, because
+/// Gives the listed calls' open holds a new lifetime. Other request IDs are ignored, because
 /// a call can be settled while its renewal is on the way.
 pub(crate) fn renew_holds(ctx: &mut ApplyContext<'_>, renew: &RenewHolds) -> ApplyResult {
     let session = ctx.session_for_agent(&renew.by, &renew.session)?;

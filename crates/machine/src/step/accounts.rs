@@ -79,9 +79,9 @@ pub(crate) struct Demand {
     pub ignores_holds: bool,
 }
 
-/// What is left of an enforced limit, in its unit.
+/// The remaining amount of an enforced limit, in its unit.
 pub(crate) struct Balance {
-    /// The name of the limit in a sentence, such as "the budget of org/acme".
+    /// The name of the limit, without an article, such as "budget of org/acme".
     pub name: String,
     pub unit: Unit,
     pub amount: i64,
@@ -384,8 +384,8 @@ fn account_balance(account: &Record<Account>) -> Option<Balance> {
     let unspent = without_holds(account).available()?;
     Some(Balance {
         name: match &account.id {
-            AccountId::Session(_) => "the budget of this run".to_owned(),
-            id => format!("the budget of {id}"),
+            AccountId::Session(_) => "budget of this run".to_owned(),
+            id => format!("budget of {id}"),
         },
         unit: Unit::Usd,
         amount: account.granted()?.nanos(),
@@ -404,7 +404,7 @@ fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> 
         .map(|state| {
             let (meter, usage) = (&state.meter, state.at(now));
             Balance {
-                name: format!("the meter {}#{}", account.id, meter.name),
+                name: format!("meter {}#{}", account.id, meter.name),
                 unit: meter.unit,
                 amount: meter.amount,
                 unspent: meter.amount.saturating_sub(usage.spent),

@@ -82,7 +82,7 @@ pub(crate) fn expire_hold(
     Ok(true)
 }
 
-/// Makes the open hold of a call expire `ttl` from now.
+/// Makes a call's open hold expire `ttl` from now.
 pub(crate) fn renew(ctx: &mut ApplyContext<'_>, call: &Record<Call>, ttl: DurationNs) -> Result<(), Fault> {
     let mut hold = ctx.require::<Hold>(&call.id)?;
     cancel_timer(ctx, &hold);

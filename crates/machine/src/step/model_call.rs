@@ -29,7 +29,7 @@ pub(crate) struct ModelPlan {
 pub(crate) struct Shortage {
     /// The name of the limit that is in the way.
     pub limit: String,
-    /// The message for the user, if the call would not fit even without the holds of other calls.
+    /// The message for the user, if the call would not fit even without other calls' holds.
     explanation: Option<String>,
     /// The accounts as they would be without those holds. The call is decided on these, so that a
     /// denial never has a cause that would disappear when other calls finish.
@@ -41,7 +41,8 @@ impl ModelPlan {
     /// `min_cost` is the least amount to hold, and `approval` is the approval that the call uses.
     pub fn new(
         ctx: &ApplyContext<'_>,
-        (call, request): (&PreExec, &ModelCall),
+        call: &PreExec,
+        request: &ModelCall,
         session: &Record<Session>,
         path: &GuardPath,
         min_cost: NanoUsd,
@@ -95,7 +96,7 @@ impl ModelPlan {
                     accounts.own_meter = accounts.own_meter.max(Some(Shortfall::Overrun));
                 }
                 Some(Shortage {
-                    limit: balance.name.clone(),
+                    limit: format!("the {}", balance.name),
                     explanation: exhausted.map(|balance| balance.explain(demand(min))),
                     accounts,
                 })
@@ -204,7 +205,7 @@ fn session_balances(
         resets_at: None,
     };
     let cost = guard.max_cost.map(|max| {
-        let name = "the cost limit of this run (max_cost_usd)";
+        let name = "cost limit of this run (max_cost_usd)";
         balance(
             name,
             Unit::Usd,
@@ -214,7 +215,7 @@ fn session_balances(
         )
     });
     let tokens = guard.max_tokens.map(|max| {
-        let name = "the token limit of this run (max_tokens)";
+        let name = "token limit of this run (max_tokens)";
         balance(
             name,
             Unit::Tokens,
@@ -244,7 +245,8 @@ impl Balance {
         Shortfall::check(self.unspent.saturating_sub(held), self.needed(demand)).is_none()
     }
 
-    /// Says which limit is exhausted, how much of it is left, and when it resets.
+    /// Says which limit is exhausted, how much of it is left, and when it resets. If the request
+    /// exceeds the whole limit, the message says that instead, because waiting would not help.
     fn explain(&self, demand: Demand) -> String {
         let unit = match self.unit {
             Unit::Usd => "USD",
@@ -252,7 +254,10 @@ impl Balance {
         };
         let [left, amount, needed] =
             [self.unspent.max(0), self.amount, self.needed(demand)].map(|amount| self.unit.format(amount));
-        let name = self.name.trim_start_matches("the ");
+        let name = &self.name;
+        if self.needed(demand) > self.amount {
+            return format!("This request needs {needed} {unit}, but the whole {name} is {amount} {unit}.");
+        }
         let need = match self.unspent > 0 {
             true => format!(", and this request needs {needed} {unit}"),
             false => String::new(),

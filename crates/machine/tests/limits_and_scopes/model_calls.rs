@@ -363,3 +363,12 @@ fn renewed_hold_expires_later() {
     assert_eq!(open_holds_at(17, &["call-2"]), [true, false]);
     assert_eq!(open_holds_at(19, &[]), [false, false]);
 }
+
+#[test]
+fn request_larger_than_a_meter_is_not_told_to_wait_for_the_reset() {
+    let denied = ask(&mut with_daily_meter(Unit::Tokens), 1, [2_000; 3]).unwrap();
+    assert_eq!(
+        denied.explanation.as_deref(),
+        Some("This request needs 2100 tokens, but the whole meter org/acme#daily is 1000 tokens.")
+    );
+}
