@@ -6,9 +6,11 @@
 //! combines the quote with the prices in the guards, using only integers.
 
 mod price_list;
+mod similar_models;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use decision::{Digest, NanoUsd};
 use genai_prices::{Calculator, PriceCalculation, PriceRequest, Usage};
@@ -16,8 +18,13 @@ use machine::row::price::{ListPrice, Quote, Tokens};
 use wire::agent::report::PriceDetails;
 use wire::proto::shackle::v1 as proto;
 
-/// The version of the table that is compiled into the executable.
-pub const BUILT_IN_VERSION: &str = "genai-prices-0.2.1";
+/// The version of the table that is compiled into the executable. It names the version of the
+/// crate, and then that of the Python package from which the supplement was generated.
+pub const BUILT_IN_VERSION: &str = "genai-prices-0.2.1+0.4.1";
+
+/// The models that are newer than the crate. `scripts/update-price-supplement` generates the file.
+static SUPPLEMENT: LazyLock<Option<Calculator>> =
+    LazyLock::new(|| Calculator::from_json(include_str!("prices/supplement.json")).ok());
 
 /// The providers that are tried last, because the names of some of their models do not identify
 /// them. Examples are `text-embedding-3-small` and `us.anthropic.claude-sonnet-4-6`.
@@ -160,10 +167,20 @@ impl PriceTable {
         }
     }
 
+    /// Returns the parts of the table, in the order in which they are searched.
+    fn calculators(&self) -> impl Iterator<Item = &Calculator> {
+        let main = self.loaded.as_ref().unwrap_or_else(|| Calculator::bundled());
+        std::iter::once(main).chain(SUPPLEMENT.as_ref().filter(|_| self.loaded.is_none()))
+    }
+
+    fn find<'t>(&'t self, model: &'t str, provider: &str) -> Option<Entry<'t>> {
+        self.calculators()
+            .find_map(|calculator| Self::find_in(calculator, model, provider))
+    }
+
     /// Finds a model. Gateways and frameworks add prefixes to its name, as in `openai/gpt-5`,
     /// `openai:gpt-5` and `models/gemini-2.5-pro`.
-    fn find<'t>(&'t self, model: &'t str, provider: &str) -> Option<Entry<'t>> {
-        let calculator = self.loaded.as_ref().unwrap_or_else(|| Calculator::bundled());
+    fn find_in<'t>(calculator: &'t Calculator, model: &'t str, provider: &str) -> Option<Entry<'t>> {
         let lookup = |provider: Option<&str>, name: &'t str| {
             let usage = Usage::new();
             let mut request = PriceRequest::new(name, &usage);

@@ -49,8 +49,33 @@ fn cost(model: &str, counts: [u64; 5], details: &PriceDetails) -> Option<i64> {
 #[test]
 fn built_in_version_names_the_locked_crate() {
     let version = BUILT_IN_VERSION.strip_prefix("genai-prices-").unwrap();
+    let (version, _supplement) = version.split_once('+').unwrap();
     let lock = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.lock")).unwrap();
     assert!(lock.contains(&format!("name = \"genai-prices\"\nversion = \"{version}\"")));
+}
+
+#[test]
+fn supplement_prices_the_default_models_of_coding_agents() {
+    for (model, input, output) in [
+        ("claude-opus-5-6", 4, 20),
+        ("anthropic/claude-opus-5-6", 4, 20),
+        ("gpt-6.3-astra", 8, 40),
+    ] {
+        let prices = table().describe(model, "", None);
+        let tier = prices.tiers.first().unwrap();
+        let expected = (input * 1_000_000_000, output * 1_000_000_000);
+        assert_eq!((tier.input_nanos, tier.output_nanos), expected, "{model}");
+    }
+}
+
+#[test]
+fn misspelled_model_has_suggestions() {
+    let table = table();
+    assert_eq!(
+        table.similar_models("claude-sonet-4-5").first(),
+        Some(&"claude-sonnet-4-5")
+    );
+    assert!(table.similar_models("my-private-model").is_empty());
 }
 
 #[test]
