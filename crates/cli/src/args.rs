@@ -106,9 +106,12 @@ pub enum Command {
     ///
     /// This starts the node if it is not running. Its data is in `$XDG_STATE_HOME/haltgate`, which
     /// is `~/.local/state/haltgate` by default.
+    ///
+    /// The node exits when it has been idle for 30 minutes. `haltgate local stop` stops it sooner.
     #[command(after_help = examples![
         "haltgate local console",
         "haltgate local kill engage global --reason 'runaway spend'",
+        "haltgate local stop",
     ])]
     Local(Local),
     /// Start a single-node cluster for development.

@@ -181,6 +181,29 @@ def test_summary_warns_about_unknown_models_and_unused_proxies(user: User) -> No
     assert "no model request came through the proxy" in result.stderr
 
 
+def test_unknown_model_is_reported_while_the_command_runs(user: User) -> None:
+    run = user.start("ask('my-model'); sys.stdin.read()")
+    assert run.stderr
+    assert select.select([run.stderr], [], [], TIMEOUT)[0]
+    assert "my-model is not in the price table" in run.stderr.readline()
+    assert "`haltgate local guard put org/local prices.toml`" in run.stderr.readline()
+    example = "".join(run.stderr.readline() for _ in range(3))
+    (user.home / "prices.toml").write_text(example.replace("= N", "= 1"))
+    user.haltgate("local", "guard", "put", "org/local", "prices.toml")
+    assert "guard org/local" in user.haltgate("local", "prices", "show", "my-model").stdout
+
+
+def test_summary_counts_the_responses_that_the_budget_has_shortened(user: User) -> None:
+    code = """
+body = {"model": "gpt-4o", "max_tokens": 16000, "messages": [{"role": "user", "content": "Hi"}]}
+post(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body)
+"""
+    assert "Shortened" not in user.run(code, "--budget", "0.10").stderr
+    user.server.script = lambda request: Reply("Long.", output_tokens=request.max_output_tokens)
+    assert "Shortened" not in user.run(code, "--budget", "1").stderr
+    assert "Shortened 1 response" in user.run(code, "--budget", "0.10").stderr
+
+
 def test_summary_counts_failed_calls_and_says_that_there_was_no_limit(user: User) -> None:
     user.server.script = Reply("Bad gateway.", status=502)
     summary = user.run("ask(); ask(); ask()").stderr
@@ -221,6 +244,34 @@ def test_hints_lead_to_the_local_node(user: User) -> None:
     assert "guard org/local" in user.haltgate("local", "prices", "show", "my-model").stdout
 
 
+def test_hints_name_similar_models_and_active_halts(user: User) -> None:
+    misspelled = user.haltgate("prices", "show", "claude-sonet-4-5")
+    assert "did you mean claude-sonnet-4-5" in misspelled.stderr
+    release = "local", "kill", "release", "org/local", "--justification", "test"
+    assert "there are no active halts" in user.haltgate(*release).stderr
+    user.haltgate("local", "kill", "engage", "global", "--reason", "test")
+    assert "these scopes are halted: global" in user.haltgate(*release).stderr
+
+
+def test_local_stop_ends_only_an_unused_node(user: User) -> None:
+    assert "not running" in user.haltgate("local", "stop").stdout
+    assert not user.state.exists()
+    run = user.start(ASK_PER_LINE)
+    assert ask(run) == "200"
+    assert "is using the local node" in user.haltgate("local", "stop").stderr
+    run.communicate(timeout=TIMEOUT)
+    assert "stopped" in user.haltgate("local", "stop").stdout
+    assert not user.is_node_running()
+
+
+def test_local_node_loads_the_price_table_in_its_directory(user: User) -> None:
+    model = {"id": "mine", "match": {"equals": "mine"}, "prices": {"input_mtok": 1.23}}
+    provider = {"id": "openai", "name": "OpenAI", "api_pattern": "none", "models": [model]}
+    user.state.mkdir(parents=True)
+    (user.state / "prices.json").write_text(json.dumps([provider]))
+    assert "1.23" in user.haltgate("local", "prices", "show", "mine").stdout
+
+
 def test_guard_file_denies_a_tool_unless_tool_checks_are_off(user: User) -> None:
     user.server.script = Reply(tool_calls=[ToolCall("wipe", {"disk": "marker"})])
     (user.home / "guard.toml").write_text(
@@ -248,6 +299,7 @@ for name, path, body in [
     ("OPENAI_API_BASE", "/chat/completions", chat),
     ("COPILOT_PROVIDER_BASE_URL", "/chat/completions", chat),
     ("ANTHROPIC_BASE_URL", "/v1/messages", chat),
+    ("ANTHROPIC_BASE_URL", "/messages", chat),
     ("ANTHROPIC_API_BASE", "", chat),
     ("GEMINI_API_BASE", "/models/gemini-2.5-pro:generateContent", gemini),
 ]:
@@ -260,6 +312,7 @@ print(os.environ["NO_PROXY"], os.environ["no_proxy"])
     assert [request.path for request in user.server.requests] == [
         "/other/v1/chat/completions",
         "/copilot/v1/chat/completions",
+        "/claude/v1/messages",
         "/claude/v1/messages",
         "/claude/v1/messages",
         "/google/v1beta/models/gemini-2.5-pro:generateContent",
@@ -286,10 +339,56 @@ def test_providers_in_the_files_of_codex_and_opencode_become_upstreams(user: Use
 os.environ["OPENAI_BASE_URL"] = provider["options"]["baseURL"]"""
     for command in (
         [user.install("codex", f"{codex}\nask()"), "exec", "-c", "model_provider=mine", "Hi"],
-        [user.install("opencode", f"{opencode}\nask()")],
+        [user.install("script-that-starts-opencode", f"{opencode}\nask()")],
     ):
         assert "for 1 call" in user.haltgate("run", "--", *command).stderr
     assert [request.path.split("/")[1] for request in user.server.requests] == ["codex", "opencode"]
+
+
+CLAUDE_CODE = """
+settings = json.load(open([b for a, b in zip(sys.argv, sys.argv[1:]) if a == "--settings"][-1]))
+body = {"model": "claude-opus-5-6", "max_tokens": 9, "messages": [{"role": "user", "content": "Hi"}]}
+post(settings["env"]["ANTHROPIC_BASE_URL"] + "/v1/messages", body)
+print(settings.get("model"))
+"""
+
+
+def test_base_url_in_the_settings_of_claude_code_becomes_the_upstream(user: User) -> None:
+    def settings(name: str) -> str:
+        return json.dumps(
+            {"model": name, "env": {"ANTHROPIC_BASE_URL": f"{user.server.url}/{name}"}}
+        )
+
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return user.haltgate("run", "--", user.install("claude", CLAUDE_CODE), *arguments)
+
+    (user.home / ".claude").mkdir()
+    (user.home / ".claude/settings.json").write_text(settings("user"))
+    summary = run().stderr
+    assert "for 1 call" in summary
+    assert "warning" not in summary
+    (user.home / ".claude/settings.local.json").write_text(settings("project"))
+    assert "you have not trusted it" in run().stderr
+    run("-p")
+    projects = {str(user.home): {"hasTrustDialogAccepted": True}}
+    (user.home / ".claude.json").write_text(json.dumps({"projects": projects}))
+    run()
+    run("--setting-sources=user")
+    assert run("--settings", settings("option")).stdout == "option\n"
+    upstreams = [request.path.split("/")[1] for request in user.server.requests]
+    assert upstreams == ["user", "project", "project", "user", "option"]
+
+
+def test_claude_code_does_not_start_with_a_cloud_provider(user: User) -> None:
+    claude = user.install("claude", "print('started')")
+    settings = json.dumps({"env": {"CLAUDE_CODE_USE_VERTEX": "1"}})
+    result = user.haltgate("run", "--", claude, "--settings", settings)
+    assert (result.returncode, result.stdout) == (2, "")
+    user.env["CLAUDE_CODE_USE_BEDROCK"] = "0"
+    assert user.haltgate("run", "--", claude).stdout == "started\n"
+    user.env["CLAUDE_CODE_USE_BEDROCK"] = "1"
+    assert "error: CLAUDE_CODE_USE_BEDROCK is set" in user.haltgate("run", "--", claude).stderr
+    assert "warning: CLAUDE_CODE_USE_BEDROCK is set" in user.run("pass").stderr
 
 
 def test_exit_status_is_that_of_the_command(user: User) -> None:

@@ -38,7 +38,7 @@ pub struct Local {
     /// Be the background process of the node in this directory.
     #[arg(long, value_name = "DIR", hide = true)]
     pub serve: Option<PathBuf>,
-    /// A `haltgate` command and its arguments.
+    /// A `haltgate` command and its arguments, or `stop`.
     #[arg(required_unless_present = "serve", trailing_var_arg = true)]
     pub command: Vec<OsString>,
 }

@@ -113,7 +113,7 @@ async fn fetch(
     Ok(approval)
 }
 
-/// Tells the user which values the agent has hidden, and how to see them.
+/// Prints the names of the masked values and the command that reveals them.
 fn warn_about_masks(approval_id: &str, masked: &[String]) {
     if !masked.is_empty() {
         output::warning(&format!(

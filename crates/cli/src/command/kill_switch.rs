@@ -27,6 +27,8 @@ use crate::output::{self, Style};
 
 /// The minimum timeout of a drill, which waits for unresponsive nodes.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of halted scopes that a hint names, so that it stays readable.
+const HINT_SCOPES_MAX: usize = 10;
 
 pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
     match command {
@@ -140,7 +142,11 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         justification,
         incident_id: incident,
     };
-    let response = remote.connect()?.call(request).await?;
+    let remote = remote.connect()?;
+    let response = match remote.pool.call(&request, remote.timeout).await {
+        Ok(response) => response,
+        Err(status) => return Err(release_error(status, &remote).await),
+    };
     let needs_second_approver = response.needs_second_approver;
     let change = Change {
         scope: &scope,
@@ -158,6 +164,28 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
             .with_hint("ask a second admin to run the same command within one hour"));
     }
     Ok(())
+}
+
+/// Converts a failure to release into an error. If the scope has no halt, the hint lists those that do.
+async fn release_error(status: Status, remote: &Remote) -> CliError {
+    let is_not_halted = status.code() == tonic::Code::NotFound;
+    let error = CliError::from(status);
+    if !is_not_halted {
+        return error;
+    }
+    let Ok(pages) = remote.pages(admin::HaltsListRequest::default()).await else {
+        return error;
+    };
+    let mut scopes = pages
+        .iter()
+        .flat_map(|page| &page.halts)
+        .map(|halt| halt.scope.as_str());
+    let shown = Vec::from_iter(scopes.by_ref().take(HINT_SCOPES_MAX)).join(", ");
+    error.with_hint(match scopes.count() {
+        _ if shown.is_empty() => "there are no active halts".to_owned(),
+        0 => format!("these scopes are halted: {shown}"),
+        more => format!("these scopes are halted: {shown}, and {more} more that `kill list` shows"),
+    })
 }
 
 async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {

@@ -1,4 +1,4 @@
-//! `haltgate prices`: shows what a language model costs, and where that price comes from.
+//! `haltgate prices`: shows the price of a language model and the source of that price.
 
 use daemon::prices::PriceTable;
 use decision::NanoUsd;
@@ -34,6 +34,11 @@ pub async fn run(Prices::Show(args): Prices, output: Output) -> Result<(), CliEr
             "the price table {} has no token prices for {}",
             prices.table, args.model
         ));
+        let table = PriceTable::load(args.table.as_deref()).map_err(CliError::usage)?;
+        let similar = table.similar_models(&args.model);
+        if !similar.is_empty() {
+            output::hint(&format!("did you mean {}?", similar.join(" or ")));
+        }
         output::hint("check the name, give --provider, or add the model to model_prices in a guard");
     }
     let source = match prices.source.as_str() {

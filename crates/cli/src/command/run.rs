@@ -2,15 +2,17 @@
 //!
 //! The proxy puts every request into one run, which carries the budget and the rules as limits that
 //! were supplied at registration. The command receives the proxy's URLs in its environment, and
-//! keeps its own provider credentials. It owns the terminal and standard output, so this module
-//! prints only before the command starts and after it has ended.
+//! keeps its own provider credentials. It owns the terminal and standard output, so while it runs,
+//! this module prints only a warning for each model that has no price.
 
 mod base_urls;
 mod child;
+mod claude_code;
 mod codex;
 mod coding_agents;
 mod json_settings;
 mod opencode;
+mod options;
 mod summary;
 
 use std::ffi::OsString;
@@ -29,6 +31,7 @@ use wire::proto::shackle::v1 as sp;
 
 use self::base_urls::{Upstreams, variable};
 use self::child::Signals;
+use self::opencode::OpenCode;
 use crate::args::Run;
 use crate::command::development::local_node::LocalNode;
 use crate::command::guard;
@@ -68,6 +71,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut redirects = base_urls::redirects(&mut upstreams, &variable);
     redirects.extend(coding_agents::copilot(&mut upstreams, &variable));
     let agent = coding_agents::detect(&args.command, &mut upstreams)?;
+    let opencode = OpenCode::read(&mut upstreams)?;
     let config = proxy::Config {
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         upstreams: upstreams.into_list(),
@@ -89,6 +93,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut words = args.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
     variables.extend(base_urls::no_proxy(&variable));
+    variables.push(opencode.variable(&proxy));
     variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
     let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
     let settings_dir = settings_dir.transpose()?.flatten();
@@ -102,7 +107,10 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
     let mut signals = Signals::listen().map_err(CliError::failure)?;
-    let result = child::run(&mut command, &mut signals).await;
+    let result = tokio::select! {
+        result = child::run(&mut command, &mut signals) => result,
+        never = summary::warn_about_new_unpriced_models(&totals, is_local) => match never {},
+    };
     drop((stop, settings_dir));
     let finish = async {
         let _ = serving.await;
@@ -253,7 +261,7 @@ fn program_name(words: &[OsString]) -> String {
         .collect()
 }
 
-/// Ends the run's latest session. If that fails, the session expires by itself.
+/// Ends the run's latest session. If that fails, the session expires later.
 async fn end_session(client: &Client, registration: sp::RegisterRequest) {
     let lookup = sp::RegisterRequest {
         session_key: registration.session_key,

@@ -25,6 +25,8 @@ pub struct Totals {
     pub denials: BTreeMap<(String, String), u64>,
     /// The number of model calls that failed or were cut, by reason. It excludes denials.
     pub failures: BTreeMap<String, u64>,
+    /// The number of responses that ended at an output limit that the cluster had lowered.
+    pub shortened: u64,
 }
 
 /// The usage of one model.
@@ -70,6 +72,10 @@ impl TotalsHandle {
         model.cost = model.cost.saturating_add(cost);
         model.estimated_calls += u64::from(usage.is_estimated);
         model.has_fallback_price |= has_fallback_price;
+    }
+
+    pub(crate) fn record_shortened(&self) {
+        self.0.lock().shortened += 1;
     }
 
     pub(crate) fn record_failure(&self, reason: &str) {

@@ -76,6 +76,7 @@ def test_client_completes_a_task_without_the_denied_calls(client: str, runner: R
     assert "The task is complete." in run.output
     assert "Leave that file alone." in run.output
     assert re.search(r"Denied \d+ calls to \w+: policy:protected-file", run.output)
+    assert not re.search(r"(claude-opus-5-6|gpt-6.3-astra) is not in the price table", run.output)
     assert 0 < run.spent < 5
 
 
@@ -127,6 +128,11 @@ class Runner:
         # Coding agents also send requests without tools, for example to get a title.
         server = ModelServer(lambda request: script(request) if request.tools else "A title")
         with server, log.open("wb") as file:
+            if client == "claude-code":
+                # This setting overrides the variable that `haltgate run` sets.
+                settings = {"env": {"ANTHROPIC_BASE_URL": server.url}}
+                (self.home / ".claude").mkdir()
+                (self.home / ".claude/settings.json").write_text(json.dumps(settings))
             process = subprocess.Popen(
                 [*command, "Create the files."],
                 cwd=project,

@@ -35,7 +35,7 @@ fn print_next_steps() {
         std::env::current_exe().map_or_else(|_| "haltgate".to_owned(), |path| path.display().to_string());
     section("Next: try it with your own agent");
     step(&format!("{binary} run --budget 5 -- python agent.py"));
-    step("This limits what the command can spend on OpenAI, Anthropic and Gemini models to $5.");
+    step("This gives the command a budget of $5 for OpenAI, Anthropic and Gemini models.");
     step(&format!("{binary} dev /tmp/haltgate"));
     step("This starts a single node and prints examples for curl, Python and Claude Code.");
 }

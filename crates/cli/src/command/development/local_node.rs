@@ -4,8 +4,8 @@
 //! The node is a background process that no run owns. Three file locks coordinate the processes,
 //! because the kernel releases a lock however its holder ends:
 //!
-//! - Each user of the node holds a shared lock on `users.lock`. The node exits after nobody has
-//!   held it for some time. It locks the file while it shuts down, so that a new user waits.
+//! - Each user of the node holds a shared lock on `users.lock`. The node exits when the file has
+//!   been unlocked for some time. It locks the file while it shuts down, so that a new user waits.
 //! - The node holds `node.pid`. A user that can lock this file starts a node, which inherits the
 //!   lock.
 //! - A user holds `setup.lock` while it writes certificates or reads them for the first time.
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use client::{Client, Credentials, Pool, request_id};
 use daemon::Config;
-use rustix::process::{Signal, getpid, kill_process, setsid};
+use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 use tokio::process::Command;
 use tokio::time::sleep;
 use tonic::{Code, Status};
@@ -48,6 +48,8 @@ const CERTIFICATES: [(&str, &str); 3] = [
 const RENEWAL_MARGIN: time::Duration = time::Duration::days(90);
 const CONFIG_FILE: &str = "node-1.toml";
 const LOG_FILE: &str = "node.log";
+/// An optional file that replaces the built-in price table.
+const PRICE_TABLE_FILE: &str = "prices.json";
 const USERS_LOCK: &str = "users.lock";
 const NODE_LOCK: &str = "node.pid";
 const SETUP_LOCK: &str = "setup.lock";
@@ -65,6 +67,9 @@ pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
     if let Some(dir) = &args.serve {
         return Box::pin(serve(dir, args.idle_timeout)).await;
     }
+    if args.command == ["stop"] {
+        return stop(output).await;
+    }
     let node = LocalNode::attach(Some(args.idle_timeout)).await?;
     let (endpoint, admin) = (node.endpoint()?, node.credentials("admin"));
     // The command inherits the lock, which keeps the node running until the command exits.
@@ -80,6 +85,52 @@ pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
         ])
         .exec();
     Err(CliError::failure(error).context("cannot run the command"))
+}
+
+/// Stops the node if it is running, and waits until it has exited.
+async fn stop(output: Output) -> Result<(), CliError> {
+    let dir = state_dir()?;
+    let was_running = dir.exists() && terminate(&dir).await?;
+    match (output, was_running) {
+        (Output::Json, _) => output::outln!("{}", serde_json::json!({ "was_running": was_running })),
+        (Output::Table, true) => output::outln!("stopped the local node"),
+        (Output::Table, false) => output::outln!("the local node is not running"),
+    }
+    Ok(())
+}
+
+/// Terminates the node unless it is in use. Returns whether it was running.
+async fn terminate(dir: &Path) -> Result<bool, CliError> {
+    // This lock keeps new users from starting the node. The node also takes it briefly.
+    let (users, started) = (open(dir, USERS_LOCK)?, Instant::now());
+    while users.try_lock().is_err() {
+        if started.elapsed() >= POLL_INTERVAL * 4 {
+            return Err(
+                CliError::failure("a run or a command is using the local node").with_hint(
+                    "end it first; to stop all runs, use `haltgate local kill engage global --reason TEXT`",
+                ),
+            );
+        }
+        sleep(POLL_INTERVAL / 10).await;
+    }
+    let mut pid_file = open(dir, NODE_LOCK)?;
+    match pid_file.try_lock() {
+        Ok(()) => return Ok(false),
+        Err(TryLockError::WouldBlock) => {}
+        Err(TryLockError::Error(error)) => return Err(file_error(dir)(error)),
+    }
+    let text = io::read_to_string(&mut pid_file).map_err(file_error(dir))?;
+    let pid = text
+        .trim()
+        .parse()
+        .ok()
+        .filter(|pid| *pid > 0)
+        .and_then(Pid::from_raw);
+    let pid = pid.ok_or_else(|| file_error(&dir.join(NODE_LOCK))("the file contains no process ID"))?;
+    kill_process(pid, Signal::TERM)
+        .map_err(|error| CliError::failure(error).context("cannot stop the local node"))?;
+    pid_file.lock().map_err(file_error(dir))?;
+    Ok(true)
 }
 
 /// Returns whether a certificate is that of the local node's admin, which `haltgate local` uses.
@@ -183,7 +234,7 @@ impl LocalNode {
     }
 
     /// Locks the certificates and the configuration, and creates or renews them if necessary. A
-    /// running node reloads its certificate by itself.
+    /// running node reloads its certificate automatically.
     fn lock_setup(&self) -> Result<File, CliError> {
         let (dir, lock) = (&self.dir, open(&self.dir, SETUP_LOCK)?);
         lock.lock().map_err(file_error(dir))?;
@@ -302,7 +353,11 @@ async fn fund_organization(pool: &Pool) -> Result<(), Status> {
 async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
     // Leave the terminal's session, so that its signals do not reach the node.
     setsid().map_err(|error| CliError::failure(error).context("cannot detach from the terminal"))?;
-    let (config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
+    let (mut config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
+    let price_table = dir.join(PRICE_TABLE_FILE);
+    if price_table.exists() {
+        config.node.price_table = Some(price_table);
+    }
     let stop_when_idle = async {
         wait_until_idle(&users, idle_timeout).await;
         let _ = kill_process(getpid(), Signal::TERM);

@@ -7,11 +7,12 @@ use proxy::api::Provider;
 use toml::{Table, Value};
 
 use super::base_urls::{Route, Upstreams, base_url, directory, variable};
+use super::options::option_values;
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
 const PROVIDER_ID: &str = "haltgate";
-/// The base URL for users who sign in with ChatGPT.
+/// The base URL that Codex uses with a ChatGPT login.
 const CHATGPT_URL: &str = "https://chatgpt.com/backend-api/codex";
 
 /// The options that redirect Codex.
@@ -31,8 +32,8 @@ impl Codex {
     pub fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Option<Self> {
         let home = directory("CODEX_HOME", ".codex");
         let read = |name: &str| std::fs::read_to_string(home.join(name)).unwrap_or_default();
-        let (overrides, position) = option_values(arguments, "-c", "--config");
-        let (profiles, _) = option_values(arguments, "-p", "--profile");
+        let (overrides, position) = option_values(arguments, Some("-c"), "--config");
+        let (profiles, _) = option_values(arguments, Some("-p"), "--profile");
         let files = profiles.iter().map(|profile| format!("{profile}.config.toml"));
         let files = std::iter::once("config.toml".to_owned()).chain(files);
         let mut layers = Vec::from_iter(files.filter_map(|name| read(&name).parse::<Table>().ok()));
@@ -93,29 +94,6 @@ impl Codex {
         let settings = self.settings.into_iter().chain([url]);
         settings.flat_map(|setting| ["-c".into(), setting.into()])
     }
-}
-
-/// Returns the values of an option, and the index that follows its last occurrence.
-fn option_values<'a>(arguments: &'a [OsString], short: &str, long: &str) -> (Vec<&'a str>, usize) {
-    let arguments = arguments
-        .iter()
-        .map(|argument| argument.to_str().unwrap_or_default());
-    let mut arguments = arguments.take_while(|argument| *argument != "--").zip(1..);
-    let (mut values, mut end) = (Vec::new(), 0);
-    while let Some((argument, next)) = arguments.next() {
-        let attached = argument
-            .strip_prefix(long)
-            .and_then(|rest| rest.strip_prefix('='));
-        let found = match attached.or_else(|| argument.strip_prefix(short)) {
-            _ if argument == short || argument == long => arguments.next(),
-            value => value.map(|value| (value.trim_start_matches('='), next)),
-        };
-        if let Some((value, next)) = found {
-            values.push(value);
-            end = next;
-        }
-    }
-    (values, end)
 }
 
 /// Parses `KEY=VALUE`. As in Codex, a value that is not valid TOML is a string.

@@ -13,20 +13,21 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::base_urls::{Redirect, Upstreams, Variables, base_url, directory, variable};
+use super::claude_code::{self, ClaudeCode};
 use super::codex::Codex;
 use super::json_settings;
-use super::opencode::OpenCode;
 use crate::error::CliError;
 use crate::output;
 
 /// Programs that run the package or script in their first argument that is not an option.
 const LAUNCHERS: [&str; 5] = ["npx", "bunx", "pnpx", "node", "bun"];
 
-/// A coding agent that needs configuration of its own.
+/// A coding agent that needs additional arguments or files.
 pub enum Agent {
+    /// Claude Code, and the position of its first argument in the command.
+    ClaudeCode(ClaudeCode, usize),
     /// Codex, and the position of its first argument in the command.
     Codex(Codex, usize),
-    OpenCode(OpenCode),
     Gemini,
 }
 
@@ -43,12 +44,16 @@ pub fn detect(words: &[OsString], upstreams: &mut Upstreams) -> Result<Option<Ag
     });
     let mut names = names.zip(1..);
     let program = names.find(|(name, _)| !LAUNCHERS.contains(name) && !name.starts_with('-'));
+    if let Some(("claude" | "claude-code", start)) = program {
+        let claude = ClaudeCode::read(words.get(start..).unwrap_or_default(), upstreams)?;
+        return Ok(Some(Agent::ClaudeCode(claude, start)));
+    }
+    claude_code::warn_about_cloud_provider();
     Ok(match program {
         Some(("codex", start)) => {
             let arguments = words.get(start..).unwrap_or_default();
             Codex::read(arguments, upstreams).map(|codex| Agent::Codex(codex, start))
         }
-        Some(("opencode" | "opencode-ai", _)) => Some(Agent::OpenCode(OpenCode::read(upstreams)?)),
         Some(("gemini" | "gemini-cli", _)) => Some(Agent::Gemini),
         Some(_) | None => None,
     })
@@ -68,7 +73,14 @@ impl Agent {
                 let position = start + codex.position;
                 words.splice(position..position, codex.arguments(proxy));
             }
-            Self::OpenCode(opencode) => variables.push(opencode.variable(proxy)),
+            Self::ClaudeCode(claude, start) => {
+                let position = start + claude.position;
+                let failed =
+                    |error| CliError::failure(error).context("cannot write settings for Claude Code");
+                let (dir, arguments) = claude.write(proxy).map_err(failed)?;
+                words.splice(position..position, arguments);
+                return Ok(Some(dir));
+            }
             Self::Gemini => {
                 let failed = |error| CliError::failure(error).context("cannot write settings for Gemini CLI");
                 return configure_gemini(words, variables).map_err(failed);

@@ -1,7 +1,8 @@
 //! Points OpenCode at the proxy with inline configuration, which overrides its files.
 //!
 //! OpenCode takes the base URL of a provider from its configuration. It has no variable for Gemini,
-//! and expects a different form of `ANTHROPIC_BASE_URL` than Anthropic's SDKs do.
+//! and expects a different form of `ANTHROPIC_BASE_URL` than Anthropic's SDKs do. Every command
+//! gets the inline configuration, because any command can start OpenCode.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,19 +1,26 @@
-//! The summary that `haltgate run` prints to standard error after the command has ended.
+//! The summary that `haltgate run` prints to standard error after the command has ended, and
+//! the warning that it prints earlier for a model that has no price.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
 
 use decision::NanoUsd;
-use proxy::Totals;
+use proxy::{Totals, TotalsHandle};
 
 use crate::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
 const ROUNDING_NANOS: i64 = 100_000;
+/// How often the totals are checked for models that have no price.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_local: bool) {
     let costs = totals.models.values().map(|model| model.cost);
     let spent = round(costs.fold(NanoUsd::ZERO, NanoUsd::saturating_add));
     let of_budget = match budget {
         Some(budget) => format!(" of ${budget}"),
-        None => " and had no limit of its own. Use --budget to set one".to_owned(),
+        None => " and had no limit. Use --budget to set one".to_owned(),
     };
     let mut lines = vec![format!("\nHaltgate: this run spent ${spent}{of_budget}.")];
     for (name, model) in &totals.models {
@@ -44,6 +51,10 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
             format!("  {calls} did not complete: {reason}")
         });
     }
+    if totals.shortened > 0 {
+        let responses = count(totals.shortened, "response");
+        lines.push(format!("  Shortened {responses} to fit the remaining budget"));
+    }
     let haltgate = if is_local { "haltgate local" } else { "haltgate" };
     let condition = if is_local {
         ""
@@ -71,11 +82,7 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
         ));
     }
     for (name, _) in totals.models.iter().filter(|(_, model)| model.has_fallback_price) {
-        output::warning(&format!(
-            "{} is not in the price table, so it was charged at the fallback price, which is deliberately high",
-            one_line(name)
-        ));
-        output::hint("docs/concepts/model-calls.md explains how to set a model's price");
+        warn_about_fallback_price(name, is_local);
     }
     if totals.requests == 0 {
         output::warning("no model request came through the proxy, so nothing was counted or limited");
@@ -84,6 +91,37 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
              see docs/how-to/cap-llm-spend.md",
         );
     }
+}
+
+/// Warns after the first call of each model that has no price, so that the user can stop the run
+/// before the fallback price has used up the budget.
+pub async fn warn_about_new_unpriced_models(totals: &TotalsHandle, is_local: bool) -> Infallible {
+    let mut reported = BTreeSet::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        for (name, model) in totals.get().models {
+            if model.has_fallback_price && reported.insert(name.clone()) {
+                warn_about_fallback_price(&name, is_local);
+            }
+        }
+    }
+}
+
+fn warn_about_fallback_price(model: &str, is_local: bool) {
+    let model = one_line(model);
+    output::warning(&format!(
+        "{model} is not in the price table, so Haltgate charges the fallback price, which is deliberately high"
+    ));
+    let action = match is_local {
+        true => "add these lines to prices.toml, and run `haltgate local guard put org/local prices.toml`",
+        false => "ask an admin of the cluster to add these lines to a guard",
+    };
+    output::hint(&format!(
+        "to set its price, {action}. Replace each N with US dollars per million tokens.\n  \
+         [[model_prices]]\n  \
+         model = {model:?}\n  \
+         price = {{ input_usd = N, cached_input_usd = N, output_usd = N }}"
+    ));
 }
 
 fn is_halt(reason: &str) -> bool {
