@@ -28,6 +28,7 @@ use serde_json::json;
 
 pub use self::filter::{InvalidResponse, ResponseFilter};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
+pub use self::responses::add_missing_tool_result;
 pub use self::tool::{ToolCall, ToolResult, ToolVerdict};
 pub use self::usage::Usage;
 

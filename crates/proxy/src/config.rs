@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::api::Provider;
 
-/// The names that an upstream cannot have, because paths without an upstream name start with them.
+/// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
 /// The highest value of `max_request_bytes`. Several such requests must fit in memory.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
@@ -25,13 +25,13 @@ pub struct Config {
     pub upstreams: Vec<Upstream>,
     /// Whether each tool call in a response needs a verdict before the client receives it.
     pub check_tool_calls: bool,
-    /// The output limit of a request that has none.
+    /// The output limit that is added to a request that has none.
     pub default_max_output_tokens: u64,
     /// The size limit of a request body.
     pub max_request_bytes: usize,
     /// How long open requests may continue after a shutdown has begun.
     pub shutdown_timeout: Duration,
-    /// The export of OpenTelemetry spans.
+    /// The settings for exporting OpenTelemetry spans. If it is `None`, no spans are exported.
     pub traces: Option<Traces>,
 }
 
@@ -45,7 +45,7 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// The export of OpenTelemetry spans.
+/// The settings for exporting OpenTelemetry spans.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Traces {
@@ -118,8 +118,8 @@ impl Default for Config {
     }
 }
 
-/// The name of each API and of its default upstream, and the variables in which its SDK expects the
-/// key.
+/// The supported providers. Each entry has the value of the setting `api`, which is also the name
+/// of the default upstream, and the environment variables in which its SDK looks for a key.
 const PROVIDERS: [(&str, Provider, &[&str]); 3] = [
     ("openai", Provider::OpenAi, &["OPENAI_API_KEY"]),
     ("anthropic", Provider::Anthropic, &["ANTHROPIC_API_KEY"]),
@@ -132,17 +132,17 @@ impl Config {
     /// # Errors
     /// Fails if the file is invalid, or if a key that it names is missing.
     pub fn load(path: Option<&Path>) -> Result<Self, StartError> {
-        let variable = |name: &str| std::env::var(name).ok();
+        let read_env = |name: &str| std::env::var(name).ok();
         let Some(path) = path else {
-            return Self::parse("", Path::new(""), &variable);
+            return Self::parse("", Path::new(""), &read_env);
         };
         let text =
             std::fs::read_to_string(path).map_err(|error| StartError::invalid(path.display(), error))?;
-        Self::parse(&text, path, &variable)
+        Self::parse(&text, path, &read_env)
     }
 
-    fn parse(text: &str, path: &Path, variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, StartError> {
-        let file: File = toml::from_str(text).map_err(|error| {
+    fn parse(text: &str, path: &Path, read_env: &dyn Fn(&str) -> Option<String>) -> Result<Self, StartError> {
+        let file: ConfigFile = toml::from_str(text).map_err(|error| {
             // The full error quotes the line, which may contain a key that was pasted by mistake.
             let before = error.span().and_then(|span| text.get(..span.start));
             let line = before.unwrap_or_default().matches('\n').count() + 1;
@@ -152,11 +152,13 @@ impl Config {
         let defaults = Self::default();
         let mut upstreams = defaults.upstreams;
         if let Some(sections) = file.upstreams {
-            let resolve = |section: UpstreamSection| section.resolve(directory, variable);
+            let resolve = |section: UpstreamSection| section.resolve(directory, read_env);
             upstreams = sections.into_iter().map(resolve).collect::<Result<_, _>>()?;
         } else {
             for (upstream, (_, _, names)) in upstreams.iter_mut().zip(PROVIDERS) {
-                upstream.api_key = names.iter().find_map(|name| Secret::nonempty(&variable(name)?));
+                upstream.api_key = names
+                    .iter()
+                    .find_map(|name| Secret::from_trimmed(&read_env(name)?));
             }
         }
         let shutdown_timeout = match file.shutdown_timeout {
@@ -181,7 +183,7 @@ impl Config {
         })
     }
 
-    /// Checks the values that no other part of the proxy parses.
+    /// Checks the limits and the names. URLs and certificates are checked when they are loaded.
     pub(crate) fn validate(&self) -> Result<(), StartError> {
         let require = |is_valid: bool, setting: &str, reason: &str| match is_valid {
             true => Ok(()),
@@ -263,7 +265,8 @@ impl Secret {
         Self(value.into())
     }
 
-    fn nonempty(value: &str) -> Option<Self> {
+    /// Removes surrounding white space, and returns `None` if nothing remains.
+    fn from_trimmed(value: &str) -> Option<Self> {
         Some(value.trim())
             .filter(|value| !value.is_empty())
             .map(Self::new)
@@ -283,7 +286,7 @@ impl fmt::Debug for Secret {
 /// The contents of the configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     listen: Option<SocketAddr>,
     tls: Option<TlsFiles>,
     check_tool_calls: Option<bool>,
@@ -311,7 +314,7 @@ impl UpstreamSection {
     fn resolve(
         self,
         directory: &Path,
-        variable: &dyn Fn(&str) -> Option<String>,
+        read_env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Upstream, StartError> {
         let invalid = |reason: &str| StartError::invalid(format!("upstream `{}`", self.name), reason);
         let (_, provider, _) = PROVIDERS
@@ -324,14 +327,17 @@ impl UpstreamSection {
             (Some(name), None) => {
                 // The message omits the name, because it may be a key that was pasted by mistake.
                 let missing = "the environment variable that `api_key_env` names is not set, or is empty";
-                let key = variable(name).and_then(|key| Secret::nonempty(&key));
+                let key = read_env(name).and_then(|key| Secret::from_trimmed(&key));
                 Some(key.ok_or_else(|| invalid(missing))?)
             }
             (None, Some(file)) => {
                 let file = directory.join(file);
                 let key = std::fs::read_to_string(&file)
                     .map_err(|error| invalid(&format!("cannot read {}: {error}", file.display())))?;
-                Some(Secret::nonempty(&key).ok_or_else(|| invalid(&format!("{} is empty", file.display())))?)
+                Some(
+                    Secret::from_trimmed(&key)
+                        .ok_or_else(|| invalid(&format!("{} is empty", file.display())))?,
+                )
             }
         };
         let url = self.url.as_deref().unwrap_or(Upstream::default_url(provider));
@@ -352,8 +358,8 @@ mod tests {
     use super::{Config, StartError};
 
     fn parse(text: &str) -> Result<Config, StartError> {
-        let variable = |name: &str| (name == "ANTHROPIC_API_KEY").then(|| "sk-secret\n".to_owned());
-        let config = Config::parse(text, Path::new("/etc/proxy.toml"), &variable)?;
+        let read_env = |name: &str| (name == "ANTHROPIC_API_KEY").then(|| "sk-secret\n".to_owned());
+        let config = Config::parse(text, Path::new("/etc/proxy.toml"), &read_env)?;
         config.validate().map(|()| config)
     }
 

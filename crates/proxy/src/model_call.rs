@@ -34,6 +34,9 @@ const CLIENT_STALL_MAX: Duration = Duration::from_secs(300);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size above which a body is parsed on another thread, so that it does not delay streams.
 const INLINE_PARSE_BYTES_MAX: usize = 128 << 10;
+/// The most results of denied tool calls that the proxy adds to one request. Each one takes another
+/// request to the provider.
+const ADDED_RESULTS_MAX: usize = 32;
 
 /// A metered request.
 pub struct ModelCall<'a> {
@@ -92,31 +95,9 @@ impl<'a> ModelCall<'a> {
                 return Err(failure);
             }
         }
-        let body = PendingBody::new(body);
-        let check_tool_calls = self.state.config.check_tool_calls;
-        let new_filter =
-            |is_event_stream| ResponseFilter::new(&request, limit, is_event_stream, check_tool_calls);
-
-        let send = Box::pin(self.forwarder.send(head, path, &body));
-        let response = match renewing(&hold, self.interrupts.guard(send)).await {
-            Ok(response) => response,
-            Err(failure) if body.withdraw() => {
-                self.release(&hold).await;
-                return Err(failure);
-            }
-            Err(failure) => return Err(self.abort(&hold, &new_filter(request.is_streamed), failure).await),
-        };
-        drop(body);
-        self.forwarder.copy_head(&response, self.reply);
-        if !response.status().is_success() {
-            self.release(&hold).await;
-            let error = self
-                .interrupts
-                .guard(self.forwarder.read_unmetered(response))
-                .await?;
-            self.reply.finish(error);
+        let Some(response) = Box::pin(self.forward(&hold, &request, (head, body), path)).await? else {
             return Ok(());
-        }
+        };
 
         let content_type = response
             .headers()
@@ -125,13 +106,13 @@ impl<'a> ModelCall<'a> {
         let is_event_stream = content_type.map_or(request.is_streamed, |value| {
             value.to_ascii_lowercase().starts_with("text/event-stream")
         });
-        let mut filter = new_filter(is_event_stream);
+        let mut filter = self.new_filter(&hold, &request, is_event_stream);
         self.reply
             .headers
             .insert("x-haltgate-max-output-tokens", limit.into());
-        // Only the reported usage shows how much a model has reasoned, so the proxy reads such a
+        // An estimate of hidden output is far too high for most streams, so the proxy reads such a
         // stream to its end even if the client has gone.
-        let needs_usage = is_event_stream && request.may_reason;
+        let needs_usage = is_event_stream && request.may_hide_output();
         let relay = Box::pin(relay(
             self.forwarder,
             response,
@@ -149,7 +130,7 @@ impl<'a> ModelCall<'a> {
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
         // The client's next request must see the new balance, so this precedes the last byte.
-        self.settle(&hold, filter.usage(), true).await;
+        self.settle(&hold, filter.usage(hold.age()), true).await;
         Box::pin(self.deliver(&hold.session, filter, &calls)).await
     }
 
@@ -190,6 +171,61 @@ impl<'a> ModelCall<'a> {
         result
     }
 
+    /// Sends a request to the provider, and returns the response if it has a 2xx status. Otherwise
+    /// this settles the hold, and returns `None` if it has passed the provider's error on.
+    async fn forward(
+        &mut self,
+        hold: &Hold,
+        request: &api::Request,
+        (mut head, mut body): (Parts, RequestBody),
+        path: &str,
+    ) -> Result<Option<reqwest::Response>, Failure> {
+        let may_lack_results = self.state.config.check_tool_calls && request.continues_stored_conversation;
+        let mut added_results = 0;
+        loop {
+            let may_resend = may_lack_results && added_results < ADDED_RESULTS_MAX;
+            let copy = may_resend.then(|| (head.clone(), body.clone()));
+            let pending = PendingBody::new(body);
+            let send = self.forwarder.send(head, path, &pending);
+            let response = match renewing(hold, self.interrupts.guard(send)).await {
+                Ok(response) => response,
+                Err(failure) if pending.withdraw() => {
+                    self.release(hold).await;
+                    return Err(failure);
+                }
+                Err(failure) => {
+                    let filter = self.new_filter(hold, request, request.is_streamed);
+                    return Err(self.abort(hold, &filter, failure).await);
+                }
+            };
+            drop(pending);
+            self.forwarder.copy_head(&response, self.reply);
+            if response.status().is_success() {
+                return Ok(Some(response));
+            }
+            let read = self.forwarder.read_unmetered(response);
+            let error = renewing(hold, self.interrupts.guard(read)).await;
+            if let (StatusCode::BAD_REQUEST, Ok(error), Some(copy)) = (self.reply.status, &error, copy) {
+                (head, body) = copy;
+                let (bytes, error) = (body.bytes.clone(), error.clone());
+                let add_result = move || Ok(api::add_missing_tool_result(&bytes, &error));
+                if let Ok(Some(bytes)) = parse(body.bytes.len(), add_result).await {
+                    body.bytes = bytes;
+                    added_results += 1;
+                    continue;
+                }
+            }
+            self.release(hold).await;
+            self.reply.finish(error?);
+            return Ok(None);
+        }
+    }
+
+    fn new_filter(&self, hold: &Hold, request: &api::Request, is_event_stream: bool) -> ResponseFilter {
+        let check_tool_calls = self.state.config.check_tool_calls;
+        ResponseFilter::new(request, hold.max_output_tokens, is_event_stream, check_tool_calls)
+    }
+
     /// Obtains the verdicts for the tool calls of a complete response, and sends the rest of it.
     async fn deliver(
         &mut self,
@@ -224,7 +260,7 @@ impl<'a> ModelCall<'a> {
 
     /// Cuts the response to a request that the provider has received, and charges its usage so far.
     async fn abort(&mut self, hold: &Hold, filter: &ResponseFilter, failure: Failure) -> Failure {
-        let settled = self.settle(hold, filter.usage(), false);
+        let settled = self.settle(hold, filter.usage(hold.age()), false);
         // A client retries after a failure of the upstream, and must then see the new balance. A
         // stop must not wait for the cluster.
         if failure.status == StatusCode::BAD_GATEWAY {
@@ -238,6 +274,9 @@ impl<'a> ModelCall<'a> {
     /// Starts to report the usage. The returned future waits for the report.
     fn settle(&mut self, hold: &Hold, usage: Usage, is_complete: bool) -> impl Future<Output = ()> + use<> {
         self.span.record_usage(&usage);
+        if hold.has_shortened(&usage) {
+            self.state.totals.record_shortened();
+        }
         let report = hold.used(&usage, is_complete);
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;

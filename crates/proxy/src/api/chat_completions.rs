@@ -8,7 +8,7 @@ use super::filter::{self, Format, InvalidResponse, Progress, Stage};
 use super::json::Json;
 use super::request::{self, CANDIDATES_MAX, InvalidRequest, Request};
 use super::sse::Event;
-use super::tool::{self, CALLS_MAX, Encoding, Review, ToolResult};
+use super::tool::{CALLS_MAX, Encoding, Review, ToolResult};
 use super::usage::{Meter, Usage};
 
 /// The spellings of the output limit. OpenAI's reasoning models accept only the first.
@@ -30,6 +30,8 @@ const OTHER_FIELDS: [&str; 9] = [
 ];
 /// The data of the last event.
 const DONE: &str = "[DONE]";
+/// The field of the deprecated form of a call. A message has at most one, and it has no ID.
+const LEGACY_CALL: &str = "function_call";
 
 pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(body, &[&LIMITS[..], &CANDIDATES, &OTHER_FIELDS].concat())?;
@@ -38,7 +40,7 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         request.read_limit(&body[field], field)?;
     }
     // Other servers ignore this field, so it does not count as a limit on its own.
-    let llama_limit = request::positive(&body[LLAMA_LIMIT], LLAMA_LIMIT)?;
+    let llama_limit = request::positive_integer(&body[LLAMA_LIMIT], LLAMA_LIMIT)?;
     request.max_output_tokens = request
         .max_output_tokens
         .map(|limit| limit.max(llama_limit.unwrap_or(0)));
@@ -62,17 +64,14 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         }
     }
 
-    let Json::Array(messages) = &body["messages"] else {
-        return Err(request::invalid("messages", "an array"));
-    };
-    let (turn, rest) = tool::last_turn(messages, |message| message["role"].text() == "assistant");
+    let (turn, rest) = request::split_messages(body)?;
     let results = rest
         .iter()
         .filter(|message| matches!(&*message["role"].text(), "tool" | "function"));
     for message in results.take(CALLS_MAX) {
         let id = &message["tool_call_id"];
         let call = turn["tool_calls"].items().iter().find(|call| call["id"] == *id);
-        let name = call.map_or(&message["name"], |call| &call[payload(call).0]["name"]);
+        let name = call.map_or(&message["name"], |call| &call[call_layout(call).0]["name"]);
         request
             .tool_results
             .push(ToolResult::new(id, name.as_string(), &message["content"], false));
@@ -85,7 +84,7 @@ pub(super) fn set_limit(body: &mut Json, limit: u64) {
         body.set("max_completion_tokens", limit);
     }
     for field in LIMITS.into_iter().chain([LLAMA_LIMIT]) {
-        request::lower(body, field, limit);
+        request::lower_limit(body, field, limit);
     }
 }
 
@@ -118,7 +117,7 @@ impl Reader {
 impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
         for choice in body["choices"].items() {
-            meter.see_output(&choice["message"]);
+            meter.record_output(&choice["message"]);
         }
         read_usage(body, meter);
     }
@@ -170,7 +169,7 @@ impl Format for Reader {
         let choices = filter::list(&chunk["choices"])?;
         for choice in choices {
             let index = choice_index(choice)?;
-            meter.see_output(&choice["delta"]);
+            meter.record_output(&choice["delta"]);
             if progress.checks_calls {
                 // The Node SDK would merge this field into the message that it assembles.
                 if has_call(&choice["message"])? {
@@ -234,13 +233,14 @@ impl Format for Reader {
                     let mut json = std::mem::take(&mut call.json);
                     if let Some(denial) = call.denial.take() {
                         append_text(delta, &denial, !with_text.insert(index));
-                    } else if !json.is_null() && call.slot != Slot::Legacy {
-                        // Clients use the index as a position in a list, so it must have no gaps.
-                        let next = next_index.entry(index).or_default();
-                        json.set("index", *next);
-                        *next += 1;
-                        put_call(delta, json);
                     } else if !json.is_null() {
+                        if call.slot != Slot::Legacy {
+                            // Clients use the index as a position in a list, so it must have no
+                            // gaps.
+                            let next = next_index.entry(index).or_default();
+                            json.set("index", *next);
+                            *next += 1;
+                        }
                         put_call(delta, json);
                     }
                 }
@@ -255,10 +255,10 @@ impl Format for Reader {
 }
 
 fn read_usage(response: &Json, meter: &mut Meter) {
-    meter.see_model(&response["model"]);
-    meter.see_price_option("service_tier", &response["service_tier"]);
+    meter.record_model(&response["model"]);
+    meter.record_price_option("service_tier", &response["service_tier"]);
     if response.has("usage") {
-        meter.report(Usage::from_openai(&response["usage"], "prompt", "completion"));
+        meter.record_usage(Usage::from_openai(&response["usage"], "prompt", "completion"));
     }
 }
 
@@ -304,7 +304,7 @@ fn assemble(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
                 continue;
             };
             for fragment in take_calls(delta)? {
-                let slot = if fragment.has(LEGACY) {
+                let slot = if fragment.has(LEGACY_CALL) {
                     Slot::Legacy
                 } else {
                     Slot::Index(fragment["index"].as_u64())
@@ -338,7 +338,7 @@ fn assemble(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
         }
     }
     for call in &mut calls {
-        let (kind, key, _) = payload(&call.json);
+        let (kind, key, _) = call_layout(&call.json);
         let payload = call.json[kind]
             .clone()
             .with(key, Json::from_escaped(&call.arguments));
@@ -351,7 +351,7 @@ impl<'a> Call<'a> {
     /// Adds a fragment. Unknown fields are kept, because they can carry a signature that the client
     /// must send back.
     fn add(&mut self, fragment: &Json<'a>) {
-        let (kind, key, _) = payload(fragment);
+        let (kind, key, _) = call_layout(fragment);
         for (field, value) in fragment.members() {
             if !value.is_null() && value.escaped() != Some("") && !self.json.has(field) {
                 self.json.set(field, value.clone());
@@ -377,13 +377,10 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The field of the deprecated form of a call. A message has at most one, and it has no ID.
-const LEGACY: &str = "function_call";
-
 /// Returns the field of a call that has its name, the key of its arguments, and their encoding.
-fn payload(call: &Json) -> (&'static str, &'static str, Encoding) {
-    if call.has(LEGACY) {
-        (LEGACY, "arguments", Encoding::JsonText)
+fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
+    if call.has(LEGACY_CALL) {
+        (LEGACY_CALL, "arguments", Encoding::JsonText)
     } else if call.has("custom") {
         ("custom", "input", Encoding::FreeText)
     } else {
@@ -397,7 +394,7 @@ fn has_call(message: &Json) -> Result<bool, InvalidResponse> {
 
 /// Some servers send an empty legacy call with every message.
 fn has_legacy_call(message: &Json) -> bool {
-    let call = &message[LEGACY];
+    let call = &message[LEGACY_CALL];
     let is_empty = |value: &Json| value.is_null() || value.escaped() == Some("");
     if call.is_object() {
         !call.members().all(|(_, value)| is_empty(value))
@@ -410,20 +407,20 @@ fn has_legacy_call(message: &Json) -> bool {
 fn take_calls<'a>(message: &mut Json<'a>) -> Result<Vec<Json<'a>>, InvalidResponse> {
     filter::list(&message["tool_calls"])?;
     let mut calls = message.remove("tool_calls").items().to_vec();
-    if calls.iter().any(|call| call.has(LEGACY)) {
+    if calls.iter().any(|call| call.has(LEGACY_CALL)) {
         return Err(InvalidResponse::Malformed(
             "a tool call contains a legacy function call",
         ));
     }
     if has_legacy_call(message) {
-        calls.push(Json::object().with(LEGACY, message.remove(LEGACY)));
+        calls.push(Json::object().with(LEGACY_CALL, message.remove(LEGACY_CALL)));
     }
     Ok(calls)
 }
 
 fn put_call<'a>(message: &mut Json<'a>, mut call: Json<'a>) {
-    if call.has(LEGACY) {
-        message.set(LEGACY, call.remove(LEGACY));
+    if call.has(LEGACY_CALL) {
+        message.set(LEGACY_CALL, call.remove(LEGACY_CALL));
     } else if let Some(Json::Array(calls)) = message.get_mut("tool_calls") {
         calls.push(call);
     } else {
@@ -435,7 +432,7 @@ fn review_call(call: &mut Json, review: &mut Review) -> Result<Option<String>, I
     if call.has("function") && call.has("custom") {
         return Err(InvalidResponse::Malformed("a tool call has two types"));
     }
-    let (kind, key, encoding) = payload(call);
+    let (kind, key, encoding) = call_layout(call);
     let (id, name) = (call["id"].as_string(), call[kind]["name"].text().into_owned());
     let payload = call
         .get_mut(kind)

@@ -44,8 +44,8 @@ impl Format for Reader {
                 "total_tokens"
             }],
         );
-        meter.see_model(&body["model"]);
-        meter.report(tokens.map(|input_tokens| Usage {
+        meter.record_model(&body["model"]);
+        meter.record_usage(tokens.map(|input_tokens| Usage {
             input_tokens,
             ..Usage::default()
         }));

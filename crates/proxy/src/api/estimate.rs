@@ -17,14 +17,16 @@ pub(super) const BUILT_IN_TOOL: u64 = 1_500;
 /// The allowance for a chat template, which can include a default system prompt.
 pub(super) const TEMPLATE: u64 = 32;
 
-/// An image at the highest resolution that the providers accept by default.
+/// The allowance for an image at the highest resolution that the providers accept by default.
 const IMAGE: u64 = 4_800;
-/// About five minutes of audio.
+/// The allowance for a recording, which covers about five minutes.
 const AUDIO: u64 = 10_000;
-/// About ten pages of a PDF file.
+/// The allowance for a file, which covers about ten pages of a PDF file.
 const FILE: u64 = 30_000;
-/// About three minutes of video.
+/// The allowance for a video, which covers about three minutes.
 const VIDEO: u64 = 60_000;
+/// One second of streamed audio has 64,000 bytes in base64, and is billed as about 32 tokens.
+const AUDIO_BYTES_PER_TOKEN: u64 = 2_000;
 /// Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
 const ENCRYPTED_BYTES_PER_TOKEN: u64 = 5;
 
@@ -99,6 +101,10 @@ pub(super) fn output(json: &Json) -> u64 {
             let member = |(key, member): (&str, &Json)| match key {
                 "type" | "role" | "id" | "call_id" | "index" | "status" | "logprobs" => 0,
                 "input" | "args" if member.is_object() => literal(member),
+                "audio" if member.has("data") => {
+                    let data = member["data"].escaped().unwrap_or_default();
+                    length(data).div_ceil(AUDIO_BYTES_PER_TOKEN) + output(&member["transcript"])
+                }
                 _ if is_encrypted(json, key) => 0,
                 _ => media(json, key).unwrap_or_else(|| output(member)),
             };
@@ -176,8 +182,8 @@ fn text_cost(text: &str) -> u64 {
         let (piece, tail) = rest.split_at(end.max(next.len_utf8()));
         cost += match next {
             // A space is part of the word that follows it, but not of a number.
-            '0'..='9' if previous == ' ' => 100 + word(piece),
-            _ if end > 0 => word(piece),
+            '0'..='9' if previous == ' ' => 100 + word_cost(piece),
+            _ if end > 0 => word_cost(piece),
             ' ' if previous == ' ' => 15,
             ' ' if previous == '\n' => 60,
             ' ' => 0,
@@ -196,7 +202,7 @@ fn text_cost(text: &str) -> u64 {
 }
 
 /// Returns the cost of a run of ASCII letters and digits, in hundredths of a token.
-fn word(word: &str) -> u64 {
+fn word_cost(word: &str) -> u64 {
     let mut cost = 0;
     let mut previous = b'0';
     let mut letters = 0;

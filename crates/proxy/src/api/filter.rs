@@ -1,6 +1,7 @@
 //! Passes the text of a response at once, and holds back its tool calls and its end.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -20,6 +21,7 @@ const EVENT_OVERHEAD: usize = 128;
 const CUT_STATUS: u16 = 402;
 /// The status in an error event for a fault of the upstream, after which a retry can succeed.
 const FAULT_STATUS: u16 = 502;
+pub(super) const KEEP_ALIVE_COMMENT: &str = ": keep-alive\n\n";
 
 /// Why a response cannot be forwarded. The message never contains text from the response.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
@@ -66,12 +68,12 @@ pub(super) trait Format: Send + Sync {
     }
 
     /// Returns bytes that every client ignores in a stream.
-    fn keep_alive(&self) -> &'static str {
-        ": keep-alive\n\n"
+    fn keep_alive(&self) -> Bytes {
+        KEEP_ALIVE_COMMENT.into()
     }
 }
 
-/// How far a response has come.
+/// The stage that a response has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     Generating,
@@ -84,6 +86,7 @@ pub(super) enum Stage {
 
 #[derive(Debug)]
 pub(super) struct Progress {
+    /// Whether tool calls need a verdict.
     pub checks_calls: bool,
     /// Whether a part of a tool call that needs a verdict has arrived.
     pub has_call: bool,
@@ -97,8 +100,9 @@ impl Progress {
         self.has_call || self.stage > Stage::Generating
     }
 
-    /// Ends the stream if `data` is an error of an API whose events have no type. Such an event can
-    /// also carry output, at `output_key`.
+    /// Records an event as the error that ends the stream, if it is one, and returns whether the
+    /// stream has failed. This is for the APIs whose events have no type. Their errors can also
+    /// carry output at `output_key`, which is removed because it could contain a tool call.
     pub fn read_error(&mut self, event: &Event, data: &Json, output_key: &str) -> bool {
         if data.has("error") || event.name.as_deref() == Some("error") {
             let mut data = data.clone();
@@ -113,7 +117,7 @@ impl Progress {
     }
 }
 
-/// Reads a 2xx response.
+/// Filters a successful response on its way to the client, and reads its usage.
 ///
 /// Text passes at once. The final events, and everything from the first tool call on, are held back
 /// until [`release`](Self::release). A response that is not streamed is held back completely.
@@ -127,7 +131,7 @@ pub struct ResponseFilter {
     body: Vec<u8>,
     held: Vec<Event>,
     held_bytes: usize,
-    /// The result of `finish`, or the first error. No input is read after either.
+    /// The result of `finish`, or the first error. Once it is set, the filter reads no more input.
     outcome: Option<Result<(), InvalidResponse>>,
 }
 
@@ -205,9 +209,13 @@ impl ResponseFilter {
     }
 
     /// Returns the reported usage, or an estimate that is never zero. It may be called at any time.
-    pub fn usage(&self) -> Usage {
-        self.meter
-            .usage(self.progress.stage > Stage::Generating, self.codec.is_some())
+    /// `elapsed` is the time for which the provider has worked on the request.
+    pub fn usage(&self, elapsed: Duration) -> Usage {
+        self.meter.usage(
+            self.progress.stage > Stage::Generating,
+            self.codec.is_some(),
+            elapsed,
+        )
     }
 
     /// Returns the rest of the response. There is one verdict for each call from `finish`, and a
@@ -223,9 +231,8 @@ impl ResponseFilter {
         if self.codec.is_some() {
             self.format.keep_alive()
         } else {
-            " "
+            " ".into()
         }
-        .into()
     }
 
     /// Returns the API's error event for a stream that is cut, or its error body if the response is

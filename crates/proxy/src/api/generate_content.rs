@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::estimate;
 use super::filter::{self, Format, InvalidResponse, Progress, Stage};
 use super::json::Json;
@@ -161,7 +163,7 @@ fn snake_case(name: &str) -> String {
     letters.flatten().collect()
 }
 
-/// The API accepts a single object in place of an array.
+/// Returns the elements of a repeated field. The API accepts a single object in place of an array.
 fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
     if value.is_object() {
         std::slice::from_ref(value)
@@ -189,10 +191,10 @@ impl Reader {
 
 impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
-        meter.see_model(&body["modelVersion"]);
+        meter.record_model(&body["modelVersion"]);
         let mut searches = 0;
         for candidate in body["candidates"].items() {
-            meter.see_output(&candidate["content"]);
+            meter.record_output(&candidate["content"]);
             searches += candidate["groundingMetadata"]["webSearchQueries"].items().len();
         }
         if searches > 0 {
@@ -203,20 +205,20 @@ impl Format for Reader {
                 searches
             };
             meter
-                .uses
+                .hosted_tool_uses
                 .insert("web_searches", u64::try_from(searches).unwrap_or(u64::MAX));
         }
         let usage = &body["usageMetadata"];
         match &*usage["trafficType"].text() {
-            "ON_DEMAND" => meter.see_price_option("service_tier", &"standard".into()),
-            "ON_DEMAND_PRIORITY" => meter.see_price_option("service_tier", &"priority".into()),
-            "ON_DEMAND_FLEX" => meter.see_price_option("service_tier", &"flex".into()),
+            "ON_DEMAND" => meter.record_price_option("service_tier", &"standard".into()),
+            "ON_DEMAND_PRIORITY" => meter.record_price_option("service_tier", &"priority".into()),
+            "ON_DEMAND_FLEX" => meter.record_price_option("service_tier", &"flex".into()),
             _ => {}
         }
-        meter.see_price_option("service_tier", &usage["serviceTier"]);
+        meter.record_price_option("service_tier", &usage["serviceTier"]);
         // Vertex AI sends the metadata without counts in all chunks but the last.
         if usage.members().any(|(key, _)| key.ends_with("Count")) {
-            meter.report(read_usage(usage));
+            meter.record_usage(read_usage(usage));
         }
     }
 
@@ -273,8 +275,8 @@ impl Format for Reader {
     }
 
     /// The Python SDK would parse a comment as JSON, but every client skips an empty line.
-    fn keep_alive(&self) -> &'static str {
-        "\n"
+    fn keep_alive(&self) -> Bytes {
+        "\n".into()
     }
 }
 

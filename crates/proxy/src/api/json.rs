@@ -23,7 +23,7 @@ static NULL: Json<'static> = Json::Null;
 pub(super) enum Json<'a> {
     #[default]
     Null,
-    /// The valid JSON text of a scalar, or of a value that was not taken apart.
+    /// The valid JSON text of a scalar, or of a value below the levels that were parsed.
     Raw(Cow<'a, str>),
     Array(Vec<Json<'a>>),
     Object(Box<IndexMap<String, Json<'a>>>),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use serde_json::json;
 
 use super::estimate;
@@ -64,7 +65,7 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         }
         let thinking = &attempt["thinking"];
         request.may_reason |= !thinking.is_null() && thinking["type"].text() != "disabled";
-        if request::positive(&thinking["budget_tokens"], "budget_tokens")?.is_some() {
+        if request::positive_integer(&thinking["budget_tokens"], "budget_tokens")?.is_some() {
             request.min_output_tokens = 2 * THINKING_BUDGET_MIN;
         }
         for option in PRICE_OPTIONS {
@@ -91,17 +92,16 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
             }
             "mcp_toolset" => request.add_mcp_server(&tool["mcp_server_name"])?,
             kind if CLIENT_TOOLS.contains(&kind) => request.input_tokens += estimate::BUILT_IN_TOOL,
-            hosted => request.add_hosted_tool(hosted, request::positive(&tool["max_uses"], "max_uses")?)?,
+            hosted => {
+                request.add_hosted_tool(hosted, request::positive_integer(&tool["max_uses"], "max_uses")?)?
+            }
         }
     }
     for server in request::list(&body["mcp_servers"], "mcp_servers")? {
         request.add_mcp_server(&server["name"])?;
     }
 
-    let Json::Array(messages) = &body["messages"] else {
-        return Err(request::invalid("messages", "an array"));
-    };
-    let (turn, rest) = tool::last_turn(messages, |message| message["role"].text() == "assistant");
+    let (turn, rest) = request::split_messages(body)?;
     let blocks = rest.iter().flat_map(|message| message["content"].items());
     for block in blocks
         .filter(|block| block["type"].text() == "tool_result")
@@ -123,7 +123,7 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
 
 pub(super) fn set_limit(body: &mut Json, limit: u64) {
     let lower = |attempt: &mut Json| {
-        request::lower(attempt, "max_tokens", limit);
+        request::lower_limit(attempt, "max_tokens", limit);
         if let Some(thinking) = attempt.get_mut("thinking") {
             request::lower_thinking_budget(thinking, "budget_tokens", limit, THINKING_BUDGET_MIN);
         }
@@ -140,6 +140,7 @@ pub(super) struct Reader {
     /// The latest value of each field of the usage. The counters of a stream are totals.
     usage: Json<'static>,
     has_started: bool,
+    /// The number of content blocks that have started.
     blocks: u64,
     /// Whether the index of a block differs from its position. Clients then disagree about which
     /// block a delta belongs to.
@@ -164,15 +165,15 @@ impl Reader {
             self.usage.set(key, usage[key].to_static());
         }
         for option in PRICE_OPTIONS {
-            meter.see_price_option(option, &usage[option]);
+            meter.record_price_option(option, &usage[option]);
         }
         for iteration in usage["iterations"].items() {
             if iteration["type"].text() == "fallback_message" {
-                meter.see_model(&iteration["model"]);
+                meter.record_model(&iteration["model"]);
             }
         }
-        meter.report(total_usage(&self.usage));
-        meter.is_current &= usage.has("output_tokens");
+        meter.record_usage(total_usage(&self.usage));
+        meter.is_report_current &= usage.has("output_tokens");
     }
 
     fn start_block(
@@ -199,7 +200,7 @@ impl Reader {
 
 impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
-        meter.see_model(&body["model"]);
+        meter.record_model(&body["model"]);
         for block in body["content"].items() {
             read_block(block, meter);
         }
@@ -229,7 +230,7 @@ impl Format for Reader {
                 self.has_started = true;
                 self.read_body(&data["message"], meter);
                 // These counts are provisional, unless the message is complete already.
-                meter.is_current &= data["message"].has("stop_reason");
+                meter.is_report_current &= data["message"].has("stop_reason");
                 for block in filter::list(&data["message"]["content"])? {
                     self.blocks += 1;
                     progress.has_call |= progress.checks_calls && is_call(block);
@@ -237,7 +238,7 @@ impl Format for Reader {
             }
             "content_block_start" => self.start_block(&data, progress, meter)?,
             "content_block_delta" => {
-                meter.see_output(&data["delta"]);
+                meter.record_output(&data["delta"]);
                 let takes_input = data["index"]
                     .as_u64()
                     .is_some_and(|index| self.blocks_with_input.contains(&index));
@@ -319,20 +320,22 @@ impl Format for Reader {
         }
     }
 
-    fn keep_alive(&self) -> &'static str {
-        "event: ping\ndata: {\"type\": \"ping\"}\n\n"
+    fn keep_alive(&self) -> Bytes {
+        "event: ping\ndata: {\"type\": \"ping\"}\n\n".into()
     }
 }
 
 fn read_block(block: &Json, meter: &mut Meter) {
     match &*block["type"].text() {
         "thinking" | "redacted_thinking" => meter.may_reason = true,
-        "fallback" => meter.see_model(&block["to"]["model"]),
-        "server_tool_use" if block["name"].text() == "web_search" => meter.see_use("web_searches"),
+        "fallback" => meter.record_model(&block["to"]["model"]),
+        "server_tool_use" if block["name"].text() == "web_search" => {
+            meter.record_hosted_tool_use("web_searches")
+        }
         _ => {}
     }
     if !block["type"].text().ends_with("_result") {
-        meter.see_output(block);
+        meter.record_output(block);
     }
 }
 
@@ -378,7 +381,8 @@ fn tool_name(block: &Json) -> String {
     tool::qualified_name(&block["toolset_name"], &name.text())
 }
 
-/// Returns the first block of each call and its joined, escaped fragments, by index.
+/// Maps the index of each call to its initial block and its joined fragments, which are still
+/// escaped.
 fn assemble(held: &[Event]) -> Result<BTreeMap<u64, (Json<'_>, String)>, InvalidResponse> {
     let mut calls = BTreeMap::new();
     for event in held {
@@ -439,13 +443,7 @@ fn review_block(block: &mut Json, review: &mut Review) -> Result<Option<String>,
     if block.has("input") || block["type"].text() == "tool_use" {
         return review.call(id, name, block, "input", Encoding::Object);
     }
-    review.call(
-        id,
-        name,
-        &mut Json::object().with("block", block.clone()),
-        "block",
-        Encoding::ReadOnly,
-    )
+    review.read_only_call(id, name, block.clone())
 }
 
 /// Reviews the calls of a complete message, and returns whether any of them is allowed.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::json::{InvalidJson, Json};
-use super::tool::ToolResult;
+use super::tool::{self, ToolResult};
 use super::{Api, chat_completions, embeddings, estimate, generate_content, messages, responses};
 
 /// The longest name of a model, in bytes.
@@ -20,12 +20,14 @@ pub(super) const CANDIDATES_MAX: u32 = 128;
 const USEFUL_OUTPUT: u64 = 256;
 /// The lowest output limit that leaves room for some reasoning before the answer.
 const USEFUL_OUTPUT_WITH_REASONING: u64 = 1024;
-/// The part of a lowered output limit that a thinking budget leaves for the answer, at most.
+/// The most tokens that are kept for the answer when a thinking budget is lowered.
 const ANSWER_RESERVE: u64 = 8192;
 /// The number of searches that a hold covers if the request does not limit them.
 const SEARCHES_DEFAULT: u64 = 5;
 /// The levels of a request that contain output limits. The deepest is `fallbacks[].thinking`.
 const EDITED_LEVELS: usize = 4;
+const AUDIO_OUTPUT: &str = "output_audio_tokens";
+const IMAGE_OUTPUT: &str = "output_image_tokens";
 
 /// Why a request cannot be metered. The message never contains text from the prompt.
 #[derive(Debug, thiserror::Error)]
@@ -90,8 +92,11 @@ pub struct Request {
     pub tool_results: Vec<ToolResult>,
     /// Whether the proxy asks for a usage chunk that the client does not expect.
     pub(super) adds_usage_chunk: bool,
+    /// Whether the request continues a conversation that is stored at the provider, in which a
+    /// denied tool call can lack a result.
+    pub continues_stored_conversation: bool,
     /// Whether the model may generate reasoning tokens that the response does not show.
-    pub may_reason: bool,
+    pub(super) may_reason: bool,
 }
 
 impl Request {
@@ -112,6 +117,7 @@ impl Request {
             usage_details: BTreeMap::new(),
             tool_results: Vec::new(),
             adds_usage_chunk: false,
+            continues_stored_conversation: false,
             may_reason: false,
         };
         match api {
@@ -121,7 +127,7 @@ impl Request {
             Api::Messages => messages::read_request(&mut request, &body),
             Api::GenerateContent => generate_content::read_request(&mut request, path, query, &body),
         }?;
-        if !is_name(&request.model, MODEL_MAX) {
+        if !is_valid_name(&request.model, MODEL_MAX) {
             return Err(invalid("model", "the name of a model, of at most 256 bytes"));
         }
         check_spelling(&body, &["models"])?;
@@ -175,6 +181,20 @@ impl Request {
         Ok(json.to_string().into())
     }
 
+    /// Returns whether only the reported usage can show how much output the provider bills, which
+    /// is the case for reasoning, audio and images.
+    pub fn may_hide_output(&self) -> bool {
+        self.may_reason || self.media_output_unit().is_some()
+    }
+
+    /// Returns the unit of the image or audio output that the request asks for. Images take
+    /// precedence, because they cost more.
+    pub(super) fn media_output_unit(&self) -> Option<&'static str> {
+        [IMAGE_OUTPUT, AUDIO_OUTPUT]
+            .into_iter()
+            .find(|unit| self.usage_details.contains_key(*unit))
+    }
+
     /// Returns whether `model` names a model other than the one that is checked and priced.
     pub(super) fn is_other_model(&self, model: &Json) -> bool {
         !model.is_null() && model.text() != self.model
@@ -183,8 +203,8 @@ impl Request {
     /// Makes the hold use the price of audio or image output, if `modality` is one of them.
     pub(super) fn add_output_modality(&mut self, modality: &str) {
         let unit = match modality.to_ascii_lowercase().as_str() {
-            "audio" => "output_audio_tokens",
-            "image" => "output_image_tokens",
+            "audio" => AUDIO_OUTPUT,
+            "image" => IMAGE_OUTPUT,
             _ => return,
         };
         // The cluster applies the price to all output, whatever the count is.
@@ -194,7 +214,7 @@ impl Request {
     /// Reads one spelling of the output limit. Servers differ in which one they prefer, so the
     /// highest one counts. Zero is rejected, because some servers take it to mean no limit.
     pub(super) fn read_limit(&mut self, value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
-        self.max_output_tokens = self.max_output_tokens.max(positive(value, field)?);
+        self.max_output_tokens = self.max_output_tokens.max(positive_integer(value, field)?);
         Ok(())
     }
 
@@ -203,7 +223,7 @@ impl Request {
         value: &Json,
         field: &'static str,
     ) -> Result<(), InvalidRequest> {
-        let count = u32::try_from(positive(value, field)?.unwrap_or(1)).ok();
+        let count = u32::try_from(positive_integer(value, field)?.unwrap_or(1)).ok();
         let count = count.filter(|count| *count <= CANDIDATES_MAX);
         self.candidates = self.candidates.max(count.ok_or(invalid(field, "at most 128"))?);
         Ok(())
@@ -236,7 +256,7 @@ impl Request {
         if self.hosted_tools.iter().any(|known| known == name) {
             return Ok(());
         }
-        if !is_name(name, NAME_MAX) || self.hosted_tools.len() >= HOSTED_TOOLS_MAX {
+        if !is_valid_name(name, NAME_MAX) || self.hosted_tools.len() >= HOSTED_TOOLS_MAX {
             return Err(invalid(
                 "tools",
                 "a list with at most 64 hosted tools, with names of 1 to 64 bytes",
@@ -329,15 +349,16 @@ pub(super) fn without_version(kind: &str) -> &str {
         .trim_end_matches("_preview")
 }
 
+/// Normalizes the value of an option that selects a price. Returns `None` if it is not valid.
 pub(super) fn price_option(value: &Json) -> Option<String> {
     let option = value
         .as_str()
-        .filter(|option| is_name(option, NAME_MAX))?
+        .filter(|option| is_valid_name(option, NAME_MAX))?
         .to_ascii_lowercase();
     Some(option.trim_start_matches("service_tier_").to_owned())
 }
 
-pub(super) fn is_name(name: &str, bytes_max: usize) -> bool {
+pub(super) fn is_valid_name(name: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&name.len()) && !name.contains(char::is_control)
 }
 
@@ -348,7 +369,7 @@ pub(super) fn flag(object: &Json, field: &'static str) -> Result<bool, InvalidRe
     }
 }
 
-pub(super) fn positive(value: &Json, field: &'static str) -> Result<Option<u64>, InvalidRequest> {
+pub(super) fn positive_integer(value: &Json, field: &'static str) -> Result<Option<u64>, InvalidRequest> {
     match value.as_u64() {
         None if value.is_null() => Ok(None),
         Some(number @ 1..) => Ok(Some(number)),
@@ -358,6 +379,18 @@ pub(super) fn positive(value: &Json, field: &'static str) -> Result<Option<u64>,
 
 pub(super) fn list<'a>(value: &'a Json<'a>, field: &'static str) -> Result<&'a [Json<'a>], InvalidRequest> {
     value.as_list().ok_or(invalid(field, "an array"))
+}
+
+/// Splits the `messages` of a request into the assistant's last message and those that follow it.
+pub(super) fn split_messages<'a>(
+    body: &'a Json<'a>,
+) -> Result<(&'a Json<'a>, &'a [Json<'a>]), InvalidRequest> {
+    let Json::Array(messages) = &body["messages"] else {
+        return Err(invalid("messages", "an array"));
+    };
+    Ok(tool::last_turn(messages, |message| {
+        message["role"].text() == "assistant"
+    }))
 }
 
 pub(super) fn check_object(value: &Json, field: &'static str) -> Result<(), InvalidRequest> {
@@ -373,7 +406,7 @@ pub(super) fn invalid(field: &'static str, expected: &'static str) -> InvalidReq
 }
 
 /// Lowers the limit at `key`, if there is one.
-pub(super) fn lower(object: &mut Json, key: &str, limit: u64) {
+pub(super) fn lower_limit(object: &mut Json, key: &str, limit: u64) {
     if object[key].as_u64().is_some_and(|own| own > limit) {
         object.set(key, limit);
     }
@@ -383,7 +416,7 @@ pub(super) fn lower(object: &mut Json, key: &str, limit: u64) {
 /// because changing it invalidates the prompt cache.
 pub(super) fn lower_thinking_budget(thinking: &mut Json, key: &str, limit: u64, budget_min: u64) {
     if thinking[key].as_u64().is_some_and(|budget| budget >= limit) {
-        lower(
+        lower_limit(
             thinking,
             key,
             (limit - ANSWER_RESERVE.min(limit / 2)).max(budget_min),

@@ -4,6 +4,7 @@
 //! done, and in the final response. Different clients act on different copies. The filter
 //! evaluates one complete copy and writes all the others from it.
 
+use bytes::Bytes;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -36,7 +37,8 @@ const FOREIGN_LIMITS: [&str; 6] = [
 ];
 /// The fields that refer to input that is stored at the provider.
 const STORED_INPUT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
-/// The items that a client never runs. Every other type is a call, unless it is a call's output.
+/// The types of the items that a client never runs. The proxy treats every other type as a call,
+/// unless it is the output of a call.
 const PASSIVE_ITEMS: [&str; 16] = [
     "message",
     "reasoning",
@@ -73,6 +75,18 @@ const PASSIVE_EVENTS: [&str; 13] = [
 ];
 const ITEM_ADDED: &str = "response.output_item.added";
 const ITEM_DONE: &str = "response.output_item.done";
+/// The start of OpenAI's error message for each kind of call without a result, and the type of the
+/// item that supplies the result. The message continues with the ID of the call.
+const MISSING_RESULT_ERRORS: [(&str, &str); 2] = [
+    ("No tool output found for function call ", "function_call_output"),
+    (
+        "No tool output found for custom tool call ",
+        "custom_tool_call_output",
+    ),
+];
+/// The result that the model receives for such a call.
+const MISSING_RESULT: &str = "This call has no result. The most likely reason is that Haltgate denied \
+                              it, in which case it did not run.";
 
 pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), InvalidRequest> {
     request::check_spelling(
@@ -95,7 +109,9 @@ pub(super) fn read_request(request: &mut Request, body: &Json) -> Result<(), Inv
         request.input_tokens += estimate::STORED_INPUT;
     }
 
-    let uses = request::positive(&body["max_tool_calls"], "max_tool_calls")?;
+    request.continues_stored_conversation = body.has("previous_response_id") || body.has("conversation");
+
+    let uses = request::positive_integer(&body["max_tool_calls"], "max_tool_calls")?;
     read_tools(request, &body["tools"], uses)?;
     for item in input {
         // Items such as `additional_tools` make more tools available.
@@ -147,13 +163,43 @@ pub(super) fn set_limit(body: &mut Json, limit: u64) {
     body.set("max_output_tokens", limit);
 }
 
+/// Adds a result to a Responses request if the provider's `error` says that a stored call has none.
+/// Returns `None` for any other error.
+///
+/// The provider's copy of a response still has the calls that the proxy has denied, and it rejects
+/// a request that continues that response without their results. The client cannot send them,
+/// because it has never seen the calls. Reading the ID from the error needs no state, so it also
+/// works if another proxy denied the call.
+pub fn add_missing_tool_result(body: &[u8], error: &[u8]) -> Option<Bytes> {
+    let error = Json::parse(error).ok()?;
+    let message = error["error"]["message"].text();
+    let (call_id, kind) = MISSING_RESULT_ERRORS
+        .into_iter()
+        .find_map(|(prefix, kind)| Some((message.strip_prefix(prefix)?.strip_suffix('.')?, kind)))?;
+    let mut body = Json::parse(body).ok()?;
+    let mut input = match body.remove("input") {
+        Json::Array(items) => items,
+        Json::Null => Vec::new(),
+        text => vec![Json::object().with("role", "user").with("content", text)],
+    };
+    // If the request mentions the call, either the client knows it or the result did not help.
+    if input.iter().any(|item| item["call_id"].text() == call_id) {
+        return None;
+    }
+    let result = Json::object().with("type", kind).with("call_id", call_id);
+    input.insert(0, result.with("output", MISSING_RESULT));
+    Some(body.with("input", Json::Array(input)).to_string().into())
+}
+
 #[derive(Default)]
 pub(super) struct Reader {
     response_id: String,
-    /// The sequence number that follows the events that have passed, if the stream has numbers.
+    /// Whether the client has received an event.
+    has_started: bool,
+    /// The sequence number of the next event that the client receives, if the stream has numbers.
     next_sequence_number: Option<u64>,
-    /// The number of items whose first event has passed.
-    items_passed: u64,
+    /// The number of items whose first event the client has received.
+    items_sent: u64,
 }
 
 impl Format for Reader {
@@ -161,19 +207,19 @@ impl Format for Reader {
         if let Some(id) = body["id"].as_string().filter(|id| id.len() <= MODEL_MAX) {
             self.response_id = id;
         }
-        meter.see_model(&body["model"]);
+        meter.record_model(&body["model"]);
         if body["service_tier"].text() != "auto" {
-            meter.see_price_option("service_tier", &body["service_tier"]);
+            meter.record_price_option("service_tier", &body["service_tier"]);
         }
         if !body["output"].items().is_empty() {
-            meter.uses.clear();
+            meter.hosted_tool_uses.clear();
             for item in body["output"].items() {
                 read_item(item, meter);
             }
-            meter.see_all_output(&body["output"]);
+            meter.record_all_output(&body["output"]);
         }
         if body.has("usage") {
-            meter.report(Usage::from_openai(&body["usage"], "input", "output"));
+            meter.record_usage(Usage::from_openai(&body["usage"], "input", "output"));
         }
     }
 
@@ -193,7 +239,7 @@ impl Format for Reader {
     ) -> Result<bool, InvalidResponse> {
         let mut data = event.json()?;
         let kind = event.kind(&data)?;
-        meter.see_output(&data["delta"]);
+        meter.record_output(&data["delta"]);
         if kind == ITEM_DONE {
             read_item(&data["item"], meter);
         }
@@ -220,11 +266,12 @@ impl Format for Reader {
         let has_call = lists_call || is_call(&data["item"]) || is_fragment(&kind, &data);
         progress.has_call |= progress.checks_calls && has_call;
         if !progress.is_holding() {
+            self.has_started = true;
             let next = data["sequence_number"]
                 .as_u64()
                 .map(|number| number.saturating_add(1));
             self.next_sequence_number = next.or(self.next_sequence_number);
-            self.items_passed += u64::from(kind == ITEM_ADDED);
+            self.items_sent += u64::from(kind == ITEM_ADDED);
         }
         Ok(true)
     }
@@ -238,7 +285,7 @@ impl Format for Reader {
             events: Vec::new(),
             sequence_number: self.next_sequence_number,
         };
-        let mut items = self.items_passed;
+        let mut items = self.items_sent;
         for (position, event) in held.iter().enumerate() {
             let mut data = event.json()?;
             let kind = event.kind(&data)?;
@@ -254,10 +301,12 @@ impl Format for Reader {
                 }
             } else if is_final(&kind) {
                 for call in &calls {
-                    let Some(listed) = call.listed else { continue };
+                    let Some(index) = call.output_position else {
+                        continue;
+                    };
                     let place = data
                         .get_mut("response")
-                        .and_then(|response| response.items_mut("output").get_mut(listed));
+                        .and_then(|response| response.items_mut("output").get_mut(index));
                     if let Some(place) = place {
                         *place = call.item.clone();
                     }
@@ -298,6 +347,18 @@ impl Format for Reader {
         let event = event.with("sequence_number", self.next_sequence_number.unwrap_or(0));
         Event::typed(&event.with("response", response).with("error", error))
     }
+
+    /// Codex resets its idle timer for an event, but not for a comment. OpenAI's SDKs accept this
+    /// event anywhere except at the start of a stream. It repeats the last sequence number, so that
+    /// the numbers of the other events do not change.
+    fn keep_alive(&self) -> Bytes {
+        if !self.has_started {
+            return filter::KEEP_ALIVE_COMMENT.into();
+        }
+        let number = self.next_sequence_number.unwrap_or(0).saturating_sub(1);
+        let data = json!({"type": "keepalive", "sequence_number": number});
+        format!("event: keepalive\ndata: {data}\n\n").into()
+    }
 }
 
 impl Reader {
@@ -312,13 +373,7 @@ impl Reader {
             for key in ["type", "id", "call_id", "status"] {
                 fields.remove(key);
             }
-            review.call(
-                id,
-                name,
-                &mut Json::object().with("fields", fields),
-                "fields",
-                Encoding::ReadOnly,
-            )?
+            review.read_only_call(id, name, fields)?
         };
         if let Some(text) = denial {
             let digest = Sha256::digest(format!(
@@ -343,10 +398,10 @@ impl Reader {
 fn read_item(item: &Json, meter: &mut Meter) {
     match &*item["type"].text() {
         "reasoning" => meter.may_reason = true,
-        "file_search_call" => meter.see_use("storage_searches"),
+        "file_search_call" => meter.record_hosted_tool_use("storage_searches"),
         // Opening a page and searching in it are free.
         "web_search_call" if matches!(&*item["action"]["type"].text(), "" | "search") => {
-            meter.see_use("web_searches")
+            meter.record_hosted_tool_use("web_searches")
         }
         _ => {}
     }
@@ -426,7 +481,7 @@ fn text_part(text: Json<'_>) -> Json<'_> {
         .with("logprobs", json!([]))
 }
 
-/// A call and the places where a stream shows it.
+/// A call, and the positions of its copies in a stream.
 #[derive(Default)]
 struct Call<'a> {
     /// The copy from the item's last event, or else from the final response.
@@ -435,7 +490,7 @@ struct Call<'a> {
     added: Option<usize>,
     done: Option<usize>,
     /// The position in the output of the final response.
-    listed: Option<usize>,
+    output_position: Option<usize>,
 }
 
 fn collect_calls(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
@@ -464,16 +519,16 @@ fn collect_calls(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
             }
         } else if is_final(&kind) {
             let items = data["response"]["output"].items().iter().enumerate();
-            for (listed, item) in items.filter(|(_, item)| is_call(item)).take(CALLS_MAX + 1) {
+            for (index, item) in items.filter(|(_, item)| is_call(item)).take(CALLS_MAX + 1) {
                 match calls
                     .iter_mut()
-                    .find(|call| call.listed.is_none() && is_same_call(&call.item, item))
+                    .find(|call| call.output_position.is_none() && is_same_call(&call.item, item))
                 {
-                    Some(call) if call.done.is_some() => call.listed = Some(listed),
-                    Some(call) => (call.item, call.listed) = (item.clone(), Some(listed)),
+                    Some(call) if call.done.is_some() => call.output_position = Some(index),
+                    Some(call) => (call.item, call.output_position) = (item.clone(), Some(index)),
                     None => calls.push(Call {
                         item: item.clone(),
-                        listed: Some(listed),
+                        output_position: Some(index),
                         ..Call::default()
                     }),
                 }
@@ -485,7 +540,7 @@ fn collect_calls(held: &[Event]) -> Result<Vec<Call<'_>>, InvalidResponse> {
     }
     if calls
         .iter()
-        .any(|call| call.done.is_none() && call.listed.is_none())
+        .any(|call| call.done.is_none() && call.output_position.is_none())
     {
         return Err(InvalidResponse::Malformed(
             "a tool call was started but never completed",

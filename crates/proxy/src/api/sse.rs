@@ -1,8 +1,8 @@
 //! Reads and writes server-sent events.
 //!
-//! Every event is written again from its name and data. For the streams of real providers, the
-//! result has the same bytes. Comments and unknown lines are dropped, because some clients parse
-//! them as JSON, and the filter has not inspected them.
+//! The proxy decodes every event and encodes it again, which does not change the events of real
+//! providers. It drops comments and unknown lines, because some clients parse them as JSON and the
+//! filter has not inspected them.
 
 use std::num::NonZeroUsize;
 

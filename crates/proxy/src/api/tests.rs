@@ -4,6 +4,8 @@ mod requests;
 mod tool_calls;
 mod usage;
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::{Api, InvalidRequest, InvalidResponse, Request, ResponseFilter, ToolVerdict};
@@ -96,7 +98,7 @@ fn run(
         .iter()
         .map(|call| format!("{} {}", call.name, text(&call.arguments)))
         .collect();
-    let usage = filter.usage();
+    let usage = filter.usage(Duration::ZERO);
     Ok(Filtered {
         all: early.clone() + &text(&filter.release(verdicts)),
         early,

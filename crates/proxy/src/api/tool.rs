@@ -11,7 +11,7 @@ pub(super) const CALLS_MAX: usize = 256;
 const ERROR_MAX: usize = 4096;
 
 const NO_VERDICT: &str = "Haltgate denied a tool call because it received no verdict.";
-const BAD_EDIT: &str =
+const INVALID_EDIT: &str =
     "Haltgate denied a tool call because the approver's changes do not fit this kind of tool.";
 
 /// A call that the model asks the client to run.
@@ -102,14 +102,15 @@ pub(super) enum Encoding {
     JsonText,
     /// Like `JsonText`, but the provider runs its own copy, so an approver cannot change it.
     ProviderText,
-    /// A string that contains anything.
+    /// A string that contains arbitrary text.
     FreeText,
+    /// A JSON object.
     Object,
     /// The arguments are collected from several fields, so an approver cannot change them.
     ReadOnly,
 }
 
-/// Lists the calls of a response and hands out their verdicts.
+/// Lists the calls of a response and applies their verdicts.
 ///
 /// The filter reviews a response twice with the same code, first to list the calls and then to
 /// apply the verdicts. The two passes therefore cannot disagree about the calls or their order.
@@ -130,13 +131,13 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Reviews the call whose arguments are at `key` in `holder`, and applies an approver's
+    /// Reviews the call whose arguments are at `key` in `parent`, and applies an approver's
     /// changes. Returns the text that replaces the call if it is denied.
     pub fn call(
         &mut self,
         id: Option<String>,
         name: String,
-        holder: &mut Json,
+        parent: &mut Json,
         key: &str,
         encoding: Encoding,
     ) -> Result<Option<String>, InvalidResponse> {
@@ -146,7 +147,7 @@ impl<'a> Review<'a> {
         if name.is_empty() {
             return Err(InvalidResponse::Malformed("a tool call has no name"));
         }
-        let value = &holder[key];
+        let value = &parent[key];
         let arguments = match (encoding, value.escaped()) {
             (Encoding::FreeText, _) => Json::object().with("input", value.clone()).to_string(),
             (Encoding::JsonText | Encoding::ProviderText, Some("")) => "{}".to_owned(),
@@ -169,14 +170,26 @@ impl<'a> Review<'a> {
             Some(ToolVerdict::Allow) => None,
             Some(ToolVerdict::Edit(arguments)) => match encode(arguments, encoding) {
                 Some(arguments) => {
-                    holder.set(key, arguments);
+                    parent.set(key, arguments);
                     None
                 }
-                None => Some(BAD_EDIT.to_owned()),
+                None => Some(INVALID_EDIT.to_owned()),
             },
             Some(ToolVerdict::Deny(text)) => Some(text.clone()),
             None => Some(NO_VERDICT.to_owned()),
         })
+    }
+
+    /// Reviews a call that has no single field for its arguments, so that an approver cannot change
+    /// them. Returns the text that replaces the call if it is denied.
+    pub fn read_only_call(
+        &mut self,
+        id: Option<String>,
+        name: String,
+        arguments: Json,
+    ) -> Result<Option<String>, InvalidResponse> {
+        let mut parent = Json::object().with("arguments", arguments);
+        self.call(id, name, &mut parent, "arguments", Encoding::ReadOnly)
     }
 }
 

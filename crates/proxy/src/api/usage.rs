@@ -1,6 +1,7 @@
 //! The usage of a response in one convention for all APIs, and the estimate that replaces it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::json::Json;
 use super::request::{self, CacheWrite, MODEL_MAX, Request};
@@ -8,8 +9,12 @@ use super::{Api, estimate};
 
 /// The highest count that is plausible. It also keeps sums of counts from overflowing.
 const COUNT_MAX: u64 = 1_000_000_000;
-/// The allowance for reasoning that the provider bills but does not show.
-const HIDDEN_REASONING: u64 = 8192;
+/// The fixed allowance for each candidate's hidden output. A provider may continue to generate it
+/// after the stream has closed, because it has nothing to write that would fail.
+const HIDDEN_OUTPUT_MIN: u64 = 8192;
+/// The rate at which that allowance grows, which is chosen to exceed the speed of hosted models
+/// that hide their reasoning.
+const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 /// The estimated number of tokens that a provider generates before it detects a closed stream.
 const UNDELIVERED_OUTPUT: u64 = 128;
 
@@ -18,15 +23,15 @@ const UNDELIVERED_OUTPUT: u64 = 128;
 pub struct Usage {
     /// The model of the response, or else of the request.
     pub model: String,
-    /// Includes cache reads and cache writes.
+    /// All input tokens, including cache reads and cache writes.
     pub input_tokens: u64,
     /// The input tokens that were read from the prompt cache.
     pub cache_read_tokens: u64,
     /// The input tokens that were written to the prompt cache.
     pub cache_write_tokens: u64,
-    /// Includes reasoning.
+    /// All output tokens, including reasoning.
     pub output_tokens: u64,
-    /// Further counts, with the keys of genai-prices.
+    /// The counts that have their own price, under the names that the price table uses.
     pub details: BTreeMap<String, u64>,
     /// The options that select a price, from the response or else from the request.
     pub price_context: BTreeMap<String, String>,
@@ -35,7 +40,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Adds to a further count. Returns `None` if the value is malformed.
+    /// Adds to a count in `details`. Returns `None` if the value is malformed.
     pub(super) fn add_detail(&mut self, key: &str, value: &Json) -> Option<()> {
         let count = count(value)?;
         if count > 0 {
@@ -90,12 +95,16 @@ pub(super) struct Meter {
     price_context: BTreeMap<String, String>,
     reported: Option<Usage>,
     /// Whether `reported` covers all output so far.
-    pub is_current: bool,
+    pub is_report_current: bool,
     /// The estimated tokens of the output so far.
     output_seen: u64,
+    /// Whether the request or the response shows that the model may reason.
     pub may_reason: bool,
+    candidates: u64,
+    /// The unit of the audio or image output that the request asks for.
+    media_unit: Option<&'static str>,
     /// The uses of hosted tools that the response shows, for APIs that do not count them.
-    pub uses: BTreeMap<&'static str, u64>,
+    pub hosted_tool_uses: BTreeMap<&'static str, u64>,
 }
 
 impl Meter {
@@ -123,10 +132,12 @@ impl Meter {
             model: request.model.clone(),
             price_context: request.price_context.clone(),
             reported: None,
-            is_current: false,
+            is_report_current: false,
             output_seen: 0,
             may_reason: request.may_reason,
-            uses,
+            candidates: request.candidates.into(),
+            media_unit: request.media_output_unit(),
+            hosted_tool_uses: uses,
         }
     }
 
@@ -134,39 +145,39 @@ impl Meter {
         &self.model
     }
 
-    pub fn see_model(&mut self, model: &Json) {
+    pub fn record_model(&mut self, model: &Json) {
         if let Some(model) = model
             .as_str()
-            .filter(|model| *model != self.model && request::is_name(model, MODEL_MAX))
+            .filter(|model| *model != self.model && request::is_valid_name(model, MODEL_MAX))
         {
             self.model = model.into_owned();
         }
     }
 
-    pub fn see_price_option(&mut self, key: &str, value: &Json) {
+    pub fn record_price_option(&mut self, key: &str, value: &Json) {
         if let Some(option) = request::price_option(value) {
             self.price_context.insert(key.to_owned(), option);
         }
     }
 
-    pub fn see_output(&mut self, output: &Json) {
+    pub fn record_output(&mut self, output: &Json) {
         let tokens = estimate::output(output);
         self.output_seen = self.output_seen.saturating_add(tokens);
-        self.is_current &= tokens == 0;
+        self.is_report_current &= tokens == 0;
     }
 
     /// Records the complete output, of which some parts may have been seen already.
-    pub fn see_all_output(&mut self, output: &Json) {
+    pub fn record_all_output(&mut self, output: &Json) {
         self.output_seen = self.output_seen.max(estimate::output(output));
     }
 
-    pub fn see_use(&mut self, unit: &'static str) {
-        *self.uses.entry(unit).or_default() += 1;
+    pub fn record_hosted_tool_use(&mut self, unit: &'static str) {
+        *self.hosted_tool_uses.entry(unit).or_default() += 1;
     }
 
     /// Records the totals that the provider reported. `None` means that they were malformed.
-    pub fn report(&mut self, usage: Option<Usage>) {
-        self.is_current = usage.is_some();
+    pub fn record_usage(&mut self, usage: Option<Usage>) {
+        self.is_report_current = usage.is_some();
         if let Some(mut usage) = usage {
             // Some compatible servers leave cached tokens out of the input.
             let cached = usage.cache_read_tokens + usage.cache_write_tokens;
@@ -178,39 +189,49 @@ impl Meter {
     }
 
     /// Returns the reported usage, with an estimate for each part that is missing or out of date.
-    pub fn usage(&self, has_ended: bool, is_event_stream: bool) -> Usage {
+    /// `elapsed` is the time for which the provider has worked on the request.
+    pub fn usage(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration) -> Usage {
         let reported = self.reported.clone().unwrap_or_default();
         let reported_output = reported.output_tokens;
         let has_input = reported.input_tokens > 0;
         let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
-        let has_output = has_ended && self.is_current && is_plausible;
+        let has_output = has_ended && self.is_report_current && is_plausible;
         let mut usage = if has_input { reported } else { self.held.clone() };
         usage.output_tokens = if has_output {
             reported_output
         } else {
-            self.estimate_output(has_ended, is_event_stream)
+            self.estimate_output(has_ended, is_event_stream, elapsed)
                 .max(reported_output)
         };
+        if let Some(unit) = self.media_unit.filter(|_| !has_output) {
+            let reasoning = usage.details.get("output_reasoning_tokens").copied().unwrap_or(0);
+            usage
+                .details
+                .insert(unit.to_owned(), usage.output_tokens.saturating_sub(reasoning));
+        }
         usage.is_estimated = !(has_input && has_output);
         usage.model.clone_from(&self.model);
         usage.price_context.clone_from(&self.price_context);
-        for (unit, count) in self.uses.iter().filter(|(_, count)| **count > 0) {
+        for (unit, count) in self.hosted_tool_uses.iter().filter(|(_, count)| **count > 0) {
             usage.details.entry((*unit).to_owned()).or_insert(*count);
         }
         usage
     }
 
-    fn estimate_output(&self, has_ended: bool, is_event_stream: bool) -> u64 {
+    fn estimate_output(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration) -> u64 {
         // Without a stream, nothing shows how far the provider got, and it does not stop early.
         if !has_ended && !is_event_stream {
             return self.held.output_tokens;
         }
-        // The estimate can be up to twice the real count. Beyond that, the server ignored the limit.
-        if self.output_seen / 2 > self.held.output_tokens {
+        // The estimate for text can be up to twice the real count. Beyond that, the server has
+        // ignored the limit. The estimate for audio and images is too rough to show this.
+        if self.media_unit.is_none() && self.output_seen / 2 > self.held.output_tokens {
             return self.output_seen;
         }
-        let hidden = if self.may_reason {
-            HIDDEN_REASONING.max(self.output_seen)
+        let hidden = if self.may_reason || self.media_unit.is_some() {
+            let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            let allowance = HIDDEN_OUTPUT_MIN + millis.saturating_mul(HIDDEN_OUTPUT_PER_SECOND) / 1000;
+            allowance.saturating_mul(self.candidates).max(self.output_seen)
         } else {
             0
         };

@@ -76,7 +76,7 @@ pub struct StopSignal {
 
 impl StopSignal {
     /// Makes the signal report the stops that follow a verdict at `log_index`.
-    pub fn start_at(&mut self, log_index: u64) {
+    pub fn report_stops_after(&mut self, log_index: u64) {
         self.verdict = Some((log_index, Instant::now()));
     }
 
@@ -294,7 +294,7 @@ mod tests {
                     ..WatchControlResponse::default()
                 });
             }
-            signal.start_at(7);
+            signal.report_stops_after(7);
             assert_eq!(
                 signal.stopped().now_or_never().is_some(),
                 is_stopped,

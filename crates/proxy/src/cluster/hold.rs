@@ -181,9 +181,26 @@ impl Hold {
         }
     }
 
+    /// Returns whether a response has reached an output limit that is lower than the requested one.
+    pub fn has_shortened(&self, usage: &Usage) -> bool {
+        let requested = self
+            .call
+            .model_call
+            .as_ref()
+            .map_or(0, |call| call.max_output_tokens);
+        self.max_output_tokens < requested
+            && !usage.is_estimated
+            && usage.output_tokens >= self.max_output_tokens
+    }
+
     /// Returns the report for a request that the provider has rejected or never received.
     pub fn not_started(&self) -> sp::PostExecNotification {
         reports::not_started(&self.call)
+    }
+
+    /// Returns the time since the cluster granted the hold.
+    pub fn age(&self) -> Duration {
+        self.created.elapsed()
     }
 
     /// Returns the report for a request that the provider has accepted.
@@ -194,7 +211,7 @@ impl Hold {
             call_request_id: self.call.request_id.clone(),
             attempt: self.call.attempt.clone(),
             success: is_complete,
-            duration_ms: i64::try_from(self.created.elapsed().as_millis()).unwrap_or(i64::MAX),
+            duration_ms: i64::try_from(self.age().as_millis()).unwrap_or(i64::MAX),
             model_used: usage.model.clone(),
             provider: provider.unwrap_or_default(),
             tokens_in: usage.input_tokens,
@@ -218,6 +235,6 @@ fn watch_from(
     interrupts: &mut Interrupts,
 ) {
     let mut stop = halt_watch.subscribe(session);
-    stop.start_at(verdict.log_index);
+    stop.report_stops_after(verdict.log_index);
     interrupts.stop = Some(stop);
 }

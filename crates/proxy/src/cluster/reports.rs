@@ -79,8 +79,10 @@ impl Reporter {
                 Err(status) => Failure::from(status),
             };
             if failure.retry_after.is_none() {
-                // A client can send the result of a tool call that the cluster has never seen.
-                if report.model_used.is_empty() && failure.status != StatusCode::UNAUTHORIZED {
+                // A client can send the result of a tool call that the cluster has never seen, so
+                // only the rejection of a usage report or of the API key counts as a loss.
+                let is_usage_report = !report.model_used.is_empty();
+                if !is_usage_report && failure.status != StatusCode::UNAUTHORIZED {
                     return None;
                 }
                 break failure;

@@ -109,7 +109,8 @@ impl Target {
             }
         };
         let path = match provider {
-            Provider::OpenAi if !path.starts_with("/v1/") => format!("/v1{path}"),
+            // Unlike Anthropic's SDKs, the Vercel AI SDK expects the version in the base URL.
+            Provider::OpenAi | Provider::Anthropic if !path.starts_with("/v1/") => format!("/v1{path}"),
             _ => path.to_owned(),
         };
         let api = match api::route(request.method.as_str(), &path) {
@@ -212,10 +213,11 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok().filter(|value| !value.is_empty())
 }
 
-/// A request body, and the memory that is reserved for it until it is dropped.
+/// A request body, and the memory that is reserved for it until all copies are dropped.
+#[derive(Clone)]
 pub struct RequestBody {
     pub bytes: Bytes,
-    _memory: [OwnedSemaphorePermit; 2],
+    _memory: Arc<[OwnedSemaphorePermit; 2]>,
 }
 
 impl AsRef<[u8]> for RequestBody {
@@ -288,7 +290,7 @@ pub async fn read_body(
         }
         Ok(RequestBody {
             bytes: bytes.into(),
-            _memory: [from_share, from_total],
+            _memory: Arc::new([from_share, from_total]),
         })
     };
     tokio::time::timeout(BODY_TIMEOUT, read)
@@ -333,6 +335,7 @@ mod tests {
             ("POST", "/openai/v1/responses", &[][..], Ok((0, "/v1/responses"))),
             ("POST", "/openai/responses", &[], Ok((0, "/v1/responses"))),
             ("POST", "/v1/messages", &[], Ok((1, "/v1/messages"))),
+            ("POST", "/anthropic/messages", &[], Ok((1, "/v1/messages"))),
             ("GET", "/v1/models", anthropic, Ok((1, "/v1/models"))),
             ("POST", "/openai/v1/messages", &[], Err(404)),
             ("POST", "/other/v1/messages", &[], Err(404)),

@@ -20,7 +20,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from cluster import BINARY, DevNode, until
-from model_server import Fault, ModelServer, Reply, ToolCall
+from model_server import Fault, ModelRequest, ModelServer, Reply, ToolCall
 from proxy_process import (
     MODELS,
     PROVIDER_KEY,
@@ -146,6 +146,29 @@ def test_denied_tool_call_is_replaced_with_its_reason(
     assert "QQQQ" not in body
     assert "ZZZZ" in body
     assert "Files must be kept." in body
+
+
+@each_mode
+def test_stored_response_can_be_continued_after_its_tool_calls_were_denied(
+    agent: Agent, server: ModelServer, stream: bool
+) -> None:
+    calls = [ToolCall("delete", {"p": name}, id=f"call_{name}") for name in "ab"]
+
+    def script(request: ModelRequest) -> Reply:
+        if "previous_response_id" not in request.body:
+            return Reply(tool_calls=calls)
+        for call in calls:
+            if call.id not in json.dumps(request.body["input"]):
+                return Reply(f"No tool output found for function call {call.id}.", status=400)
+        return Reply("Continuing.")
+
+    server.script = script
+    previous = json.loads(agent.send("responses")[1])["id"]
+    path, body = model_request("responses", stream)
+    status, text = agent.proxy.send(agent.key, path, {**body, "previous_response_id": previous})
+    assert (status, "Continuing." in text) == (200, True), text
+    assert ["denied" in result for result in server.requests[-1].tool_results] == [True, True]
+    assert agent.balance()[1] == 0
 
 
 @each_mode

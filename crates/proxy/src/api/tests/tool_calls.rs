@@ -7,7 +7,7 @@ use super::{
 use crate::api::Api::{ChatCompletions, GenerateContent, Messages, Responses};
 use crate::api::ToolVerdict::{Allow, Edit};
 use crate::api::filter::BUFFER_MAX;
-use crate::api::{InvalidResponse, ResponseFilter, ToolVerdict};
+use crate::api::{InvalidResponse, ResponseFilter, ToolVerdict, add_missing_tool_result};
 
 fn deny() -> ToolVerdict {
     ToolVerdict::Deny("Denied.".to_owned())
@@ -414,4 +414,34 @@ fn error_event_has_the_fields_that_make_clients_stop() {
             _ => assert!(raw.starts_with("data: {\"error\":")),
         }
     }
+}
+
+#[test]
+fn responses_keep_alive_is_an_event_once_the_stream_has_started() {
+    let mut filter = stream_filter(Responses);
+    assert!(events(&text(&filter.keep_alive())).is_empty());
+    filter.feed(sse(&stream_with_call(Responses)).as_bytes()).unwrap();
+    assert_eq!(
+        events(&text(&filter.keep_alive())),
+        [json!({"type": "keepalive", "sequence_number": 3})]
+    );
+}
+
+#[test]
+fn missing_result_of_a_stored_call_is_added_only_once() {
+    let add = |body: &[u8], message: &str| {
+        add_missing_tool_result(
+            body,
+            json!({"error": {"message": message}}).to_string().as_bytes(),
+        )
+    };
+    let original = br#"{"previous_response_id":"r","input":"Hi"}"#;
+    let message = "No tool output found for custom tool call call_1.";
+    let body = add(original, message).unwrap();
+    let input = &serde_json::from_slice::<Value>(&body).unwrap()["input"];
+    assert_eq!(input[0]["type"], "custom_tool_call_output");
+    assert_eq!(input[0]["call_id"], "call_1");
+    assert_eq!(input[1], json!({"role": "user", "content": "Hi"}));
+    assert_eq!(add(&body, message), None);
+    assert_eq!(add(original, "The model does not exist."), None);
 }
