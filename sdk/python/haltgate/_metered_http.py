@@ -1,4 +1,4 @@
-"""An HTTP client that makes a model call of each request that a provider's SDK sends.
+"""An HTTP client that meters each request of a provider's SDK as a model call.
 
 Every method of the three SDKs, and every retry, ends in the `send` method of an httpx client, so
 metering there covers them all. The SDKs use either `httpx` or its successor `httpx2`, and check
@@ -19,13 +19,17 @@ from datetime import timedelta
 from time import monotonic
 from typing import Any, Protocol
 
-from haltgate._model_apis import Meter, ModelRequest, find_api, is_free
-from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, ModelCall, OpenStreams, stopped_error
+from haltgate._model_apis import ModelRequest, ResponseMeter, check_query, find_api, is_free
+from haltgate._model_call import (
+    DEFAULT_OUTPUT_TOKENS,
+    FALLBACK_OUTPUT_TOKENS,
+    LIMIT_ERROR,
+    ModelCall,
+    OpenStreams,
+    stopped_error,
+)
 from haltgate.verdict import Denied
 
-# The output limits to try if a request has none. Older models reject the first one.
-_DEFAULT_LIMITS = (DEFAULT_OUTPUT_TOKENS, 4096)
-_LIMIT_ERROR = re.compile(rb"max_?(completion_|output_?)?tokens|context.length", re.IGNORECASE)
 _END_OF_EVENT = re.compile(rb"\r\n\r\n|\n\n|\r\r")
 # A longer event is passed on without being read. The largest real ones contain images.
 _MAX_EVENT_BYTES = 64 << 20
@@ -51,7 +55,7 @@ class MeteringSession(Protocol):
     def model_call(self, model: str, *, input_tokens: int, subagent: str | None) -> ModelCall: ...
 
 
-class DenialInTransit(BaseException):
+class WrappedDenial(BaseException):
     """Carries a denial through an SDK that would retry it or report it as a connection error."""
 
     def __init__(self, denial: Denied) -> None:
@@ -59,18 +63,20 @@ class DenialInTransit(BaseException):
 
 
 def metered_client(
-    inner: Any, session: MeteringSession, subagent: str | None, in_transit: bool
+    inner: Any, session: MeteringSession, subagent: str | None, wraps_denials: bool
 ) -> Any:
     """Returns an httpx client that sends its requests through `inner`.
 
-    With `in_transit`, it raises `DenialInTransit` instead of `Denied`.
+    If `wraps_denials` is set, it raises `WrappedDenial` instead of `Denied`.
     """
     inner = inner._inner if isinstance(inner, _Client) else inner
     for base in type(inner).__mro__:
         library = base.__module__.partition(".")[0]
         if library in ("httpx", "httpx2") and base.__name__ in ("Client", "AsyncClient"):
             mixin = _SyncClient if base.__name__ == "Client" else _AsyncClient
-            return _combine(mixin, base)(inner, sys.modules[library], session, subagent, in_transit)
+            return _combine(mixin, base)(
+                inner, sys.modules[library], session, subagent, wraps_denials
+            )
     raise TypeError(f"cannot meter a client that sends its requests with {type(inner).__name__}")
 
 
@@ -88,10 +94,10 @@ class _Client:
         httpx: Any,
         session: MeteringSession,
         subagent: str | None,
-        in_transit: bool,
+        wraps_denials: bool,
     ) -> None:
         self._inner, self._httpx = inner, httpx
-        self._session, self._subagent, self._in_transit = session, subagent, in_transit
+        self._session, self._subagent, self._wraps_denials = session, subagent, wraps_denials
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_inner"), name)
@@ -100,12 +106,12 @@ class _Client:
         return self._inner.build_request(*args, **kwargs)
 
     @contextmanager
-    def _denials(self) -> Iterator[None]:
+    def _wrapping_denials(self) -> Iterator[None]:
         try:
             yield
         except Denied as denial:
-            if self._in_transit:
-                raise DenialInTransit(denial) from None
+            if self._wraps_denials:
+                raise WrappedDenial(denial) from None
             raise
 
     def _find_api(self, request: Any) -> str | None:
@@ -122,26 +128,29 @@ class _Client:
         return None
 
     def _exchanges(self, api: str, request: Any) -> Iterator[_Exchange]:
-        """Yields an exchange for each output limit that is worth trying."""
+        """Yields the first attempt, and then one for a model that rejects the default limit."""
+        check_query(api, request.url.params.multi_items())
         parsed = ModelRequest(api, request.url.path, request.content)
-        for limit in _DEFAULT_LIMITS:
-            hold = parsed.hold(limit)
-            call = self._session.model_call(parsed.model, subagent=self._subagent, **hold)
-            may_retry = parsed.max_output_tokens is None and limit != _DEFAULT_LIMITS[-1]
+        for limit in DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS:
+            options = parsed.model_call_options(limit)
+            call = self._session.model_call(parsed.model, subagent=self._subagent, **options)
+            may_retry = parsed.max_output_tokens is None and limit != FALLBACK_OUTPUT_TOKENS
             yield _Exchange(self._httpx, self._session, call, parsed, may_retry)
 
 
 class _SyncClient(_Client):
     def send(self, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        with self._denials():
+        with self._wrapping_denials():
             if not (api := self._find_api(request)):
                 return self._inner.send(request, stream=stream, **options)
             request.read()
+            response = None
             for exchange in self._exchanges(api, request):
                 exchange.call.__enter__()
                 with exchange.sending():
                     response = self._inner.send(exchange.prepare(request), stream=True, **options)
                     try:
+                        exchange.read_status(response)
                         if exchange.is_stream(response):
                             return exchange.stream(response, _SyncStream, "SyncByteStream")
                         exchange.read_body(response, response.read())
@@ -159,16 +168,18 @@ class _SyncClient(_Client):
 
 class _AsyncClient(_Client):
     async def send(self, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        with self._denials():
+        with self._wrapping_denials():
             if not (api := self._find_api(request)):
                 return await self._inner.send(request, stream=stream, **options)
             await request.aread()
+            response = None
             for exchange in self._exchanges(api, request):
                 await exchange.call.__aenter__()
                 with exchange.sending():
                     prepared = exchange.prepare(request)
                     response = await self._inner.send(prepared, stream=True, **options)
                     try:
+                        exchange.read_status(response)
                         if exchange.is_stream(response):
                             return exchange.stream(response, _AsyncStream, "AsyncByteStream")
                         exchange.read_body(response, await response.aread())
@@ -203,7 +214,7 @@ class _Exchange:
     def sending(self) -> Iterator[None]:
         """Reports the call if the request fails before the application has a response."""
         self._start = monotonic()
-        self._meter = Meter(self._request, self.call.max_output_tokens)
+        self._meter = ResponseMeter(self._request, self.call.max_output_tokens)
         self.call._current_usage = self._meter.usage
         try:
             yield
@@ -218,7 +229,10 @@ class _Exchange:
     def prepare(self, request: Any) -> Any:
         """Returns a copy of `request` that asks for no more than the hold covers."""
         content = self._request.content(self.call.max_output_tokens)
-        headers = _without(request.headers, "content-length", "transfer-encoding")
+        # A field mask could remove the usage from Gemini's response.
+        headers = _without(
+            request.headers, "content-length", "transfer-encoding", "x-goog-fieldmask"
+        )
         prepared = self._httpx.Request(
             request.method, request.url, headers=headers, content=content
         )
@@ -227,10 +241,13 @@ class _Exchange:
         return prepared
 
     def is_stream(self, response: Any) -> bool:
+        is_json = "/json" in response.headers.get("content-type", "")
+        return response.is_success and self._request.is_streamed and not is_json
+
+    def read_status(self, response: Any) -> None:
+        """Makes the call free if the provider rejected the request."""
         if not response.is_success:
             self.call.not_started()
-            return False
-        return self._request.is_streamed and "/json" not in response.headers.get("content-type", "")
 
     def read_body(self, response: Any, content: bytes) -> None:
         if response.is_success:
@@ -239,7 +256,7 @@ class _Exchange:
     def has_rejected_limit(self, response: Any) -> bool:
         """Returns whether the provider rejected an output limit that this client added."""
         is_rejected = self._may_retry and response.status_code == 400
-        return is_rejected and bool(_LIMIT_ERROR.search(response.content))
+        return is_rejected and bool(LIMIT_ERROR.search(response.text))
 
     def stream(self, response: Any, mixin: type, base: str) -> Any:
         """Returns a copy of a streamed response whose events are metered."""
@@ -262,7 +279,7 @@ class _Exchange:
 class _Stream:
     """The body of a streamed response. Its call is reported before its last event is passed on."""
 
-    def __init__(self, response: Any, call: ModelCall, meter: Meter) -> None:
+    def __init__(self, response: Any, call: ModelCall, meter: ResponseMeter) -> None:
         self._response, self._call, self._meter = response, call, meter
         self._buffer = bytearray()
         self._cut_reason: str | None = None

@@ -2,7 +2,8 @@
 
 An adapter creates a `Meter` for each request that its framework is about to send to a model. It
 enters the meter, writes `Meter.limit` into the request, sends the request, and passes the usage to
-`Meter.done`.
+`Meter.done`. If the model rejects the default output limit, the meter lowers `Meter.limit` and
+sends the request again, so an adapter must read the limit for each attempt.
 
 A request can also pass through `haltgate proxy` or a client from `Session.wrap`, and must still be
 counted only once. A request to the proxy is only checked with a dry run. A wrapped client takes
@@ -22,7 +23,13 @@ from urllib.parse import urlsplit
 from haltgate._adapter import Authorizer, cancel_on_halt
 from haltgate._client_logic import Steps, encode_json, new_attempt_token, new_id
 from haltgate._interception import assigned
-from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, ModelCall, enclosing_call
+from haltgate._model_call import (
+    DEFAULT_OUTPUT_TOKENS,
+    FALLBACK_OUTPUT_TOKENS,
+    LIMIT_ERROR,
+    ModelCall,
+    enclosing_call,
+)
 from haltgate._requests import CallRequest
 from haltgate._usage import Usage, estimate_input_tokens, estimate_text_tokens
 from haltgate.verdict import Denied, RunStopped, Unavailable, stops_run
@@ -50,7 +57,7 @@ _URL_PATHS = ("base_url", "_api_client._http_options.base_url", "meta.endpoint_u
 
 
 class Meter:
-    """Authorizes one request to a model and reports its usage, as a sync or async context manager."""
+    """A sync or async context manager that authorizes a model request and reports its usage."""
 
     def __init__(
         self,
@@ -73,7 +80,7 @@ class Meter:
             prompt: Everything that the model will read.
             limit: The output limit that the application has set, if any.
             can_limit: Whether the adapter can write a limit into the request.
-            thinking: The request's `thinking` option for Anthropic. The limit must exceed its budget.
+            thinking: Anthropic's `thinking` option. The output limit must exceed its budget.
             client: The framework's model object, or the URL to which it sends requests.
             input_tokens: The input tokens that `prompt` does not contain.
         """
@@ -85,7 +92,8 @@ class Meter:
         overhead = _TOKENS_PER_REQUEST + items * _TOKENS_PER_ITEM
         self._is_proxied = _is_proxied(client)
         self._own_limit, self._can_limit = int(limit) if limit else None, can_limit
-        budget = thinking.get("budget_tokens") or 0 if isinstance(thinking, Mapping) else 0
+        budget = count(thinking, "budget_tokens")
+        self._fallback_limit = budget + FALLBACK_OUTPUT_TOKENS
         self._options: dict[str, Any] = {
             "input_tokens": self._input_tokens + overhead,
             "max_output_tokens": self._own_limit or budget + DEFAULT_OUTPUT_TOKENS,
@@ -97,7 +105,9 @@ class Meter:
             "wait": authorizer.wait,
         }
         self._call: ModelCall | None = None
-        self._has_usage = self._is_cut_off = False
+        self._has_usage = False
+        self.is_truncated = False
+        """Whether the response reached a limit that the budget lowered. Exiting then raises."""
         # An estimate of the output that has arrived, or `None` if none has.
         self._output_tokens: int | None = None
         self.limit: int | None = None
@@ -121,30 +131,54 @@ class Meter:
         await self._session._run_async(self._settle(error))
         self._raise_if_stopped_by(error)
 
-    def sending(self) -> AbstractContextManager[None]:
-        """Returns the context in which to send the request, so that a wrapped client finds it."""
-        return assigned(enclosing_call, self._call)
+    def send_sync(self, request: Callable[[], T]) -> T:
+        """Returns the result of `request()`."""
+        while True:
+            try:
+                with self._sending():
+                    return request()
+            except Exception as error:
+                if not self._lower_rejected_limit(error):
+                    raise
 
     async def send(self, request: Callable[[], Any]) -> Any:
         """Awaits `request()`, and cancels it if the session is halted."""
-        with self.sending():
-            if not _is_asyncio():
-                return await request()
-            async with cancel_on_halt(self._session):
-                return await request()
+        while True:
+            try:
+                with self._sending():
+                    if not _is_asyncio():
+                        return await request()
+                    async with cancel_on_halt(self._session):
+                        return await request()
+            except Exception as error:
+                if not self._lower_rejected_limit(error):
+                    raise
 
     async def stream(
-        self, chunks: AsyncIterable[T], output: Callable[[T], object]
+        self,
+        chunks: AsyncIterable[T],
+        output: Callable[[T], object],
+        resend: Callable[[], AsyncIterable[T]] | None = None,
     ) -> AsyncGenerator[T, None]:
-        """Yields `chunks` until the session is halted. `output` returns the content of a chunk."""
+        """Yields `chunks` until the session is halted.
+
+        Args:
+            output: Returns the content of a chunk.
+            resend: Sends the request again with the current `limit`, and returns its chunks.
+        """
         iterator = aiter(chunks)
         try:
             while True:
-                with self.sending():
+                with self._sending():
                     try:
                         chunk = await anext(iterator)
                     except StopAsyncIteration:
                         return
+                    except Exception as error:
+                        if not (resend and self._lower_rejected_limit(error)):
+                            raise
+                        iterator = aiter(resend())
+                        continue
                 self.received(output(chunk))
                 self.raise_if_stopped()
                 yield chunk
@@ -165,7 +199,7 @@ class Meter:
         if self._call and (usage.input_tokens or usage.output_tokens):
             self._has_usage = True
             self._call.done(usage)
-            self._is_cut_off = bool(
+            self.is_truncated = bool(
                 self.limit
                 and self.limit < self._options["max_output_tokens"]
                 and usage.output_tokens >= self.limit
@@ -180,7 +214,7 @@ class Meter:
     def abandon(self) -> None:
         """Reports the request in the background, for callers that cannot wait."""
         if self._call:
-            self._complete(self._call, None)
+            self._set_missing_usage(self._call, None)
             self._call._abandon()
 
     def raise_if_stopped(self) -> None:
@@ -188,6 +222,10 @@ class Meter:
         if self._call:
             with self._authorizer.stopping():
                 self._call.raise_if_stopped()
+
+    def _sending(self) -> AbstractContextManager[None]:
+        """Returns the context in which to send the request, so that a wrapped client finds it."""
+        return assigned(enclosing_call, self._call)
 
     def _authorize(self) -> Steps[None]:
         if self._is_proxied:
@@ -208,18 +246,31 @@ class Meter:
         if self._can_limit and call.max_output_tokens != self._own_limit:
             self.limit = call.max_output_tokens
 
+    def _lower_rejected_limit(self, error: Exception) -> bool:
+        """Lowers the default output limit if the model rejected it, and returns whether it did.
+
+        A rejected request is free, so the same hold covers the next attempt.
+        """
+        has_response = self._has_usage or self._output_tokens is not None
+        if has_response or self._own_limit or (self.limit or 0) <= self._fallback_limit:
+            return False
+        if self._session.halted or not (_is_rejection(error) and _is_limit_error(error)):
+            return False
+        self.limit = self._options["max_output_tokens"] = self._fallback_limit
+        return True
+
     def _settle(self, error: BaseException | None) -> Steps[None]:
         if self._call:
-            self._complete(self._call, error)
+            self._set_missing_usage(self._call, error)
             yield from self._call._settle(error)
 
-    def _complete(self, call: ModelCall, error: BaseException | None) -> None:
+    def _set_missing_usage(self, call: ModelCall, error: BaseException | None) -> None:
         """Decides what a request without usage costs. By default, it costs its whole hold."""
         if self._has_usage:
             return
         if self._output_tokens is not None:
             call.done(Usage(self._input_tokens, self._output_tokens, estimated=True))
-        elif any(map(_is_rejection, _causes(error))):
+        elif error is not None and _is_rejection(error):
             call.not_started()
 
     def _raise_if_stopped_by(self, error: BaseException | None) -> None:
@@ -227,7 +278,7 @@ class Meter:
         if error is not None and not isinstance(error, Exception):
             return
         with self._authorizer.stopping():
-            if self._is_cut_off:
+            if self.is_truncated:
                 # The framework would otherwise take the incomplete response for the final answer.
                 message = (
                     f"Haltgate stopped the run, because its budget paid for only {self.limit} "
@@ -248,7 +299,7 @@ def check_run(authorizer: Authorizer, model: str = UNKNOWN_MODEL) -> Steps[None]
     try:
         verdict = yield from authorizer.session._ask(request, 0)
     except Unavailable as error:
-        # The cluster answers this only if nothing else denies the call.
+        # The cluster returns this error only if the run is not stopped.
         if error.reason == "BUDGET_HELD":
             return
         raise
@@ -304,7 +355,25 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _is_rejection(error: BaseException) -> bool:
     """Returns whether an error shows that the provider did not start to generate a response."""
-    return _status(error) >= 400 or type(error).__name__ in ("ConnectError", "ConnectTimeout")
+    if attempts := _grouped_errors(error):
+        return all(map(_is_rejection, attempts))
+    return any(
+        _status(cause) >= 400 or type(cause).__name__ in ("ConnectError", "ConnectTimeout")
+        for cause in _causes(error)
+    )
+
+
+def _is_limit_error(error: BaseException) -> bool:
+    """Returns whether a provider rejected a request because of its output limit."""
+    if attempts := _grouped_errors(error):
+        return any(map(_is_limit_error, attempts))
+    return any(_status(cause) == 400 and LIMIT_ERROR.search(str(cause)) for cause in _causes(error))
+
+
+def _grouped_errors(error: BaseException) -> tuple[BaseException, ...]:
+    """Returns the members of an exception group, which a model with fallbacks raises."""
+    members = getattr(error, "exceptions", None)
+    return members if isinstance(members, tuple) else ()
 
 
 def _status(error: BaseException) -> int:

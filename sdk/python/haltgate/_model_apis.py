@@ -1,8 +1,9 @@
 """The requests and responses of the model APIs, as far as they affect the cost.
 
 This module performs no I/O. `ModelRequest` reads what a request can cost and lowers its output
-limit. `Meter` reads the usage from the response, or estimates it. Both follow the same rules as the
-proxy, so that a request costs the same whichever way it is metered.
+limit. `ResponseMeter` reads the usage from the response, or estimates it. The proxy refuses the
+same options and reads the usage in the same way (see `crates/proxy/src/api`). Only the estimates
+differ.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -41,6 +42,17 @@ _LIMIT_FIELDS = {
     "messages": ("max_tokens",),
     "gemini": ("maxOutputTokens", "max_output_tokens"),
 }
+# llama-server's own output limit overrides the standard ones. Other servers ignore it.
+_LLAMA_LIMIT = "n_predict"
+# The fields that multiply the output, including those of llama-server and vLLM.
+_CANDIDATE_FIELDS = ("n", "n_cmpl", "best_of", "candidateCount", "candidate_count")
+# With these fields, a server could generate more output than the hold covers.
+_REFUSED_FIELDS = {
+    "responses": (*_LIMIT_FIELDS["chat"], _LLAMA_LIMIT, *_CANDIDATE_FIELDS),
+    "gemini": ("generation_config",),
+}
+# Gemini also accepts the number of a modality.
+_OUTPUT_MODALITIES = {"image": "image", "2": "image", "audio": "audio", "3": "audio"}
 _PRICE_OPTIONS = ("service_tier", "speed", "inference_geo")
 # The types of tools that the application runs. The provider runs all others.
 _CLIENT_TOOLS = re.compile(
@@ -65,6 +77,8 @@ _TOOL_TOKENS = 1_500
 _DEFAULT_SEARCHES = 5
 _HIDDEN_REASONING_TOKENS = 8192
 _UNDELIVERED_TOKENS = 128
+# The estimate for streamed text can be this many times the real count.
+_MAX_OVERESTIMATE = 4
 
 
 def not_metered(what: str) -> Denied:
@@ -89,26 +103,30 @@ def find_api(method: str, path: str) -> str:
     raise not_metered(f"the request {method} {path}")
 
 
+def check_query(api: str, parameters: Iterable[tuple[str, str]]) -> None:
+    """Raises `Denied` if a query parameter, such as `fields`, could remove the usage."""
+    for name, value in parameters:
+        is_format = name in ("alt", "$alt") and value in ("sse", "json")
+        if api == "gemini" and name != "key" and not is_format:
+            raise not_metered(f"a request with the query parameter {name}")
+
+
 class ModelRequest:
     """A request to one of the metered APIs."""
 
     def __init__(self, api: str, path: str, content: bytes) -> None:
         self.api, self._content = api, content
-        self._body = body = parse_object(content)
+        self._body = body = _parse_object(content)
         in_path = _METERED_PATHS["gemini"].search(path)
         self.model = in_path[1] if in_path else str(body.get("model") or "")
-        if not self.model:
-            raise not_metered("a request that names no model")
-        if body.get("background"):
-            raise not_metered("a background response")
+        self._check_options()
         self.is_streamed = bool(body.get("stream")) or path.endswith(":streamGenerateContent")
         has_usage = _object(body.get("stream_options")).get("include_usage")
         self.adds_usage_chunk = api == "chat" and self.is_streamed and not has_usage
-        limits = [token_count(options[name]) for options, name in self._limit_fields(body)]
-        self.max_output_tokens = 0 if api == "embeddings" else max(limits, default=None)
+        self.max_output_tokens = self._own_limit()
         """The application's own output limit, or `None` if it set none."""
-        config = _object(body.get("generationConfig"))
-        self.candidates = token_count(body.get("n") or config.get("candidateCount")) or 1
+        options = _object(body.get("generationConfig")) if api == "gemini" else body
+        self.candidates = max(1, *(token_count(options.get(name)) for name in _CANDIDATE_FIELDS))
         self.may_reason = self._may_reason()
         self.cache_write = self._cache_write()
         self.price_context: dict[str, str] = {}
@@ -121,13 +139,16 @@ class ModelRequest:
         """The highest number of uses of each tool that the provider runs."""
         self._read_tools()
 
-    def hold(self, default_limit: int) -> Json:
+    def model_call_options(self, default_limit: int) -> Json:
         """Returns the keyword arguments for `Session.model_call`."""
         useful = _USEFUL_OUTPUT_WITH_REASONING if self.may_reason else _USEFUL_OUTPUT
         if any(_object(a.get("thinking")).get("budget_tokens") for a in _attempts(self._body)):
             useful = 2 * _MIN_THINKING_BUDGET
         limit = default_limit if self.max_output_tokens is None else self.max_output_tokens
         tools = self.hosted_tools
+        details = {unit: tools[name] for name, unit in _BILLED_TOOLS.items() if name in tools}
+        # The cluster applies the price of a modality to all output, whatever the count is.
+        details |= {f"output_{modality}_tokens": 1 for modality in self._output_modalities()}
         return {
             "input_tokens": self.input_tokens,
             "max_output_tokens": limit,
@@ -137,14 +158,14 @@ class ModelRequest:
             "cache_write": self.cache_write,
             "price_context": self.price_context,
             "hosted_tools": list(tools),
-            "usage_details": {unit: tools[t] for t, unit in _BILLED_TOOLS.items() if t in tools},
+            "usage_details": details,
         }
 
     def content(self, limit: int) -> bytes:
         """Returns the body to send, with an output limit and the option that reports the usage."""
         if limit == self.max_output_tokens and not self.adds_usage_chunk:
             return self._content
-        body = parse_object(self._content)
+        body = _parse_object(self._content)
         if self.adds_usage_chunk:
             body["stream_options"] = {**_object(body.get("stream_options")), "include_usage": True}
         if self.api == "gemini":
@@ -153,29 +174,66 @@ class ModelRequest:
             for name in "thinkingBudget", "thinking_budget":
                 _lower_thinking_budget(thinking, name, limit, _MIN_GEMINI_THINKING_BUDGET)
         if self.max_output_tokens is None:
-            body.get("generationConfig", body)[_LIMIT_FIELDS[self.api][0]] = limit
+            owner = body["generationConfig"] if self.api == "gemini" else body
+            owner[_LIMIT_FIELDS[self.api][0]] = limit
         for options, name in self._limit_fields(body):
             options[name] = min(token_count(options[name]), limit)
             thinking = _object(options.get("thinking"))
             _lower_thinking_budget(thinking, "budget_tokens", limit, _MIN_THINKING_BUDGET)
         return json.dumps(body, separators=(",", ":")).encode()
 
+    def _check_options(self) -> None:
+        """Raises `Denied` if the request has an option whose cost a hold cannot cover."""
+        body = self._body
+        if not self.model:
+            raise not_metered("a request that names no model")
+        if body.get("background"):
+            raise not_metered("a background response")
+        for name in _REFUSED_FIELDS.get(self.api, ()):
+            if body.get(name) is not None:
+                raise not_metered(f"a request with the field {name}")
+        advisors = [tool for tool in _objects(body.get("tools")) if _tool_name(tool) == "advisor"]
+        models = [each.get("model") for each in (*_objects(body.get("fallbacks")), *advisors)]
+        for model in *models, *_as_list(body.get("models")):
+            if model not in (None, self.model):
+                raise not_metered(f"a request that also uses the model {model}")
+
+    def _own_limit(self) -> int | None:
+        if self.api == "embeddings":
+            return 0
+        fields = self._limit_fields(self._body)
+        # Some servers take zero or less to mean no limit. Anthropic uses zero to fill its cache.
+        minimum = 0 if self.api == "messages" else 1
+        for options, name in fields:
+            if not isinstance(options[name], (int, float)) or options[name] < minimum:
+                raise not_metered(f"a request whose {name} is {options[name]!r}")
+        if all(name == _LLAMA_LIMIT for _, name in fields):
+            return None
+        return max(token_count(options[name]) for options, name in fields)
+
+    def _output_modalities(self) -> set[str]:
+        """Returns the kinds of output, other than text, that the response can contain."""
+        config = _object(self._body.get("generationConfig"))
+        names = [
+            *_as_list(self._body.get("modalities")),
+            *_as_list(config.get("responseModalities") or config.get("response_modalities")),
+        ]
+        if self.api == "gemini" and "-image" in self.model:
+            # These models generate images without being asked to.
+            names.append("image")
+        return set(filter(None, (_OUTPUT_MODALITIES.get(str(name).lower()) for name in names)))
+
     def _limit_fields(self, body: Json) -> list[tuple[Json, str]]:
         """Returns each object that has an output limit, with the name of the field."""
+        names = (*_LIMIT_FIELDS[self.api], *([_LLAMA_LIMIT] if self.api == "chat" else []))
         is_gemini = self.api == "gemini"
-        return [
-            (options, name)
-            for options in (
-                [_object(body.get("generationConfig"))] if is_gemini else _attempts(body)
-            )
-            for name in _LIMIT_FIELDS[self.api]
-            if options.get(name) is not None
-        ]
+        owners = [_object(body.get("generationConfig"))] if is_gemini else _attempts(body)
+        return [(owner, name) for owner in owners for name in names if owner.get(name) is not None]
 
     def _may_reason(self) -> bool:
         body = self._body
         if self.api == "messages":
-            return _object(body.get("thinking")).get("type", "disabled") != "disabled"
+            return _object(body.get("thinking")).get("type") not in (None, "disabled")
         thinking = _object(_object(body.get("generationConfig")).get("thinkingConfig"))
         if thinking.get("thinkingBudget", thinking.get("thinking_budget")) == 0:
             return False
@@ -207,6 +265,9 @@ class ModelRequest:
                 continue
             uses = token_count(tool.get("max_uses") or body.get("max_tool_calls"))
             for name in _gemini_tool_names(tool) if self.api == "gemini" else [_tool_name(tool)]:
+                if name == "image_generation":
+                    # The usage omits the fee for the images.
+                    raise not_metered("a request with the tool image_generation")
                 if name not in ("", "function", "custom", "function_declarations"):
                     # The provider adds its own definition of the tool to the input.
                     self.input_tokens += _TOOL_TOKENS
@@ -214,7 +275,7 @@ class ModelRequest:
                     self.hosted_tools[name] = uses or _DEFAULT_SEARCHES
 
 
-class Meter:
+class ResponseMeter:
     """Collects what a response reveals about its cost."""
 
     def __init__(self, request: ModelRequest, limit: int) -> None:
@@ -225,41 +286,43 @@ class Meter:
         self._reported: Json = {}
         self._uses: Counter[str] = Counter()
         self._output_seen = 0
-        # Whether the provider has stopped generating, and whether `_reported` covers all output.
-        self._has_ended = self._is_current = False
+        # Whether the provider has stopped generating.
+        self._has_ended = False
+        # Whether `_reported` covers all output that has arrived.
+        self._is_usage_current = False
         self._finished_candidates: set[object] = set()
         self.is_complete = False
         """Whether the last event of a stream has arrived."""
 
     def read_body(self, content: bytes) -> None:
         """Reads a response that is not streamed."""
-        if body := parse_object(content):
-            self._see_output(body)
+        if body := _parse_object(content):
+            self._count_output(body)
             self._read_response(body)
-            self._has_ended = self._is_current = True
+            self._has_ended = self._is_usage_current = True
 
     def read_event(self, event: bytes) -> bool:
         """Reads a server-sent event, and returns whether the application should receive it."""
         data = b"\n".join(line[5:] for line in event.splitlines() if line.startswith(b"data:"))
         if data.strip() == b"[DONE]":
             self._has_ended = self.is_complete = True
-        body = parse_object(data)
+        body = _parse_object(data)
         kind = str(body.get("type"))
         if self._request.api == "responses":
-            self._see_output({"delta": body.get("delta")})
+            self._count_output({"delta": body.get("delta")})
             if kind in ("response.completed", "response.incomplete", "response.failed"):
                 self._has_ended = self.is_complete = True
             self._read_response(_object(body.get("response")))
         elif self._request.api == "messages":
-            self._see_output(body.get("delta"))
+            self._count_output(body.get("delta"))
             self._read_response(_object(body.get("message")) or body)
             if kind == "message_start":
-                self._is_current = False
+                self._is_usage_current = False
             self._has_ended |= kind == "message_delta"
             self.is_complete |= kind == "message_stop"
         else:
             candidates = _objects(body.get("choices") or body.get("candidates"))
-            self._see_output(candidates)
+            self._count_output(candidates)
             self._read_response(body)
             for candidate in candidates:
                 if candidate.get("finish_reason") or candidate.get("finishReason"):
@@ -274,8 +337,8 @@ class Meter:
         request = self._request
         usage = _USAGE_READERS[request.api](self._reported)
         has_input = usage.input_tokens > 0
-        is_plausible = usage.output_tokens > 0 or has_input and not self._output_seen
-        has_output = self._has_ended and self._is_current and is_plausible
+        is_plausible = usage.output_tokens > 0 or (has_input and not self._output_seen)
+        has_output = self._has_ended and self._is_usage_current and is_plausible
         output = usage.output_tokens
         if not has_input:
             tokens = request.input_tokens
@@ -296,24 +359,27 @@ class Meter:
         # Without a stream, nothing shows how far the provider got, and it does not stop early.
         if not self._has_ended and not self._request.is_streamed:
             return self._max_output
+        if self._output_seen > _MAX_OVERESTIMATE * self._max_output:
+            # The server has ignored the limit.
+            return self._output_seen
         hidden = max(_HIDDEN_REASONING_TOKENS, self._output_seen) if self._request.may_reason else 0
         undelivered = 1 if self._has_ended else _UNDELIVERED_TOKENS
         return min(self._max_output, self._output_seen + hidden + undelivered)
 
-    def _see_output(self, value: Any) -> None:
+    def _count_output(self, value: Any) -> None:
         for item in _walk(value):
             for name, field in item.items():
                 is_text = isinstance(field, str) and _GENERATED_FIELDS.fullmatch(name)
                 if field and (is_text or name in ("args", "input")):
                     self._output_seen += estimate_text_tokens(str(field))
-                    self._is_current = False
+                    self._is_usage_current = False
 
     def _read_response(self, response: Json) -> None:
         """Reads a whole response, or the part of one that an event carries."""
         usage = _object(response.get("usage") or response.get("usageMetadata"))
         # Counters in a stream are totals, so a later value replaces an earlier one.
         self._reported |= {name: value for name, value in usage.items() if value is not None}
-        self._is_current |= bool(usage)
+        self._is_usage_current |= bool(usage)
         self._price_context |= _price_context(response) | _price_context(usage)
         fallbacks = [
             i for i in _objects(usage.get("iterations")) if "fallback" in str(i.get("type"))
@@ -450,7 +516,7 @@ def _counts(**counts: Any) -> Counter[str]:
     return +Counter({name: token_count(count) for name, count in counts.items()})
 
 
-def parse_object(content: bytes) -> Json:
+def _parse_object(content: bytes) -> Json:
     """Returns a JSON object, or an empty one if the content is anything else."""
     try:
         return _object(json.loads(content))
@@ -464,6 +530,10 @@ def _object(value: Any) -> Json:
 
 def _objects(value: Any) -> list[Json]:
     return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [] if value is None else [value]
 
 
 def _walk(value: Any) -> Iterator[Json]:

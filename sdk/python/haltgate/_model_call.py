@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -30,6 +31,12 @@ if TYPE_CHECKING:
 
 DEFAULT_OUTPUT_TOKENS = 16_384
 """The output limit that is reserved if the caller has none."""
+FALLBACK_OUTPUT_TOKENS = 4096
+"""The output limit to try if a model rejects the default one."""
+LIMIT_ERROR = re.compile(
+    r"max(imum )?_?(completion_|output_?)?tokens|context.length", re.IGNORECASE
+)
+"""Matches the messages with which providers reject an output limit."""
 # While other calls hold the budget, a call waits for this output limit for `_PREFER_SECONDS`. It
 # then accepts any useful limit, and it gives up after `_GIVE_UP_SECONDS`.
 _PREFERRED_OUTPUT_TOKENS = 32_000
@@ -44,6 +51,8 @@ _MAX_RENEWALS = 256
 _MAX_DETAILS = 32
 _MAX_PRICE_CONTEXT = 8
 _MAX_NAME_BYTES = 64
+# These options can raise the cost of a request, and an adapter's hold does not include them.
+_COSTLY_OPTIONS = ("candidates", "hosted_tools", "price_context", "usage_details")
 
 enclosing_call: ContextVar[ModelCall | None] = ContextVar("haltgate_model_call", default=None)
 """The call that a framework adapter has opened for the request that this context is sending."""
@@ -150,7 +159,7 @@ class ModelCall:
         while True:
             # An approval belongs to the ID of its request, so a call that has one keeps its ID.
             if not request or request.id not in self._session._pending_ids:
-                request = self._new_request(monotonic() - start < _PREFER_SECONDS)
+                request = self._new_request(accepts_less=monotonic() - start >= _PREFER_SECONDS)
             was_halted = self._session.halted
             try:
                 self.verdict = verdict = yield from self._session._ask(request, self._wait)
@@ -184,7 +193,7 @@ class ModelCall:
             outer._session is self._session
             and outer._fields["model"] == self._fields["model"]
             and outer.max_output_tokens >= self.max_output_tokens
-            and not self._request.keys() & {"candidates", "hosted_tools", "price_context"}
+            and self._request.keys().isdisjoint(_COSTLY_OPTIONS)
         )
         if not is_covered:
             outer.not_started()
@@ -196,15 +205,15 @@ class ModelCall:
             return True
         return False
 
-    def _new_request(self, is_patient: bool) -> CallRequest:
-        preferred = min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS) if is_patient else 0
+    def _new_request(self, accepts_less: bool) -> CallRequest:
+        preferred = 0 if accepts_less else min(self.max_output_tokens, _PREFERRED_OUTPUT_TOKENS)
         self.id, attempt = new_id(), new_attempt_token()
         model_call = {**self._request, "preferred_output_tokens": preferred}
         body = encode_json({**self._fields, "model_call": model_call, "attempt": attempt})
         return CallRequest(self.id, attempt, body)
 
     def _settle(self, error: BaseException | None) -> Steps[None]:
-        """Sends the report, so that the next call sees the new balance. It does not fail."""
+        """Sends the report, so that the next call sees the new balance, or queues it on failure."""
         if not (report := self._take_report(error)):
             return
         transport = self._session._transport

@@ -20,10 +20,27 @@ _IMAGE_TOKENS = 5_000
 # The allowance for a document, recording or video. A larger inline file counts by its size.
 _FILE_TOKENS = 20_000
 _FILE_BYTES_PER_TOKEN = 20
-_IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot")
-_FILE_TYPES = ("file", "input_file", "document", "audio", "input_audio", "video")
+_IMAGE_TYPES = ("image", "image_url", "input_image", "computer_screenshot", "image_generation_call")
+_FILE_TYPES = (
+    *("file", "input_file", "document"),
+    *("audio", "input_audio", "audio_url", "video", "input_video", "video_url"),
+)
+# The fields that lead to the parts of a message. Elsewhere, such as in a schema or in the arguments
+# of a tool call, the model reads an object as text even if it looks like an image.
+_CONTENT_FIELDS = (
+    *("messages", "contents", "content", "parts", "items", "output", "source", "citations"),
+    *("system", "systemInstruction", "system_instruction", "functionResponse", "function_response"),
+    *("inlineData", "inline_data", "fileData", "file_data"),
+    *("reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "extras", "google"),
+)
+# The fields that contain the data or the URL of an image or a file.
+_PAYLOAD_FIELDS = ("data", "base64", "file_data", "result", "url", "uri", "image_url")
 # Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
-_ENCRYPTED_FIELDS = ("encrypted_content", "signature", "thoughtSignature", "thought_signature")
+_ENCRYPTED_FIELDS = (
+    *("encrypted_content", "encrypted_index"),
+    *("signature", "thoughtSignature", "thought_signature"),
+)
+_ENCRYPTED_TYPES = ("redacted_thinking", "reasoning.encrypted")
 _ENCRYPTED_BYTES_PER_TOKEN = 5
 _MAX_DEPTH = 64
 
@@ -53,13 +70,14 @@ class Usage:
 def estimate_input_tokens(value: object) -> int:
     """Returns a deliberately high estimate of the number of tokens in a prompt.
 
-    Images and files count by their type, and not by the length of their base64 encoding.
+    An image or a file in a message counts by its type, and not by the length of its base64
+    encoding. Everything else counts as text.
 
     Args:
         value: Everything that the model will read, such as the messages and the tool definitions.
             It can contain JSON values, bytes, dataclasses and pydantic models.
     """
-    return _TOKENS_PER_REQUEST + _count(value, ())
+    return _TOKENS_PER_REQUEST + _count(value, (), is_content=True)
 
 
 def estimate_text_tokens(text: str) -> int:
@@ -71,38 +89,40 @@ def estimate_text_tokens(text: str) -> int:
     return -(-ordinary // _BYTES_PER_TOKEN) + len(ascii_text) - ordinary + other
 
 
-def _count(value: Any, parents: tuple[int, ...]) -> int:
+def _count(value: Any, parents: tuple[int, ...], is_content: bool = False) -> int:
+    """Estimates the tokens of a value. It can contain images and files only if `is_content`."""
     if value is None or id(value) in parents or len(parents) > _MAX_DEPTH:
         return 0
     if isinstance(value, str):
-        if value.startswith("data:") and ";base64," in value[:128]:
-            return _media_tokens(value.startswith("data:image/"), value)
         return estimate_text_tokens(value)
     if isinstance(value, (bytes, bytearray)):
-        return _media_tokens(False, value)
+        return _file_tokens(value)
     if isinstance(value, (int, float)):
         return 1 + len(str(value)) // _BYTES_PER_TOKEN
     parents = (*parents, id(value))
     if isinstance(value, (list, tuple, set, frozenset)):
-        return sum(_count(item, parents) for item in value)
+        return sum(_count(item, parents, is_content) for item in value)
     if isinstance(value, type):
         schema = getattr(value, "model_json_schema", None)
         return _count(schema() if schema else value.__name__, parents)
     fields = _fields(value)
     if fields is None:
         return estimate_text_tokens(str(value))
-    if (media := _media_part_tokens(fields)) is not None:
-        return media
-    return _TOKENS_PER_OBJECT + sum(
-        _count(name, parents)
-        + (
-            len(str(item)) // _ENCRYPTED_BYTES_PER_TOKEN
-            if name in _ENCRYPTED_FIELDS
-            else _count(item, parents)
-        )
-        for name, item in fields.items()
-        if item is not None
-    )
+    if is_content and (media := _media_part_tokens(fields)) is not None:
+        return media + _count(_without_payload(fields), parents)
+    tokens = _TOKENS_PER_OBJECT
+    for name, item in fields.items():
+        if is_content and isinstance(item, (str, bytes)) and _is_encrypted(fields, name):
+            tokens += len(item) // _ENCRYPTED_BYTES_PER_TOKEN
+        elif item is not None:
+            # In a part that has a type, `input` contains the arguments of a tool call.
+            has_parts = name in _CONTENT_FIELDS or (name == "input" and "type" not in fields)
+            tokens += _count(name, parents) + _count(item, parents, is_content and has_parts)
+    return tokens
+
+
+def _is_encrypted(fields: Mapping[Any, Any], name: object) -> bool:
+    return name in _ENCRYPTED_FIELDS or (name == "data" and fields.get("type") in _ENCRYPTED_TYPES)
 
 
 def _fields(value: Any) -> Mapping[Any, Any] | None:
@@ -121,6 +141,9 @@ def _media_part_tokens(fields: Mapping[Any, Any]) -> int | None:
     kind = fields.get("type")
     kind = kind if isinstance(kind, str) else ""
     mime = str(fields.get("mimeType") or fields.get("mime_type") or fields.get("media_type") or "")
+    url = fields.get("url")
+    if not mime and isinstance(url, str) and url.startswith("data:"):
+        mime = url[len("data:") : 64]
     if kind in _IMAGE_TYPES or mime.startswith("image/"):
         return _IMAGE_TOKENS
     if kind not in _FILE_TYPES and not mime:
@@ -128,13 +151,30 @@ def _media_part_tokens(fields: Mapping[Any, Any]) -> int | None:
     source = _fields(fields.get("source") or fields.get(kind)) or fields
     if source.get("type") in ("text", "content"):
         return None
-    data = source.get("data") or source.get("file_data") or source.get("base64")
+    data = next(filter(None, map(source.get, _PAYLOAD_FIELDS)), None)
     if not isinstance(data, (str, bytes)):
         return _FILE_TOKENS
     if mime.startswith("text/"):
         return len(data) // _BYTES_PER_TOKEN + 1
-    return _media_tokens(False, data)
+    return _file_tokens(data)
 
 
-def _media_tokens(is_image: bool, data: str | bytes | bytearray) -> int:
-    return _IMAGE_TOKENS if is_image else max(_FILE_TOKENS, len(data) // _FILE_BYTES_PER_TOKEN)
+def _without_payload(part: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Returns the fields of an image or file that its allowance does not cover."""
+
+    def other_fields(fields: Mapping[Any, Any]) -> dict[Any, Any]:
+        return {
+            name: item
+            for name, item in fields.items()
+            if not (name in _PAYLOAD_FIELDS and isinstance(item, (str, bytes, bytearray)))
+        }
+
+    rest = other_fields(part)
+    for name in "source", str(part.get("type")):
+        if source := _fields(rest.get(name)):
+            rest[name] = other_fields(source)
+    return rest
+
+
+def _file_tokens(data: str | bytes | bytearray) -> int:
+    return max(_FILE_TOKENS, len(data) // _FILE_BYTES_PER_TOKEN)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
-from haltgate._metered_http import DenialInTransit, MeteringSession, metered_client
+from haltgate._metered_http import MeteringSession, WrappedDenial, metered_client
 from haltgate._model_apis import not_metered
 
 # WebSocket connections do not use the HTTP client. No library can connect to this URL.
@@ -34,8 +34,8 @@ def wrap_client(client: Any, session: MeteringSession, subagent: str | None) -> 
 
 
 def _meter_copy(client: Any, session: MeteringSession, subagent: str | None) -> Any:
-    """Changes a new OpenAI or Anthropic client, and all copies that are later made of it."""
-    client._client = metered_client(client._client, session, subagent, in_transit=True)
+    """Adds metering to a copy of an OpenAI or Anthropic client, and to its future copies."""
+    client._client = metered_client(client._client, session, subagent, wraps_denials=True)
     client.request = _raising_denials(client.request)
 
     def copy_client(**options: Any) -> Any:
@@ -57,23 +57,23 @@ def _raising_denials(request: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(request)
     def sync_request(*args: Any, **kwargs: Any) -> Any:
-        with _receiving_denials():
+        with _unwrapping_denials():
             return request(*args, **kwargs)
 
     @functools.wraps(request)
     async def async_request(*args: Any, **kwargs: Any) -> Any:
-        with _receiving_denials():
+        with _unwrapping_denials():
             return await request(*args, **kwargs)
 
     return async_request if inspect.iscoroutinefunction(request) else sync_request
 
 
 @contextmanager
-def _receiving_denials() -> Iterator[None]:
+def _unwrapping_denials() -> Iterator[None]:
     try:
         yield
-    except DenialInTransit as transit:
-        raise transit.denial from transit.denial.__cause__
+    except WrappedDenial as wrapped:
+        raise wrapped.denial from wrapped.denial.__cause__
 
 
 def _wrap_google(client: Any, base: Any, session: MeteringSession, subagent: str | None) -> Any:
@@ -88,10 +88,10 @@ def _wrap_google(client: Any, base: Any, session: MeteringSession, subagent: str
             "set httpx_client and httpx_async_client in its http_options instead"
         )
     api = copy.copy(original)
-    # The original closes the shared connections when it is garbage collected.
+    # This reference keeps the original alive, because its finalizer closes the shared connections.
     api._original_client = client
     api._httpx_client, api._async_httpx_client = (
-        metered_client(inner, session, subagent, in_transit=False)
+        metered_client(inner, session, subagent, wraps_denials=False)
         for inner in (original._httpx_client, original._async_httpx_client)
     )
     # With these options, the SDK uses neither aiohttp nor requests, and closes nothing.

@@ -113,24 +113,37 @@ class _ChatMeter(ChatMiddleware):
             provider=attribute(context.client, "OTEL_PROVIDER_NAME"),
             client=context.client,
         )
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(meter)
+
+        async def send() -> Any:
             if meter.limit:
                 context.options = {**options, "max_tokens": meter.limit}
             try:
-                await meter.send(call_next)
+                await call_next()
             finally:
                 # Other middleware can repeat the request, which then gets a new limit.
                 context.options = options
-            result = context.result
+            return context.result
+
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(meter)
+            result = await meter.send(send)
             if not isinstance(result, ResponseStream):
                 meter.received([*map(_contents, attribute(result, "messages") or ())])
                 meter.done(_usage(result))
                 return
             unfinished = stack.pop_all()
 
+        async def resend() -> AsyncIterator[Any]:
+            nonlocal result
+            # The caller is already reading `context.result`, which `send` replaces.
+            metered = context.result
+            result = await send()
+            context.result = metered
+            async for update in result:
+                yield update
+
         async def updates() -> AsyncIterator[Any]:
-            async with unfinished, aclosing(meter.stream(result, _contents)) as stream:
+            async with unfinished, aclosing(meter.stream(result, _contents, resend)) as stream:
                 async for update in stream:
                     yield update
                 meter.done(_usage(await result.get_final_response()))
@@ -140,8 +153,12 @@ class _ChatMeter(ChatMiddleware):
 
 def _contents(message: Any) -> list[Any]:
     """Returns the parts of a message or an update that a model reads or writes."""
-    fields = "text", "name", "arguments", "result", "uri"
-    return [[attribute(content, name) for name in fields] for content in message.contents]
+    parts = []
+    for content in message.contents:
+        part = [attribute(content, name) for name in ("text", "name", "arguments", "result")]
+        # The estimate recognizes an inline image or file by the data URL in the field `url`.
+        parts.append([*part, {"url": uri}] if (uri := attribute(content, "uri")) else part)
+    return parts
 
 
 def _usage(response: Any) -> Usage:
@@ -287,7 +304,7 @@ def _comparable(contents: list[Any]) -> list[Any]:
 _middleware.categorize_middleware = functools.partial(
     _categorize, _middleware.categorize_middleware
 )
-vars(_agents)["categorize_middleware"] = _middleware.categorize_middleware
+_agents.__dict__["categorize_middleware"] = _middleware.categorize_middleware
 intercept(ChatMiddlewareLayer, "_get_chat_middleware_pipeline", _get_chat_pipeline)
 intercept(FunctionTool, "_prepare_arguments", _interception.record_validation)
 intercept(FunctionTool, "invoke", _invoke)

@@ -378,8 +378,8 @@ def _get_model_attribute(llm: Any, name: str) -> Any:
         if (authorizer := _authorizer) is None:
             return value(*args, **kwargs)
         request = _ModelRequest(authorizer, llm, args, kwargs)
-        with request.meter, request.meter.sending(), assigned(_model_request, request):
-            return request.finish(value(*args, **kwargs))
+        with request.meter, assigned(_model_request, request):
+            return request.finish(request.meter.send_sync(lambda: value(*args, **kwargs)))
 
     async def acall(*args: Any, **kwargs: Any) -> Any:
         if (authorizer := _authorizer) is None:

@@ -342,7 +342,7 @@ async def _run_model(
 
     async def metered(authorizer: Authorizer, source: Any) -> AsyncGenerator[Any, None]:
         try:
-            async with aclosing(_meter(authorizer, source, context, request)) as stream:
+            async with aclosing(_meter(authorizer, flow, source, context, request)) as stream:
                 async for response in stream:
                     yield response
         except Denied as denied:
@@ -362,7 +362,7 @@ async def _run_model(
 
 
 async def _meter(
-    authorizer: Authorizer, responses: Any, context: Any, request: Any
+    authorizer: Authorizer, flow: Any, responses: Any, context: Any, request: Any
 ) -> AsyncGenerator[Any, None]:
     config = request.config
     meter = Meter(
@@ -374,10 +374,22 @@ async def _meter(
         subagent=context.agent.name,
         client=attribute(context.agent, "canonical_model"),
     )
+
+    async def resend() -> AsyncGenerator[Any, None]:
+        config.max_output_tokens = meter.limit
+        is_streamed = context.run_config.streaming_mode.name == "SSE"
+        model = await flow._get_llm(context)
+        async with aclosing(model.generate_content_async(request, stream=is_streamed)) as stream:
+            async for response in stream:
+                yield response
+
     # ADK runs a response's tools before it reads on. Complete responses are therefore held back
     # until the usage has been reported, or the tools would find the budget still held.
     complete: list[Any] = []
-    async with meter, aclosing(meter.stream(responses, lambda each: each.content)) as stream:
+    async with (
+        meter,
+        aclosing(meter.stream(responses, lambda each: each.content, resend)) as stream,
+    ):
         config.max_output_tokens = meter.limit or config.max_output_tokens
         usage = Usage(0, 0)
         async for response in stream:

@@ -88,8 +88,8 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ModelResponse[Any]:
-        with self._meter(request) as meter, meter.sending(), assigned(_is_metered, True):
-            response = handler(_with_limit(request, meter.limit))
+        with self._meter(request) as meter, assigned(_is_metered, True):
+            response = meter.send_sync(lambda: handler(_with_limit(request, meter.limit)))
             _record_usage(meter, response.result)
             return response
 
@@ -100,8 +100,9 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
     ) -> ModelResponse[Any]:
         async with self._meter(request) as meter:
             with assigned(_is_metered, True):
-                limited = _with_limit(request, meter.limit)
-                response: ModelResponse[Any] = await meter.send(lambda: handler(limited))
+                response: ModelResponse[Any] = await meter.send(
+                    lambda: handler(_with_limit(request, meter.limit))
+                )
             _record_usage(meter, response.result)
             return response
 

@@ -216,9 +216,13 @@ class _MeteredModel:
     async def get_response(self, *args: Any, **kwargs: Any) -> Any:
         request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
         async with self._meter(request.arguments) as meter:
-            kwargs["model_settings"] = _with_limit(kwargs["model_settings"], meter.limit)
+
+            def send() -> Any:
+                kwargs["model_settings"] = _with_limit(kwargs["model_settings"], meter.limit)
+                return self._model.get_response(*args, **kwargs)
+
             try:
-                response = await meter.send(lambda: self._model.get_response(*args, **kwargs))
+                response = await meter.send(send)
             except ModelBehaviorError as error:
                 # A response that reached its output limit is an error, but it is billed.
                 meter.done(_usage(attribute(error, "_terminal_usage")))
@@ -230,18 +234,23 @@ class _MeteredModel:
     async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         request = _MODEL_SIGNATURE.bind(None, *args, **kwargs)
         async with self._meter(request.arguments) as meter:
-            settings = _with_limit(request.arguments["model_settings"], meter.limit)
+            settings = request.arguments["model_settings"]
             # By default, the SDK asks only OpenAI's own server for the usage of a stream.
             if settings.include_usage is None:
                 settings = dataclasses.replace(settings, include_usage=True)
-            request.arguments["model_settings"] = settings
-            events = self._model.stream_response(*request.args[1:], **request.kwargs)
-            async with aclosing(
-                meter.stream(events, lambda each: attribute(each, "delta"))
-            ) as stream:
+
+            def send() -> AsyncIterator[Any]:
+                request.arguments["model_settings"] = _with_limit(settings, meter.limit)
+                return self._model.stream_response(*request.args[1:], **request.kwargs)
+
+            events = meter.stream(send(), lambda each: attribute(each, "delta"), resend=send)
+            async with aclosing(events) as stream:
                 async for event in stream:
                     if response := attribute(event, "response"):
                         meter.done(_usage(response.usage, response))
+                    if meter.is_truncated:
+                        # The runner would raise its own error for this event, and hide the stop.
+                        break
                     yield event
 
     def _meter(self, request: dict[str, Any]) -> Meter:
@@ -298,7 +307,7 @@ def _get_model(get_model: Callable[..., Model], agent: Agent[Any], run_config: A
     return _MeteredModel(model, agent) if isinstance(agent, _GuardedAgent) else model
 
 
-vars(run_loop)["get_model"] = functools.partial(_get_model, turn_preparation.get_model)
+run_loop.__dict__["get_model"] = functools.partial(_get_model, turn_preparation.get_model)
 
 
 class _GuardedInvoker:

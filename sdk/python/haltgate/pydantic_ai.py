@@ -92,9 +92,10 @@ class _MeteredModel(WrapperModel):
         self, messages: Any, model_settings: Any, model_request_parameters: Any
     ) -> ModelResponse:
         async with self._meter(messages, model_settings, model_request_parameters) as meter:
-            settings = _with_limit(model_settings, meter.limit)
             response: ModelResponse = await meter.send(
-                lambda: self.wrapped.request(messages, settings, model_request_parameters)
+                lambda: self.wrapped.request(
+                    messages, _with_limit(model_settings, meter.limit), model_request_parameters
+                )
             )
             meter.received(response.parts)
             meter.done(_usage(response))
@@ -110,12 +111,15 @@ class _MeteredModel(WrapperModel):
     ) -> AsyncIterator[StreamedResponse]:
         meter = self._meter(messages, model_settings, model_request_parameters)
         async with meter, AsyncExitStack() as stack:
-            settings = _with_limit(model_settings, meter.limit)
-            request = self.wrapped.request_stream(
-                messages, settings, model_request_parameters, run_context
-            )
-            with meter.sending():
-                stream = await stack.enter_async_context(request)
+
+            async def send() -> StreamedResponse:
+                settings = _with_limit(model_settings, meter.limit)
+                request = self.wrapped.request_stream(
+                    messages, settings, model_request_parameters, run_context
+                )
+                return await stack.enter_async_context(request)
+
+            stream = await meter.send(send)
             events = aiter(stream)
             is_complete = False
 

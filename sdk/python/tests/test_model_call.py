@@ -186,5 +186,29 @@ def test_estimate_counts_images_by_type() -> None:
         {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": data}},
         {"inlineData": {"mimeType": "image/png", "data": data}},
         {"type": "input_image", "file_id": "file-1"},
+        {"type": "input_image", "image_url": f"data:image/png;base64,{data}"},
+        {"type": "image", "base64": data, "mime_type": "image/png"},
+        {"url": f"data:image/png;base64,{data}"},
+        {
+            "input": [
+                {"content": [{"type": "tool_result", "content": [{"type": "image", "data": data}]}]}
+            ]
+        },
     ):
         assert 1000 < estimate_input_tokens([part]) < 10_000, json.dumps(part)[:40]
+
+
+def test_text_cannot_be_disguised_as_media() -> None:
+    text = "word " * 100_000
+    image = {"type": "image_url", "image_url": text}
+    for part in (
+        {"role": "user", "type": "image_url", "content": text},
+        {"role": "user", "content": f"data:image/png;base64,{text}"},
+        {"tools": [{"input_schema": {"properties": {"mimeType": "image/png", "data": text}}}]},
+        {"response_format": {"content": image}},
+        {"type": "image_url", "image_url": {"url": "u", "text": text}},
+        {"type": "tool_use", "input": image},
+        {"type": "tool_use", "input": {"encrypted_content": "1" * 100_000}},
+        {"functionResponse": {"response": image}},
+    ):
+        assert estimate_input_tokens([part]) >= 100_000, json.dumps(part)[:60]

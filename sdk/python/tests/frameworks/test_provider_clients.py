@@ -200,6 +200,24 @@ def test_looping_agent_stops_within_its_token_cap(
     assert 3_000 < server.bill.input_tokens + server.bill.output_tokens <= 5_000
 
 
+def test_default_limit_is_lowered_for_a_model_that_rejects_it(
+    run: Run, stream: bool, session: Any, client: Any
+) -> None:
+    def script(request: Any) -> Reply:
+        if request.max_output_tokens > 4096:
+            return Reply("max_tokens is too large", status=400)
+        return Reply("Done.", output_tokens=90)
+
+    if run is langchain_anthropic:
+        pytest.skip("ChatAnthropic always sets its own limit")
+    with ModelServer(script) as server:
+        run(session, server, stream)
+    # The `FallbackModel` tries both of its models before the adapter sees the error.
+    rejected = [16_384] * (2 if run is pydantic_ai else 1)
+    assert [request.max_output_tokens for request in server.requests] == [*rejected, 4096]
+    assert [report["tokens_out"] for report in client.usage.values()] == [90]
+
+
 def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster: Any) -> None:
     def script(request: Any) -> Reply:
         cluster.halt(session.id)

@@ -24,6 +24,8 @@ CHAT: Any = {"model": "m", "messages": [{"role": "user", "content": "A marked pr
 MESSAGE: Any = {**CHAT, "max_tokens": 8000}
 RESPONSE: Any = {"model": "m", "input": "A marked prompt."}
 GEMINI: Any = {"model": "m", "contents": "A marked prompt."}
+OTHER = {"model": "other"}
+ADVISOR = {"type": "advisor_20260301", "name": "advisor", **OTHER}
 
 
 class Answer(pydantic.BaseModel):
@@ -69,6 +71,15 @@ def new_client(form: str, url: str, is_async: bool = False) -> Any:
     return (anthropic.AsyncAnthropic if is_async else anthropic.Anthropic)(
         api_key="k", base_url=url
     )
+
+
+def generate(client: Any, **http_options: Any) -> Any:
+    return client.models.generate_content(**GEMINI, config={"http_options": http_options})
+
+
+def post(client: Any, query: str, body: Any) -> Any:
+    """Sends a Gemini request that the SDK's public methods would normalize."""
+    return client._api_client.request("post", f"models/m:generateContent{query}", body)
 
 
 def run(form: str, client: Any, is_async: bool, each: Callable[[Any], object] = id) -> None:
@@ -294,6 +305,61 @@ def test_hold_covers_all_candidates_and_stored_input(
     assert "usage_estimated" not in node.outcomes[2]
 
 
+def test_llama_server_fields_are_held_and_limited(
+    node: FakeNode, session: Session, server: ModelServer
+) -> None:
+    node.handler = lambda request: verdict_response(request, max_output_tokens=700)
+    create = session.wrap(new_client("openai", server.url)).chat.completions.create
+    create(**CHAT, max_tokens=10, extra_body={"n_predict": 9000, "n_cmpl": 4})
+    create(**CHAT, extra_body={"n_predict": 9000, "best_of": 2})
+    holds = [body["model_call"] for body in node.model_calls]
+    assert [(h["max_output_tokens"], h["candidates"]) for h in holds] == [(9000, 4), (16_384, 2)]
+    limits = [(each.max_output_tokens, each.body["n_predict"]) for each in server.requests]
+    assert limits == [(10, 700), (700, 700)]
+
+
+def test_hold_covers_audio_and_image_output(
+    node: FakeNode, session: Session, server: ModelServer
+) -> None:
+    chat = session.wrap(new_client("openai", server.url)).chat.completions
+    chat.create(**CHAT, modalities=["text", "audio"])
+    google = session.wrap(new_client("google", server.url))
+    google.models.generate_content(**GEMINI, config={"response_modalities": ["TEXT", "IMAGE"]})
+    google.models.generate_content(model="gemini-2.5-flash-image", contents="A cat.")
+    generate(google, extra_body={"generationConfig": {"responseModalities": [3]}})
+    assert [body["model_call"].get("usage_details") for body in node.model_calls] == [
+        {f"output_{modality}_tokens": 1} for modality in ("audio", "image", "image", "audio")
+    ]
+
+
+def test_fallbacks_that_name_no_other_model_are_accepted(
+    session: Session, server: ModelServer
+) -> None:
+    create = session.wrap(new_client("anthropic", server.url)).messages.create
+    for fallbacks in "default", [{"model": "m"}]:
+        create(**MESSAGE, extra_body={"fallbacks": fallbacks})
+    assert len(server.requests) == 2
+
+
+def test_field_mask_cannot_remove_the_usage(session: Session, server: ModelServer) -> None:
+    google = session.wrap(new_client("google", server.url))
+    with pytest.raises(Denied, match="query parameter fields"):
+        post(google, "?fields=candidates", {"contents": []})
+    generate(google, headers={"X-Goog-FieldMask": "candidates"})
+    (request,) = server.requests
+    assert "x-goog-fieldmask" not in request.headers
+
+
+def test_output_far_beyond_the_limit_is_charged(
+    node: FakeNode, session: Session, server: ModelServer
+) -> None:
+    node.handler = lambda request: verdict_response(request, max_output_tokens=10)
+    # The server cuts a reply only if its token count exceeds the limit.
+    server.script = Reply("word " * 500, output_tokens=10, fault="no_usage")
+    run("openai chat stream", session.wrap(new_client("openai", server.url)), False)
+    assert node.outcomes[0]["tokens_out"] >= 500
+
+
 def test_automatic_function_calling_meters_each_turn(
     node: FakeNode, session: Session, server: ModelServer
 ) -> None:
@@ -317,6 +383,16 @@ def test_automatic_function_calling_meters_each_turn(
         ("openai", lambda c: c.responses.create(**RESPONSE, background=True)),
         ("openai", lambda c: c.responses.connect().enter()),
         ("openai", lambda c: c.with_options(timeout=5).realtime.connect(model="m").enter()),
+        ("openai", lambda c: c.responses.create(**RESPONSE, tools=[{"type": "image_generation"}])),
+        ("openai", lambda c: c.responses.create(**RESPONSE, extra_body={"n_predict": 9000})),
+        ("openai", lambda c: c.responses.create(**RESPONSE, extra_body={"max_tokens": 9000})),
+        ("openai", lambda c: c.responses.create(**RESPONSE, extra_body={"n": 8})),
+        ("openai", lambda c: c.chat.completions.create(**CHAT, max_tokens=-1)),
+        ("openai", lambda c: c.chat.completions.create(**MESSAGE, extra_body={"n_predict": -1})),
+        ("openai", lambda c: c.chat.completions.create(**CHAT, extra_body={"models": ["m", "x"]})),
+        ("anthropic", lambda c: c.messages.create(**MESSAGE, extra_body={"fallbacks": [OTHER]})),
+        ("anthropic", lambda c: c.messages.create(**MESSAGE, tools=[ADVISOR])),
+        ("google", lambda c: post(c, "", {"generation_config": {"candidate_count": 8}})),
         ("anthropic", lambda c: c.messages.batches.create(requests=[])),
         ("google", lambda c: c.models.embed_content(**GEMINI)),
         ("google", lambda c: c.interactions.create(model="m", input="x")),
