@@ -227,7 +227,7 @@ def _restore_record(old: Any, fields: dict[str, Any], new: Any) -> Any:
 
 def _construct(kind: Any, new: Any) -> Any:
     """Converts a JSON value to an instance of `kind`."""
-    is_number = bool(isinstance(new, (int, float)) and not isinstance(new, bool))
+    is_number = issubclass(type(new), (int, float)) and not issubclass(type(new), bool)
     if issubclass(kind, Enum):
         return next(member for member in kind if _encodes_to(member, new))
     if kind is float and is_number:
