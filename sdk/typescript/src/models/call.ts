@@ -1,0 +1,192 @@
+/**
+ * One request to a language model, from its authorization to the report of its usage.
+ *
+ * Before the request is sent, the cluster reserves its highest possible cost, which is called a
+ * hold. The report replaces the hold with the actual cost. The cluster computes both amounts from
+ * token counts, so this package has no price table, and the cluster never receives the prompt.
+ */
+
+import { RunStopped } from "../errors.js";
+import type { Verdict } from "../verdict.js";
+import { type Json, tokenCount } from "./json.js";
+import type { Usage } from "./usage.js";
+
+/** @internal The output limit that is reserved if the caller has none. */
+export const DEFAULT_OUTPUT_TOKENS = 16_384;
+/** @internal The output limit to try if a model rejects the default one. */
+export const FALLBACK_OUTPUT_TOKENS = 4096;
+/** @internal Matches the messages with which providers reject an output limit. */
+export const LIMIT_ERROR = /max(imum )?_?(completion_|output_?)?tokens|context.length/i;
+// These are the limits of the HTTP API.
+const MAX_DETAILS = 32;
+const MAX_PRICE_CONTEXT = 8;
+const MAX_NAME_BYTES = 64;
+const MAX_MODEL_BYTES = 256;
+
+/** The options of `Session.modelCall`. */
+export interface ModelCallOptions {
+  /** An upper estimate of the input. See `estimateInputTokens`. */
+  inputTokens: number;
+  /**
+   * The output limit that the caller wants, or 0 for a request without output, such as one for
+   * embeddings. The default is 16,384.
+   */
+  maxOutputTokens?: number | undefined;
+  /**
+   * The lowest output limit that is useful. If `maxOutputTokens` is not affordable, the cluster
+   * grants the highest limit that is, down to this value. By default, the limit is not lowered.
+   */
+  minOutputTokens?: number | undefined;
+  /** The provider's ID in the price table, such as `openai`. By default, the model selects it. */
+  provider?: string | undefined;
+  /** The name of the subagent that makes the call. */
+  subagent?: string | undefined;
+  /** The number of responses, each of which can reach the output limit. The default is 1. */
+  candidates?: number | undefined;
+  /**
+   * Whether the request may write to the provider's prompt cache, with the `default` lifetime or
+   * with a `long` one of an hour or more. The default is `none`.
+   */
+  cacheWrite?: "none" | "default" | "long" | undefined;
+  /** Options of the request that select a price, such as `service_tier`. */
+  priceContext?: Readonly<Record<string, string>> | undefined;
+  /** The tools that the provider may run, such as `web_search`. The guard must allow each one. */
+  hostedTools?: readonly string[] | undefined;
+  /** Upper estimates of other billed units, such as `web_searches`. */
+  usageDetails?: Readonly<Record<string, number>> | undefined;
+  /** Up to 32 key-value pairs that policy rules can match. */
+  tags?: Readonly<Record<string, string>> | undefined;
+  /** How long to wait for an approver, in milliseconds, if the call needs approval. */
+  waitMs?: number | undefined;
+  /** Cancels the wait for the verdict, for the budget or for an approver. */
+  signal?: AbortSignal | undefined;
+}
+
+/** @internal The budget that the cluster has reserved for a call. */
+export interface Hold {
+  readonly verdict: Verdict;
+  /** Is aborted when the session is halted or ends. */
+  readonly controller: AbortController;
+  /** Stops renewing the hold and sends the report, which is queued if that fails. */
+  settle(outcome: Json): Promise<void>;
+}
+
+/**
+ * An allowed request to a model. Create it with `Session.modelCall`.
+ *
+ * End it with `done`, `notStarted` or `interrupted`. Only the first of these has an effect. They
+ * never reject, and resolve when the cluster has the report or when it has been queued for a retry.
+ * With `await using`, a call that has not been ended is interrupted when its block exits.
+ */
+export class ModelCall {
+  /** The call's ID. */
+  readonly id: string;
+  /** The name of the model. */
+  readonly model: string;
+  /** The cluster's verdict. */
+  readonly verdict: Verdict;
+  /** The output limit that the hold covers. Do not request more from the provider. */
+  readonly maxOutputTokens: number;
+  /** Is aborted, with `RunStopped` as its reason, when the session is halted or ends. */
+  readonly signal: AbortSignal;
+  /** @internal Returns the usage of the response so far, which an interrupted call is charged. */
+  currentUsage: (() => Usage) | undefined;
+  readonly #options: ModelCallOptions;
+  #hold: Hold | undefined;
+  #report: Promise<void> | undefined;
+
+  /** @internal */
+  constructor(model: string, options: ModelCallOptions, hold: Hold) {
+    const wanted = tokenCount(options.maxOutputTokens ?? DEFAULT_OUTPUT_TOKENS);
+    this.id = hold.verdict.requestId;
+    this.model = model;
+    this.verdict = hold.verdict;
+    this.maxOutputTokens = Math.min(wanted, hold.verdict.maxOutputTokens || wanted);
+    this.signal = hold.controller.signal;
+    this.#options = options;
+    this.#hold = hold;
+  }
+
+  /** Reports the tokens that the request used. Unusable counts are corrected. */
+  done(usage: Usage): Promise<void> {
+    // A JavaScript caller can pass the missing usage of a response, which must not be free.
+    const hasCounts = usage?.inputTokens !== undefined || usage?.outputTokens !== undefined;
+    return hasCounts ? this.#settle(this.#outcome(usage)) : this.interrupted();
+  }
+
+  /** Reports that the request was not sent or was rejected, so that it is not charged. */
+  notStarted(): Promise<void> {
+    return this.#settle({ execution: "not_started" });
+  }
+
+  /**
+   * Reports a request whose usage is unknown. It is charged for its estimated input and its whole
+   * output limit. To charge less, pass your own estimate to `done`, with `estimated: true`.
+   *
+   * @param error The error that ended the request, if there is one.
+   */
+  interrupted(error?: unknown): Promise<void> {
+    const usage = this.currentUsage?.() ?? {
+      inputTokens: this.#options.inputTokens,
+      outputTokens: this.maxOutputTokens * (tokenCount(this.#options.candidates) || 1),
+      estimated: true,
+    };
+    // Only the type is reported, because a provider's message can quote the prompt.
+    const hasFailed = error instanceof Error && error.name !== "AbortError";
+    const failure = hasFailed ? { ok: false, error: error.name } : {};
+    return this.#settle({ ...this.#outcome(usage), ...failure });
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.interrupted();
+  }
+
+  /** @internal Returns the hold of an open call to another call, which then has to settle it. */
+  takeHold(): Hold | undefined {
+    const hold = this.#hold;
+    this.#hold = undefined;
+    return hold;
+  }
+
+  #settle(outcome: Json): Promise<void> {
+    return (this.#report ??= this.takeHold()?.settle(outcome) ?? Promise.resolve());
+  }
+
+  /** Returns the fields of a report. Unusable values are corrected, so that it is accepted. */
+  #outcome(usage: Usage): Json {
+    const [reads, writes] = [tokenCount(usage.cacheReadTokens), tokenCount(usage.cacheWriteTokens)];
+    const details = Object.entries(usage.details ?? {});
+    const context = { ...this.#options.priceContext, ...usage.priceContext };
+    const model = String(usage.model ?? "").replace(/\p{C}/gu, "");
+    return {
+      ok: true,
+      model: model && Buffer.byteLength(model) <= MAX_MODEL_BYTES ? model : this.model,
+      provider: this.#options.provider,
+      tokens_in: tokenCount(Math.max(tokenCount(usage.inputTokens), reads + writes)),
+      tokens_out: tokenCount(usage.outputTokens),
+      tokens_cached: reads || undefined,
+      tokens_cache_write: writes || undefined,
+      usage_details: bounded(
+        details.map(([name, count]) => [name, tokenCount(count)]),
+        MAX_DETAILS,
+      ),
+      price_context: bounded(Object.entries(context), MAX_PRICE_CONTEXT),
+      usage_estimated: Boolean(usage.estimated) || undefined,
+    };
+  }
+}
+
+/** @internal Returns the error for a halt that the session learned of without a verdict. */
+export function stoppedError(reason: string): RunStopped {
+  return new RunStopped(`Haltgate stopped the run during a model call (${reason})`, {
+    reason,
+    modelMessage: `Haltgate stopped this run (${reason}).`,
+  });
+}
+
+/** Returns the first `limit` pairs that have a value and are short enough for the API. */
+function bounded(pairs: [string, unknown][], limit: number): Json | undefined {
+  const isShort = (value: unknown) => Buffer.byteLength(String(value)) <= MAX_NAME_BYTES;
+  const valid = pairs.filter((pair) => pair[1] && pair.every(isShort)).slice(0, limit);
+  return valid.length > 0 ? Object.fromEntries(valid) : undefined;
+}

@@ -1,0 +1,52 @@
+/** Readers for JSON of unknown shape. A value of the wrong type counts as absent. */
+
+export type Json = Record<string, unknown>;
+
+export function isObject(value: unknown): value is Json {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
+
+export function object(value: unknown): Json {
+  return isObject(value) ? value : {};
+}
+
+export function objects(value: unknown): Json[] {
+  return Array.isArray(value) ? value.filter(isObject) : [];
+}
+
+export function asList(value: unknown): unknown[] {
+  return Array.isArray(value) ? value : value == null ? [] : [value];
+}
+
+export function text(value: unknown): string {
+  return typeof value === "string" ? value : "";
+}
+
+export function isEmpty(value: Json): boolean {
+  return Object.keys(value).length === 0;
+}
+
+/** Converts a value to a token count. An unusable value counts as zero. */
+export function tokenCount(value: unknown): number {
+  const number = ["number", "string", "bigint"].includes(typeof value) ? Number(value) : 0;
+  return number > 0 ? Math.min(Math.ceil(number), Number.MAX_SAFE_INTEGER) : 0;
+}
+
+/** Returns a JSON object, or an empty one if the content is anything else. */
+export function parseObject(content: string): Json {
+  try {
+    return object(JSON.parse(content));
+  } catch {
+    return {};
+  }
+}
+
+/** Yields every object in a JSON value. */
+export function* walk(value: unknown): Generator<Json> {
+  const stack = [value];
+  while (stack.length > 0) {
+    const item = stack.pop();
+    if (isObject(item)) yield item;
+    if (typeof item === "object" && item) for (const child of Object.values(item)) stack.push(child);
+  }
+}
