@@ -1,0 +1,96 @@
+import type { ClientState } from "./channel.js";
+import { Connections } from "./connections.js";
+import { checkOptions } from "./errors.js";
+import { Outbox } from "./outbox.js";
+import { Session, type SessionOptions } from "./session.js";
+import { Transport } from "./transport.js";
+
+const OPTIONS = ["endpoints", "apiKey", "ca", "cert", "key", "timeoutMs", "fetch"];
+
+/** The options of a client. */
+export interface HaltgateOptions {
+  /** The URLs of the nodes, as an array or separated by commas: `https://…` or `unix:///PATH`. */
+  endpoints: string | readonly string[];
+  /** The agent's API key. Either this or `cert` is required, and a Unix socket requires this. */
+  apiKey?: string | undefined;
+  /** The CA certificate of the nodes, as a path or PEM text. The default is Node's trust store. */
+  ca?: string | undefined;
+  /** The client certificate, as a path or PEM text. */
+  cert?: string | undefined;
+  /** The client certificate's unencrypted private key, as a path or PEM text. */
+  key?: string | undefined;
+  /**
+   * A replacement for `fetch`, for example to trace requests. It must pass its second argument on,
+   * because `dispatcher` in it supplies the certificates, the Unix socket and the proxy.
+   */
+  fetch?: typeof globalThis.fetch | undefined;
+  /**
+   * The time limit for obtaining a verdict, including retries on other nodes. The default is 1,000
+   * milliseconds. Each attempt waits for a response for a quarter of this time. A longer timeout
+   * accepts an older ALLOW from a stalled node, which delays the kill switch.
+   */
+  timeoutMs?: number | undefined;
+}
+
+/**
+ * A client for a Haltgate cluster. Create one, and keep it for the life of the process.
+ *
+ * The client uses the proxy in `HTTPS_PROXY`, except for the hosts in `NO_PROXY`. It loads `ca`,
+ * `cert` and `key` again when the files change.
+ */
+export class Haltgate {
+  readonly #state: ClientState;
+
+  /** Creates a client without connecting. Throws if an option is invalid or a file is missing. */
+  constructor(options: HaltgateOptions) {
+    checkOptions("Haltgate", options, OPTIONS);
+    const { timeoutMs = 1000 } = options;
+    if (typeof timeoutMs !== "number" || !(timeoutMs > 0 && timeoutMs <= 3_600_000)) {
+      throw new RangeError("timeoutMs must be a positive number of milliseconds, up to one hour");
+    }
+    const transport = new Transport(new Connections(options), timeoutMs);
+    const outbox = new Outbox(transport);
+    this.#state = { transport, outbox, watchers: new Set(), endings: new Map() };
+  }
+
+  /**
+   * Creates a client from environment variables. It never starts a private node.
+   *
+   * `HALTGATE_URL` lists the endpoints, and `HALTGATE_CA` is the path of the CA certificate. The
+   * client authenticates with `HALTGATE_API_KEY` if it is set, and otherwise with `HALTGATE_CERT`
+   * and `HALTGATE_KEY`.
+   */
+  static fromEnv(options: Pick<HaltgateOptions, "timeoutMs" | "fetch"> = {}): Haltgate {
+    const { env } = process;
+    if (!env.HALTGATE_URL) {
+      throw new Error("HALTGATE_URL is not set; set it to a node's URL, such as https://HOST:8443");
+    }
+    // The same shell may have an operator's certificate set, which the agent must not present.
+    const credentials = env.HALTGATE_API_KEY
+      ? { apiKey: env.HALTGATE_API_KEY }
+      : { cert: env.HALTGATE_CERT, key: env.HALTGATE_KEY };
+    const endpoints = env.HALTGATE_URL;
+    return new Haltgate({ endpoints, ca: env.HALTGATE_CA, ...credentials, ...options });
+  }
+
+  /** Returns a session for one run of an agent, without contacting the cluster. */
+  session(options: SessionOptions = {}): Session {
+    return new Session(this.#state, options);
+  }
+
+  /**
+   * Waits up to `timeoutMs` for queued reports, and closes the connections. Sessions stay open in
+   * the cluster, but they do not follow halts until they make another call.
+   */
+  async close(timeoutMs = 2000): Promise<void> {
+    const { transport, outbox, watchers } = this.#state;
+    await outbox.flush(timeoutMs);
+    for (const watcher of watchers) watcher.stop();
+    transport.connections.close();
+  }
+
+  /** Calls `close` at the end of an `await using` block. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}

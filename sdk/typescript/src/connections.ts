@@ -1,0 +1,209 @@
+/**
+ * Connections to the nodes: TLS, Unix sockets and proxies.
+ *
+ * No socket keeps the process alive, because an idle session always has an open event stream. A
+ * request that a caller waits for keeps the process alive with its timer instead.
+ */
+
+import { readFileSync } from "node:fs";
+import type { Socket } from "node:net";
+import { resolve } from "node:path";
+import tls from "node:tls";
+import { Agent, buildConnector, type Dispatcher, EnvHttpProxyAgent, fetch, Pool } from "undici";
+import type { HaltgateOptions } from "./client.js";
+import { warn } from "./errors.js";
+
+// Without this limit, hundreds of simultaneous calls would each open a connection, and each call
+// would be delayed by the TLS handshakes of all the others.
+const MAX_CONNECTIONS = 32;
+const RELOAD_INTERVAL_MS = 1000;
+
+/**
+ * Matches a certificate name that has a SPIFFE ID other than a node's. The same CA issues
+ * certificates to agents, so without this check an agent could impersonate the cluster.
+ */
+export const NOT_A_NODE = /URI:"?spiffe:\/\/(?![^/,]*\/node\/)/;
+
+/** The address of one node. */
+export interface Endpoint {
+  /** The URL as the user wrote it. */
+  url: string;
+  origin: string;
+  socketPath?: string;
+}
+
+/** One HTTP request. */
+export interface HttpRequest {
+  method: "GET" | "POST";
+  path: string;
+  /** The `Idempotency-Key` header, by which the cluster recognizes retries. */
+  id?: string;
+  body?: string;
+  /** Whether the response can take long, so that it must not occupy a shared connection. */
+  isLong?: boolean;
+}
+
+/** The connection pools of one client. */
+export class Connections {
+  readonly endpoints: Endpoint[];
+  readonly hasCustomFetch: boolean;
+  readonly headers: Record<string, string> = { "content-type": "application/json" };
+  /** The current contents of the certificate files. */
+  pem: Record<string, string>;
+  readonly #sources: [name: string, pathOrPem: string][] = [];
+  readonly #fetch: typeof globalThis.fetch;
+  readonly #pools = new Map<string, Dispatcher>();
+  #loadedAt = performance.now();
+
+  constructor(options: HaltgateOptions) {
+    const { endpoints = [], apiKey, cert } = options;
+    this.endpoints = (typeof endpoints === "string" ? endpoints.split(",") : endpoints).map(parse);
+    if (this.endpoints.length === 0) {
+      throw new TypeError("no endpoints: pass at least one, such as https://haltgate.example:8443");
+    }
+    if (apiKey) {
+      if (!/^[!-~]+$/.test(apiKey)) {
+        throw new TypeError("invalid apiKey: expected printable ASCII characters without spaces");
+      }
+      this.headers.authorization = `Bearer ${apiKey}`;
+    } else if (!cert) {
+      throw new TypeError(
+        "no credentials: pass apiKey, or cert and key; " +
+          "create an API key with `haltgate api-key issue`",
+      );
+    } else if (this.endpoints.some((endpoint) => endpoint.socketPath)) {
+      throw new TypeError("a unix:// endpoint requires apiKey, because it does not use TLS");
+    }
+    for (const [name, source] of Object.entries({
+      ca: options.ca,
+      cert,
+      key: options.key ?? cert,
+    })) {
+      // The paths are absolute, because the process may change its directory before a reload.
+      if (source) this.#sources.push([name, isPem(source) ? source : resolve(source)]);
+    }
+    this.pem = this.#readPem();
+    this.hasCustomFetch = options.fetch !== undefined;
+    this.#fetch = options.fetch ?? (fetch as unknown as typeof globalThis.fetch);
+  }
+
+  /** Sends a request once. `onSend` is called when a connection is ready for it. */
+  fetch(endpoint: Endpoint, request: HttpRequest, signal: AbortSignal, onSend = () => {}) {
+    let dispatcher = this.#pool(endpoint, request.isLong ?? false);
+    if (this.hasCustomFetch) {
+      onSend();
+    } else {
+      dispatcher = dispatcher.compose((dispatch) => (options, handler) => {
+        const start = handler.onRequestStart?.bind(handler);
+        handler.onRequestStart = (controller, context) => {
+          if (!signal.aborted) onSend();
+          start?.(controller, context);
+        };
+        return dispatch(options, handler);
+      });
+    }
+    const headers = request.id ? { ...this.headers, "idempotency-key": request.id } : this.headers;
+    const { method, body } = request;
+    const init = { method, body, headers: { ...headers }, signal, redirect: "error", dispatcher };
+    return this.#fetch.call(undefined, endpoint.origin + request.path, init as object);
+  }
+
+  /** Closes each connection as soon as it is idle. Later requests open new ones. */
+  close(): void {
+    for (const pool of this.#pools.values()) pool.close().catch(() => {});
+    this.#pools.clear();
+  }
+
+  #pool({ url, socketPath }: Endpoint, isLong: boolean): Dispatcher {
+    this.#reload();
+    const name = `${isLong} ${url}`;
+    let pool = this.#pools.get(name);
+    if (!pool) {
+      const secure = {
+        ...this.pem,
+        minVersion: "TLSv1.3",
+        rejectUnauthorized: true,
+        checkServerIdentity,
+        // Node does not check the identity of a resumed TLS session.
+        maxCachedSessions: 0,
+      } as const;
+      const factory = (origin: string | URL, options: Pool.Options) =>
+        new Pool(origin, {
+          connections: isLong ? null : MAX_CONNECTIONS,
+          connect: withoutKeepingAlive(
+            typeof options.connect === "function"
+              ? options.connect
+              : buildConnector(socketPath ? { socketPath } : secure),
+          ),
+        });
+      pool = socketPath
+        ? new Agent({ factory })
+        : new EnvHttpProxyAgent({ factory, httpProxy: "", requestTls: secure });
+      this.#pools.set(name, pool);
+    }
+    return pool;
+  }
+
+  /** Switches to renewed certificates. */
+  #reload(): void {
+    if (performance.now() < this.#loadedAt + RELOAD_INTERVAL_MS) return;
+    this.#loadedAt = performance.now();
+    try {
+      const pem = this.#readPem();
+      if (pem !== this.pem) this.close();
+      this.pem = pem;
+    } catch (error) {
+      // A renewal replaces the certificate and the key one after the other.
+      warn(`cannot load the changed TLS files, so the old ones stay in use: ${error}`);
+    }
+  }
+
+  /** Reads and validates the certificates. Returns `this.pem` itself if they have not changed. */
+  #readPem(): Record<string, string> {
+    const pem: Record<string, string> = {};
+    for (const [name, source] of this.#sources) {
+      pem[name] = isPem(source) ? source : readFileSync(source, "utf8");
+      if (!isPem(pem[name])) throw new TypeError(`invalid ${name}: ${source} is not a PEM file`);
+    }
+    if (JSON.stringify(pem) === JSON.stringify(this.pem)) return this.pem;
+    if (pem.cert) tls.createSecureContext(pem);
+    return pem;
+  }
+}
+
+function parse(text: string): Endpoint {
+  const url = text.trim();
+  if (/^unix:\/\/\/[^/]/.test(url)) {
+    return { url, origin: "http://localhost", socketPath: url.slice("unix://".length) };
+  }
+  const parts = URL.canParse(url) ? new URL(url) : undefined;
+  if (parts?.protocol !== "https:" || parts.href !== `${parts.origin}/`) {
+    throw new TypeError(`invalid endpoint "${url}": expected https://HOST:PORT or unix:///PATH`);
+  }
+  return { url, origin: parts.origin };
+}
+
+function isPem(text: string): boolean {
+  return text.includes("-----BEGIN ");
+}
+
+function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
+  const names = certificate.subjectaltname ?? "";
+  if (NOT_A_NODE.test(names)) return new Error(`the server is not a Haltgate node: it is ${names}`);
+  return tls.checkServerIdentity(host, certificate);
+}
+
+function withoutKeepingAlive(connect: buildConnector.connector): buildConnector.connector {
+  const release = (socket: Socket | null | undefined) => {
+    // undici calls `ref` whenever the socket has a request.
+    if (socket?.unref) socket.unref().ref = () => socket;
+  };
+  return (options, callback) => {
+    // A direct connector returns its socket at once, and that of a proxy only passes it on.
+    const connecting: unknown = connect(options, (...result) => {
+      release(result[1]);
+      callback(...result);
+    });
+    release(connecting as Socket | undefined);
+  };
+}

@@ -1,0 +1,61 @@
+/**
+ * Delivery of reports from a process that is already exiting.
+ *
+ * After `process.exit` or an uncaught error, Node runs only synchronous code, and it has no
+ * synchronous HTTP client. A child process therefore sends the reports while this one waits. Its
+ * program is a string, because a bundler would not preserve a separate file.
+ */
+
+import { spawnSync } from "node:child_process";
+import { basename } from "node:path";
+import { type Connections, type HttpRequest, NOT_A_NODE } from "./connections.js";
+
+const PROGRAM = `
+const { endpoints, headers, pem, requests, idleMs } = JSON.parse(fs.readFileSync(0, "utf8"));
+const checkServerIdentity = (host, peer) =>
+  ${NOT_A_NODE}.test(peer.subjectaltname) ? new Error() : tls.checkServerIdentity(host, peer);
+const options = { ...pem, method: "POST", headers, rejectUnauthorized: true, checkServerIdentity };
+const post = ({ origin, socketPath }, { path, body }) => new Promise((resolve) => {
+  const signal = AbortSignal.timeout(idleMs / 4);
+  (socketPath ? http : https)
+    .request(origin + path, { ...options, socketPath, signal }, (response) => {
+      const status = response.resume().statusCode;
+      resolve(status < 500 && status !== 408 && status !== 429);
+    })
+    .on("error", () => resolve(false))
+    .end(body);
+});
+(async () => {
+  let failures = 0;
+  for (const request of requests) {
+    const deadline = Date.now() + idleMs;
+    while (!(await post(endpoints[failures % endpoints.length], request))) {
+      if (Date.now() > deadline || endpoints.every((node) => node.socketPath)) process.exit(1);
+      failures++;
+      await timers.promises.setTimeout(50);
+    }
+  }
+  process.exit(0);
+})();
+`;
+
+/** Sends requests in order, and returns whether the cluster answered all of them. */
+export function sendBlocking(
+  connections: Connections,
+  requests: HttpRequest[],
+  timeoutMs: number,
+  idleMs: number,
+): boolean {
+  // In a single executable application, `execPath` would start the application again.
+  if (connections.hasCustomFetch || !/^node(js|\.exe)?$/.test(basename(process.execPath))) {
+    return false;
+  }
+  const { endpoints, headers, pem } = connections;
+  const child = spawnSync(process.execPath, ["--input-type=commonjs", "--eval", PROGRAM], {
+    // The credentials go through a pipe, because other users can read a command line.
+    input: JSON.stringify({ endpoints, headers, pem, requests, idleMs }),
+    env: { ...process.env, NODE_OPTIONS: "" },
+    timeout: timeoutMs,
+  });
+  return child.status === 0;
+}

@@ -1,0 +1,243 @@
+/**
+ * Background delivery of call outcomes and session end requests.
+ *
+ * Reporting must not delay the agent, so reports are queued and retried. They do not keep the
+ * process alive during an outage. Instead, an exiting process makes one last, limited effort.
+ */
+
+import { Denied, isTemporary, warn } from "./errors.js";
+import { sendBlocking } from "./exit.js";
+import type { ReportFields } from "./outcome.js";
+import { type Request, resolvesWithin, sessionPath, type Transport } from "./transport.js";
+
+// The cluster accepts an outcome even after the call's reservation has expired.
+const OUTCOME_RETRY_MS = 24 * 3_600_000;
+// An end request is retried for less time, because another process may resume the session.
+const END_RETRY_MS = 600_000;
+// A call that is still on its way to the cluster arrives within this time.
+const IN_FLIGHT_MS = 3000;
+const MIN_RETRY_DELAY_MS = 50;
+const MAX_RETRY_DELAY_MS = 5000;
+// Each report waits for a Raft commit, and concurrent reports can share one log entry.
+const MAX_CONCURRENT = 8;
+// This limits the memory that a long outage can use.
+const MAX_REPORTS = 100_000;
+// An exiting process sends reports for this long, unless the cluster is silent for the idle time.
+const EXIT_MS = 30_000;
+const EXIT_IDLE_MS = 4000;
+// The fields that remain if the cluster rejects a report, in the order in which to try them.
+const ESSENTIAL_FIELDS = [
+  ["ok", "cost", "execution", "attempt", "labels"],
+  ["ok", "cost", "execution", "attempt"],
+];
+
+/** A queued request. */
+export class Report {
+  readonly queuedAt = performance.now();
+  readonly counts = { sent: 0, answered: 0 };
+  /** Resolves when the report has been delivered or given up. */
+  readonly finished: Promise<void>;
+  finish!: () => void;
+  isAccepted = false;
+  /** The number of times that delivery has started. */
+  tries = 0;
+  /** Whether it is sent again until a call that is now in flight must have arrived. */
+  isRepeated = false;
+  /** The timer of the next try, while the report waits for it. */
+  timer: NodeJS.Timeout | undefined;
+
+  /** A report without `fields` ends the session. */
+  constructor(
+    readonly session: string,
+    readonly path: string,
+    public fields?: ReportFields,
+  ) {
+    this.finished = new Promise((resolve) => (this.finish = resolve));
+  }
+
+  get request(): Request {
+    const { path, counts } = this;
+    return { method: "POST", path, counts, body: this.fields && JSON.stringify(this.fields) };
+  }
+}
+
+/** The outboxes that have unsent reports. The exit hooks are installed while there are any. */
+const busy = new Set<Outbox>();
+
+/** The queue of one client's reports. */
+export class Outbox {
+  /** The unfinished reports of each session. */
+  readonly #sessions = new Map<string, Set<Report>>();
+  readonly #due = new Set<Report>();
+  readonly #transport: Transport;
+  #size = 0;
+  #sending = 0;
+  #answeredAt = 0;
+  #hasGivenUp = false;
+
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Queues an outcome for delivery after `delayMs`, or when its session ends. */
+  put(session: string, callId: string, fields: ReportFields, delayMs = 0): Report {
+    const path = `${sessionPath(session)}/calls/${encodeURIComponent(callId)}/outcome`;
+    const report = new Report(session, path, fields);
+    if (this.#add(report)) this.#schedule(report, delayMs);
+    return report;
+  }
+
+  /** Queues the end of a session after its outcomes, because ending charges unreported calls. */
+  end(session: string): Report {
+    const earlier = this.pending(session);
+    const report = new Report(session, `${sessionPath(session)}/end`);
+    this.#retryNow(earlier);
+    if (this.#add(report)) void allFinished(earlier).then(() => this.#schedule(report, 0));
+    return report;
+  }
+
+  /** Cancels a delayed report, or returns false if the cluster may already have received it. */
+  withdraw(report: Report): boolean {
+    if (!report.timer || report.counts.sent > 0) return false;
+    this.#remove(report);
+    return true;
+  }
+
+  /** Returns the unfinished reports of one session, or of all. */
+  pending(session?: string): Report[] {
+    if (session !== undefined) return [...(this.#sessions.get(session) ?? [])];
+    return [...this.#sessions.values()].flatMap((reports) => [...reports]);
+  }
+
+  /** Waits for the queued reports, and returns whether they finished. Delivery continues if not. */
+  flush(timeoutMs: number, session?: string): Promise<boolean> {
+    const reports = this.pending(session);
+    this.#retryNow(reports);
+    return resolvesWithin(allFinished(reports), timeoutMs);
+  }
+
+  /** Sends a report now, whether or not it is queued. Throws `Unavailable` on failure. */
+  async send(report: Report, options: Pick<Request, "isBackground" | "signal"> = {}) {
+    const body = await this.#transport.send({ ...report.request, ...options }, (body) => body);
+    if (!report.isAccepted && Array.isArray(body.warnings)) {
+      for (const text of body.warnings) warn(`the report ${report.path} has a warning: ${text}`);
+    }
+    report.isAccepted = true;
+  }
+
+  #add(report: Report): boolean {
+    if (this.#size >= MAX_REPORTS) {
+      warn(`dropping the report ${report.path}: too many reports are queued`);
+      report.finish();
+      return false;
+    }
+    const reports = this.#sessions.get(report.session) ?? new Set();
+    this.#sessions.set(report.session, reports.add(report));
+    this.#size++;
+    this.#hasGivenUp = false;
+    if (busy.size === 0) process.on("beforeExit", Outbox.#beforeExit).on("exit", Outbox.#exit);
+    busy.add(this);
+    return true;
+  }
+
+  #remove(report: Report): void {
+    clearTimeout(report.timer);
+    report.timer = undefined;
+    const reports = this.#sessions.get(report.session)!;
+    reports.delete(report);
+    if (reports.size === 0) this.#sessions.delete(report.session);
+    if (--this.#size === 0) busy.delete(this);
+    if (busy.size === 0) process.off("beforeExit", Outbox.#beforeExit).off("exit", Outbox.#exit);
+    report.finish();
+  }
+
+  #retryNow(reports: Report[]): void {
+    for (const report of reports) if (report.timer) this.#schedule(report, 0);
+  }
+
+  #schedule(report: Report, delayMs: number): void {
+    clearTimeout(report.timer);
+    report.timer = undefined;
+    if (delayMs > 0) {
+      report.timer = setTimeout(() => this.#schedule(report, 0), delayMs).unref();
+      return;
+    }
+    this.#due.add(report);
+    if (this.#sending < MAX_CONCURRENT) void this.#work();
+  }
+
+  async #work(): Promise<void> {
+    this.#sending++;
+    for (const report of this.#due) {
+      this.#due.delete(report);
+      if (await this.#try(report)) this.#remove(report);
+      else {
+        const delayMs = Math.min(MAX_RETRY_DELAY_MS, MIN_RETRY_DELAY_MS * 2 ** report.tries);
+        this.#schedule(report, delayMs);
+      }
+    }
+    this.#sending--;
+  }
+
+  /** Sends a report, and returns false if it must be sent again later. */
+  async #try(report: Report): Promise<boolean> {
+    const { fields, path } = report;
+    const age = performance.now() - report.queuedAt;
+    report.tries++;
+    try {
+      await this.send(report, { isBackground: true });
+      this.#answeredAt = performance.now();
+      return !report.isRepeated || age > IN_FLIGHT_MS;
+    } catch (error) {
+      const reason = error instanceof Denied ? error.reason : "";
+      if (isTemporary(error)) {
+        if (age < (fields ? OUTCOME_RETRY_MS : END_RETRY_MS)) return false;
+      } else if (fields?.execution === "not_started") {
+        // The client sends this report whenever a call may have been allowed, so a rejection only
+        // means that it was not. An unknown call, however, may still be on its way.
+        return reason !== "NOT_FOUND" || age > IN_FLIGHT_MS;
+      } else if (fields && ["INVALID_REQUEST", "MESSAGE_TOO_LARGE"].includes(reason)) {
+        const present = Object.entries(fields).filter(([, value]) => value !== undefined);
+        for (const names of ESSENTIAL_FIELDS) {
+          const kept = present.filter(([name]) => names.includes(name));
+          if (kept.length === present.length) continue;
+          warn(`sending the report ${path} with fewer fields: ${error}`);
+          report.fields = Object.fromEntries(kept);
+          return false;
+        }
+      }
+      warn(`dropping the report ${path}: ${error}`);
+      return true;
+    }
+  }
+
+  /** Keeps a process that has no other work alive while the cluster is accepting its reports. */
+  static #beforeExit(): void {
+    for (const outbox of busy) if (!outbox.#hasGivenUp) void outbox.#flushAtExit();
+  }
+
+  async #flushAtExit(): Promise<void> {
+    const start = performance.now();
+    const deadline = () =>
+      Math.min(start + EXIT_MS, Math.max(start, this.#answeredAt) + EXIT_IDLE_MS);
+    while (this.#size > 0 && performance.now() < deadline()) await this.flush(250);
+    this.#hasGivenUp = this.#size > 0;
+  }
+
+  /** Sends what remains after `process.exit` or an uncaught error, which skip `beforeExit`. */
+  static #exit(): void {
+    for (const outbox of busy) {
+      const reports = outbox.pending();
+      const requests = reports.map((report) => report.request);
+      const { connections } = outbox.#transport;
+      if (outbox.#hasGivenUp || !sendBlocking(connections, requests, EXIT_MS, EXIT_IDLE_MS)) {
+        warn(`the process is exiting, and up to ${reports.length} report(s) have not been sent`);
+      }
+    }
+  }
+}
+
+/** Resolves when all of `reports` have been delivered or given up. */
+export function allFinished(reports: Report[]): Promise<unknown> {
+  return Promise.all(reports.map((report) => report.finished));
+}

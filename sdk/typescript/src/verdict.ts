@@ -1,0 +1,131 @@
+/** Verdicts, and the validation of the responses that contain them. */
+
+import { isRecord, type JsonObject } from "./json.js";
+
+/** The cluster's decision about one call. Run the tool only if `allowed` is true. */
+export interface Verdict {
+  /** Whether the verdict is ALLOW and is not `replayed`, so that the tool may run. */
+  readonly allowed: boolean;
+  /** The decision. `HITL` (human in the loop) means that the call needs approval. */
+  readonly verdict: "ALLOW" | "DENY" | "HITL";
+  /** A stable, machine-readable code, such as `budget_exhausted` or `policy:no-refunds`. */
+  readonly reason: string;
+  /** An explanation for human readers. */
+  readonly message: string;
+  /** The text to give the model instead of a tool result. Empty if the call is allowed. */
+  readonly modelMessage: string;
+  /** The call's ID. Pass it to `Session.report` after the tool has run. */
+  readonly requestId: string;
+  /** The ID of the session that the call belongs to. */
+  readonly session: string;
+  /** The approval request for this call, if there is one. */
+  readonly approval: Approval | undefined;
+  /** The replacement call, if an approver edited the parameters. */
+  readonly successor: Successor | undefined;
+  /** The remaining budget in US dollars, or `undefined` if the budget is unlimited. */
+  readonly budgetRemaining: string | undefined;
+  /** The delay in milliseconds after which a retry may succeed, or 0 if it is unknown. */
+  readonly retryAfterMs: number;
+  /** Warnings for the agent, such as the names of limits that are nearly exhausted. */
+  readonly warnings: readonly string[];
+  /** The scope of the halt, guard or budget that denied the call, such as `org/acme`. */
+  readonly blockedBy: string | undefined;
+  /** A signed, single-use authorization to execute the call, if the guard issues tickets. */
+  readonly ticket: string | undefined;
+  /** The sequence number of the audit log entry that records this verdict. */
+  readonly auditSequence: string | undefined;
+  /** Whether an earlier attempt with this ID got the same verdict, so the tool may have run. */
+  readonly replayed: boolean;
+  /** For an allowed model call, the output limit that the reserved budget covers. */
+  readonly maxOutputTokens: number;
+  /** For an allowed call, the time in milliseconds after which its reservation expires. */
+  readonly holdTtlMs: number;
+}
+
+/** A request for a human approver to decide whether a call may run. */
+export interface Approval {
+  /** The approval ID, as accepted by `haltgate approvals approve`. */
+  readonly id: string;
+  /** The time at which the request expires, in RFC 3339 format, if known. */
+  readonly expiresAt: string | undefined;
+}
+
+/** The replacement call that an approver created by editing a call's parameters. */
+export interface Successor {
+  /** The parameters that the approver authorized. */
+  readonly params: JsonObject;
+  /** The single-use value that must accompany the replacement call. */
+  readonly nonce: string;
+  /** The suggested ID for the replacement call, if there is one. */
+  readonly requestId: string | undefined;
+  /** The approver's note, or an empty string. */
+  readonly note: string;
+}
+
+/** Converts a response body, and throws unless it is a well-formed verdict for `requestId`. */
+export function parseVerdict(body: JsonObject, requestId: string): Verdict {
+  const { verdict, replayed, warnings } = body;
+  if (body.request_id !== requestId) throw new Error("the response belongs to a different request");
+  if (verdict !== "ALLOW" && verdict !== "DENY" && verdict !== "HITL") throw malformed("verdict");
+  if (typeof replayed !== "boolean") throw malformed("replayed");
+  if (!Array.isArray(warnings)) throw malformed("warnings");
+  const approval = optional(body, "approval", record);
+  const successor = optional(body, "successor", record);
+  const budget = optional(body, "budget", record);
+  if (successor && verdict === "ALLOW") throw malformed("successor");
+  return {
+    allowed: verdict === "ALLOW" && !replayed,
+    verdict,
+    reason: text(body, "reason"),
+    message: text(body, "message"),
+    modelMessage: optional(body, "model_message", text) ?? "",
+    requestId,
+    session: text(body, "session"),
+    approval: approval && {
+      id: text(approval, "id"),
+      expiresAt: optional(approval, "expires_at", text),
+    },
+    successor: successor && {
+      params: record(successor, "params"),
+      nonce: text(successor, "nonce"),
+      requestId: optional(successor, "request_id", text) || undefined,
+      note: optional(successor, "note", text) ?? "",
+    },
+    budgetRemaining: budget && optional(budget, "remaining", text),
+    retryAfterMs: count(body, "retry_after_ms"),
+    warnings: warnings.map(String),
+    blockedBy: optional(body, "blocked_by", text),
+    ticket: optional(body, "ticket", text),
+    auditSequence: optional(body, "audit_sequence", text),
+    replayed,
+    maxOutputTokens: optional(body, "max_output_tokens", count) ?? 0,
+    holdTtlMs: optional(body, "hold_ttl_ms", count) ?? 0,
+  };
+}
+
+/** Returns a field of a response, and throws unless it is a string. */
+export function text(body: JsonObject, name: string): string {
+  const value = body[name];
+  if (typeof value !== "string") throw malformed(name);
+  return value;
+}
+
+function count(body: JsonObject, name: string): number {
+  const value = body[name];
+  if (typeof value === "object" || !/^\d+$/.test(String(value))) throw malformed(name);
+  return Number(value);
+}
+
+function record(body: JsonObject, name: string): JsonObject {
+  const value = body[name];
+  if (!isRecord(value)) throw malformed(name);
+  return value as JsonObject;
+}
+
+function optional<T>(body: JsonObject, name: string, read: (body: JsonObject, name: string) => T) {
+  return body[name] == null ? undefined : read(body, name);
+}
+
+function malformed(name: string): Error {
+  return new Error(`the field ${name} of the response is missing or invalid`);
+}
