@@ -1,12 +1,13 @@
 """The Python client for Haltgate, which authorizes an AI agent's tool calls before they run.
 
-Create a `Haltgate` client (or `AsyncHaltgate` for asyncio), open a session for each agent run, and
-wrap each tool in `Session.call` or `Session.guard`. The client fails closed: a tool runs only after
-a valid ALLOW verdict, and every other result raises `Denied` or one of its subclasses.
+Call `init` once, and decorate each tool with `guard`. For more control, create a `Haltgate` client
+(or `AsyncHaltgate` for asyncio), and open a session for each agent run. The client fails closed: a
+tool runs only after a valid ALLOW verdict, and every other result raises `Denied` or a subclass.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from haltgate._model_call import ModelCall
@@ -23,33 +24,70 @@ from haltgate.verdict import (
 )
 
 if TYPE_CHECKING:
+    from haltgate._approvals import ApprovalRequest
+    from haltgate._inspection import (
+        AuditResult,
+        Evaluation,
+        check,
+        evaluate,
+        export_audit,
+        verify_audit,
+    )
+    from haltgate._run import Run, RunState
+    from haltgate._runtime import current_session, guard, init, run, shutdown
     from haltgate.aio import AsyncCall, AsyncHaltgate, AsyncSession
 
 __all__ = [
     "Approval",
     "ApprovalPending",
+    "ApprovalRequest",
     "AsyncCall",
     "AsyncHaltgate",
     "AsyncSession",
+    "AuditResult",
     "Call",
     "Denied",
+    "Evaluation",
     "Haltgate",
     "ModelCall",
+    "Run",
+    "RunState",
     "RunStopped",
     "Session",
     "Successor",
     "Unavailable",
     "Usage",
     "Verdict",
+    "check",
+    "current_session",
     "estimate_input_tokens",
+    "evaluate",
+    "export_audit",
+    "guard",
+    "init",
+    "run",
+    "shutdown",
+    "verify_audit",
 ]
+
+# These modules are imported on first use. They need asyncio, subprocess or multiprocessing, which
+# would double the time that importing this package takes.
+_LAZY_MODULES = {
+    "aio": "AsyncCall AsyncHaltgate AsyncSession",
+    "_approvals": "ApprovalRequest",
+    "_inspection": "AuditResult Evaluation check evaluate export_audit verify_audit",
+    "_run": "Run RunState",
+    "_runtime": "current_session guard init run shutdown",
+}
 
 
 def __getattr__(name: str) -> Any:
-    # The async classes are imported lazily, because importing asyncio takes as long as importing
-    # the rest of this package and most synchronous agents never need it.
-    if name.startswith("Async") and name in __all__:
-        import haltgate.aio
-
-        return getattr(haltgate.aio, name)
+    for module, names in _LAZY_MODULES.items():
+        if name in names.split():
+            globals()[name] = value = getattr(import_module(f"haltgate.{module}"), name)
+            return value
     raise AttributeError(f"module 'haltgate' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

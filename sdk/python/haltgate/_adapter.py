@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from haltgate import _context
 from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
 from haltgate._edits import changed_names, describe_edit
@@ -96,18 +97,27 @@ class Authorizer:
 
     def __init__(
         self,
-        session: AnySession,
+        session: AnySession | None,
         estimate: Estimate | None,
         wait: Wait | None,
         stop_type: type[RunStopped] = RunStopped,
     ) -> None:
-        self.session, self.wait = session, wait
+        self._session, self.wait = session, wait
         self._estimate, self._stop_type = estimate, stop_type
+
+    @property
+    def session(self) -> AnySession:
+        """The adapter's own session, or else the current session of `init` or `run`."""
+        return self._session or _context.current()
+
+    @property
+    def _resumable(self) -> _ResumableCalls:
         # Applications often create a new adapter to resume a run, so this state is in the session.
-        created = _ResumableCalls()
-        self._resumable: _ResumableCalls = vars(session).setdefault("_resumable_calls", created)
-        if self._resumable is created:
+        session, created = self.session, _ResumableCalls()
+        resumable: _ResumableCalls = vars(session).setdefault("_resumable_calls", created)
+        if resumable is created:
             session._exit_listeners.append(created.release_paused)
+        return resumable
 
     def begin(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN

@@ -82,7 +82,8 @@ def _find_run() -> Any:
 def _propagate_to_threads() -> None:
     from concurrent.futures import ThreadPoolExecutor
 
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Any = ThreadPoolExecutor.submit
 
     @functools.wraps(start)
     def start_in_run(thread: threading.Thread) -> None:
@@ -103,7 +104,7 @@ def _propagate_to_threads() -> None:
         return submit(pool, function, *args, **kwargs)
 
     threading.Thread.start = start_in_run  # type: ignore[method-assign, assignment]
-    ThreadPoolExecutor.submit = submit_in_run  # type: ignore[method-assign, assignment]
+    ThreadPoolExecutor.submit = submit_in_run  # type: ignore[method-assign]
 
 
 def _call_in(run: object, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

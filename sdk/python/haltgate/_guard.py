@@ -11,12 +11,13 @@ import functools
 import inspect
 import types
 import typing
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from inspect import Parameter
 from typing import Any, TypeVar
 
 from haltgate._client_logic import Money, Wait
+from haltgate._dispatcher import Slots, find_slots
 from haltgate._edits import apply_edit, unusable_edit
 from haltgate._params import has_json_form, unrepresentable
 from haltgate._session import BaseSession, call_fields
@@ -25,33 +26,49 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def guard_decorator(
-    session: BaseSession[Any],
+    find_session: Callable[[], BaseSession[Any]],
     tool: str | None,
-    estimate: Money | Callable[..., Money] | None,
+    estimate: Any,
     wait: Wait | None,
     exclude: Collection[str],
-    supports_blocking: bool,
+    supports_blocking: bool = True,
+    dispatcher: bool | None = False,
 ) -> Callable[[F], F]:
-    """Returns the decorator. `supports_blocking` is false for a session of the asyncio client."""
+    """Returns the decorator. `supports_blocking` is false for a session of the asyncio client.
+
+    `estimate` is an amount, a mapping from tools to amounts, or a function that returns one. If
+    `dispatcher` is `None`, the function's signature decides whether it is a dispatcher.
+    """
     if tool is not None and not isinstance(tool, str):
         raise TypeError("guard must be called to create the decorator, as in @session.guard()")
+    if tool and dispatcher:
+        raise ValueError("a dispatcher receives the name of its tool, so it cannot also set `tool`")
 
     def decorator(function: Any) -> Any:
         if isinstance(function, (classmethod, staticmethod)):
             return type(function)(decorator(function.__func__))
         name = tool or getattr(function, "__name__", None)
-        if not name:
-            raise TypeError("cannot guard this callable without a tool name; pass one to guard")
         signature = _Signature(function, exclude)
+        slots = None if tool or dispatcher is False else find_slots(function, exclude, dispatcher)
+        if not name and not slots:
+            raise TypeError("cannot guard this callable without a tool name; pass one to guard")
 
         def prepare(args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Invocation:
-            invocation = _Invocation(signature, args, kwargs, estimate)
+            session = find_session()
+            if slots:
+                invocation: _Invocation = _Dispatch(signature, args, kwargs, estimate, slots)
+            else:
+                invocation = _Invocation(signature, args, kwargs, estimate)
+            called = invocation.tool or name or ""
             price = estimate(*args, **kwargs) if callable(estimate) else estimate
-            fields = call_fields(name, None, False, None, None, None)
+            if isinstance(price, Mapping):
+                price = price.get(called)
+            fields = call_fields(called, None, False, None, None, None)
             invocation.call = session._call_type(
                 session, invocation.params, None, price, wait, fields, copy_params=False
             )
-            invocation.call._convert_edit = signature.convert_edit
+            if not slots:
+                invocation.call._convert_edit = signature.convert_edit
             return invocation
 
         if _is(inspect.iscoroutinefunction, function):
@@ -125,6 +142,8 @@ class _Invocation:
     """One invocation of a guarded function."""
 
     call: Any
+    tool = ""
+    """The tool that a dispatcher was asked to run."""
 
     def __init__(
         self,
@@ -190,6 +209,32 @@ class _Invocation:
             self.call._exit(None if isinstance(error, GeneratorExit) else error)
             raise
         self.call._exit(None)
+
+
+class _Dispatch(_Invocation):
+    """One invocation of a dispatcher, whose arguments contain a tool's name and parameters."""
+
+    def __init__(
+        self,
+        signature: _Signature,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        estimate: Money | Callable[..., Money] | None,
+        slots: Slots,
+    ) -> None:
+        self._signature, self._estimate, self._slots = signature, estimate, slots
+        self._bound = signature.signature.bind(*args, **kwargs)
+        self._bound.apply_defaults()
+        self.tool, params = slots.read(self._bound.arguments)
+        self._excluded = {name: params[name] for name in params.keys() & signature.excluded}
+        self.params = {name: value for name, value in params.items() if name not in self._excluded}
+
+    def run(self) -> Any:
+        bound = self._bound
+        self._slots.write(bound.arguments, self.call.params | self._excluded, self.call._is_edited)
+        if self.call._is_edited and callable(estimate := self._estimate):
+            self.call._update_estimate(lambda: estimate(*bound.args, **bound.kwargs))
+        return self._signature.function(*bound.args, **bound.kwargs)
 
 
 _Prepare = Callable[[tuple[Any, ...], dict[str, Any]], _Invocation]

@@ -80,6 +80,10 @@ def metered_client(
     raise TypeError(f"cannot meter a client that sends its requests with {type(inner).__name__}")
 
 
+def is_metered(client: object) -> bool:
+    return isinstance(client, _Client)
+
+
 @functools.cache
 def _combine(mixin: type, base: type) -> Any:
     return type(f"Metered{base.__name__}", (mixin, base), {})

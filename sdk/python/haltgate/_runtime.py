@@ -16,16 +16,17 @@ from typing import Any, Literal, TypeVar, overload
 
 from haltgate import _auto_metering, _context
 from haltgate._approvals import ApprovalCallback, Approver
-from haltgate._client_logic import Money, Wait
+from haltgate._client_logic import Money, Wait, parse_wait
 from haltgate._guard import guard_decorator
 from haltgate._http import StrPath
-from haltgate._limits import collect_limits, with_default_rules
+from haltgate._limits import collect_limits, dollars, with_default_rules
 from haltgate._private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._run import Run
 from haltgate.client import Haltgate
 
 F = TypeVar("F", bound=Callable[..., Any])
 Price = Money | float
+"""An amount in US dollars that can also be a `float` or an `int`."""
 
 _node: PrivateNode | None = None
 # Whether any guarded function has an estimate.
@@ -119,7 +120,7 @@ def init(
             client, approver = LocalClient(_node.address), Approver(_node.address, approvals)
             key = key or ("default" if data_dir else None)
         session = Run(client, key, sets, approver)
-        client._run(session._open_if_reachable())
+        session._raise_if_invalid(client._run(session._try_open()))
     except BaseException:
         _stop()
         raise
@@ -206,9 +207,9 @@ def guard(
     if callable(tool) or isinstance(tool, (classmethod, staticmethod)):
         return guard(estimate=estimate, wait=wait, exclude=exclude, dispatcher=dispatcher)(tool)
     _has_priced_tool |= estimate is not None
-    return guard_decorator(
-        _session_for_tool, tool, estimate, wait, exclude, dispatcher=dispatcher, allows_floats=True
-    )
+    parse_wait(wait)
+    price = _exact_estimate(estimate)
+    return guard_decorator(_session_for_tool, tool, price, wait, exclude, dispatcher=dispatcher)
 
 
 def current_session() -> Run:
@@ -247,6 +248,15 @@ def _session_for_tool() -> Run:
                 stacklevel=4,
             )
     return session
+
+
+def _exact_estimate(estimate: Any) -> Any:
+    """Converts the amounts in an `estimate` option, which may be floats, to decimal strings."""
+    if callable(estimate):
+        return lambda *args, **kwargs: _exact_estimate(estimate(*args, **kwargs))
+    if isinstance(estimate, Mapping):
+        return {tool: dollars("estimate", amount) for tool, amount in estimate.items()}
+    return None if estimate is None else dollars("estimate", estimate)
 
 
 def _check_key(key: object) -> None:

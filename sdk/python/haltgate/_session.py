@@ -270,7 +270,7 @@ class BaseSession(Generic[CallType]):
             **{name: value for name, value in optional.items() if value},
         }
         fields = {"model": model, "subagent": subagent or None, "tags": dict(tags or {}) or None}
-        return ModelCall(self, fields, request, parse_wait(wait))
+        return ModelCall(self, fields, request, self._parse_wait(wait))
 
     def report(
         self,
@@ -331,6 +331,10 @@ class BaseSession(Generic[CallType]):
     async def _run_async(self, steps: Steps[T]) -> T:
         """Executes `steps` without blocking the event loop."""
         return await self._transport._run_async(steps)
+
+    def _parse_wait(self, wait: Wait | None) -> float:
+        """Returns the number of seconds for which a call may wait for approval."""
+        return parse_wait(wait)
 
     def _call_exit_listeners(self) -> None:
         for listener in self._exit_listeners:
@@ -535,7 +539,7 @@ class BaseCall:
         self._session = session
         self._fields = dict(fields)
         self._estimate = None if estimate is None else format_dollars(estimate)
-        self._wait = parse_wait(wait)
+        self._wait = session._parse_wait(wait)
         self._outcome: dict[str, Any] = {"ok": True}
         # The cost to report if the tool reports none. See `_update_estimate`.
         self._edited_estimate: str | None = None

@@ -57,19 +57,20 @@ def _raising_denials(request: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(request)
     def sync_request(*args: Any, **kwargs: Any) -> Any:
-        with _unwrapping_denials():
+        with unwrapping_denials():
             return request(*args, **kwargs)
 
     @functools.wraps(request)
     async def async_request(*args: Any, **kwargs: Any) -> Any:
-        with _unwrapping_denials():
+        with unwrapping_denials():
             return await request(*args, **kwargs)
 
     return async_request if inspect.iscoroutinefunction(request) else sync_request
 
 
 @contextmanager
-def _unwrapping_denials() -> Iterator[None]:
+def unwrapping_denials() -> Iterator[None]:
+    """Raises the denial inside a `WrappedDenial` from the block."""
     try:
         yield
     except WrappedDenial as wrapped:

@@ -52,12 +52,16 @@ class HaltgateMiddleware(FunctionMiddleware):
     """
 
     def __init__(
-        self, session: AnySession, *, estimate: Estimate | None = None, wait: Wait | None = None
+        self,
+        session: AnySession | None = None,
+        *,
+        estimate: Estimate | None = None,
+        wait: Wait | None = None,
     ) -> None:
         """Creates the middleware.
 
         Args:
-            session: The session in which calls are authorized.
+            session: The session in which calls are authorized. The default is `current_session()`.
             estimate: The expected cost of a call in US dollars.
             wait: How long a call waits for an approver. After that, the model receives a message
                 that approval is pending.

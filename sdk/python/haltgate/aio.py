@@ -203,7 +203,7 @@ class AsyncSession(BaseSession[AsyncCall]):
         Raises:
             TypeError: The decorator is applied to a regular function or generator.
         """
-        return guard_decorator(self, tool, estimate, wait, exclude, supports_blocking=False)
+        return guard_decorator(lambda: self, tool, estimate, wait, exclude, supports_blocking=False)
 
     async def ask(
         self,

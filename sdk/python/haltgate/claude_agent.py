@@ -50,7 +50,7 @@ _CHANGED_INPUT = "A hook changed the arguments that Haltgate checked."
 
 def guard(
     options: ClaudeAgentOptions,
-    session: AnySession,
+    session: AnySession | None = None,
     *,
     estimate: Estimate | None = None,
     wait: Wait | None = None,
@@ -62,7 +62,7 @@ def guard(
 
     Args:
         options: The options to copy.
-        session: The session in which calls are authorized.
+        session: The session in which calls are authorized. The default is `current_session()`.
         estimate: The expected cost of a call in US dollars.
         wait: How long a call waits for an approver. After that, the model receives a message that
             approval is pending.

@@ -205,7 +205,7 @@ class Session(BaseSession[Call]):
         Raises:
             ValueError: `exclude` names a parameter that the function does not have.
         """
-        return guard_decorator(self, tool, estimate, wait, exclude, supports_blocking=True)
+        return guard_decorator(lambda: self, tool, estimate, wait, exclude)
 
     def ask(
         self,

@@ -64,14 +64,15 @@ class _RunStopped(RunStopped, HookAborted):
 
 
 def guard(
-    session: Session, *, estimate: Estimate | None = None, wait: Wait | None = None
+    session: Session | None = None, *, estimate: Estimate | None = None, wait: Wait | None = None
 ) -> AbstractContextManager[object, None]:
     """Guards every CrewAI tool call and model call in this process until the context exits.
 
     The guard takes effect immediately. Only one guard can be active in a process at a time.
 
     Args:
-        session: The session in which calls are authorized. `AsyncSession` is not supported.
+        session: The session in which calls are authorized. The default is `current_session()`.
+            `AsyncSession` is not supported.
         estimate: The expected cost of a call in US dollars.
         wait: How long a call waits for an approver. After that, the model receives a message that
             approval is pending.

@@ -27,6 +27,7 @@ from langgraph.prebuilt.tool_node import _get_all_injected_args
 from langgraph.types import Command
 from pydantic import PrivateAttr
 
+from haltgate import _auto_metering
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
 from haltgate._arguments import (
     Arguments,
@@ -63,7 +64,7 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
 
     def __init__(
         self,
-        session: AnySession,
+        session: AnySession | None = None,
         *,
         estimate: Estimate | None = None,
         wait: Wait | None = None,
@@ -72,7 +73,7 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         """Creates the middleware.
 
         Args:
-            session: The session in which calls are authorized.
+            session: The session in which calls are authorized. The default is `current_session()`.
             estimate: The expected cost of a call in US dollars.
             wait: How long a call waits for an approver. After that, the model receives a message
                 that approval is pending.
@@ -81,6 +82,7 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
                 verdict.
         """
         super().__init__()
+        wait = wait or 0 if suspend else wait
         self._authorizer, self._suspend = Authorizer(session, estimate, wait, _RunStopped), suspend
         self.callback: BaseCallbackHandler = _ModelCallback(self._authorizer)
         """A callback handler that meters the model calls that do not pass through the middleware."""
@@ -163,6 +165,14 @@ class HaltgateMiddleware(AgentMiddleware[Any, Any]):
         return dataclasses.replace(request, tool=guard(request.tool), runtime=runtime)
 
 
+# The package with which each of these LangChain providers sends its requests.
+_PROVIDER_PACKAGES = {
+    **dict.fromkeys(("openai", "azure", "deepseek", "xai"), "openai"),
+    "anthropic": "anthropic",
+    "google_genai": "google.genai",
+}
+
+
 class _ModelCallback(BaseCallbackHandler):
     """Meters the model calls of a custom graph, a tool or other middleware.
 
@@ -181,6 +191,10 @@ class _ModelCallback(BaseCallbackHandler):
         self.on_llm_start(serialized, [*map(_contents, messages)], run_id=run_id, **kwargs)
 
     def on_llm_start(self, serialized: Any, prompts: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        # A provider's client cannot take over the call of a callback, so it would count again.
+        package = _PROVIDER_PACKAGES.get(attribute(kwargs, "metadata.ls_provider"))
+        if package and _auto_metering.covers(package, self._authorizer.session):
+            return
         if not _is_metered.get():
             self._meters[run_id] = Meter(
                 self._authorizer,

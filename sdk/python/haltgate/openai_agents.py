@@ -63,7 +63,7 @@ AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
 def guard(
     agent: AnyAgent,
-    session: AnySession,
+    session: AnySession | None = None,
     *,
     estimate: Estimate | None = None,
     wait: Wait | None = None,
@@ -77,7 +77,7 @@ def guard(
 
     Args:
         agent: The agent to copy.
-        session: The session in which calls are authorized.
+        session: The session in which calls are authorized. The default is `current_session()`.
         estimate: The expected cost of a call in US dollars.
         wait: How long a call waits for an approver. After that, the model receives a message that
             approval is pending.
@@ -99,7 +99,7 @@ class _AgentWrapper(_adapter.Authorizer):
 
     def __init__(
         self,
-        session: AnySession,
+        session: AnySession | None,
         estimate: Estimate | None,
         wait: Wait | None,
         unguarded: Collection[str],

@@ -45,7 +45,7 @@ class HaltgateCapability(AbstractCapability[Any]):
 
     def __init__(
         self,
-        session: AnySession,
+        session: AnySession | None = None,
         *,
         estimate: Estimate | None = None,
         wait: Wait | None = None,
@@ -54,15 +54,15 @@ class HaltgateCapability(AbstractCapability[Any]):
         """Creates the capability.
 
         Args:
-            session: The session in which calls are authorized.
+            session: The session in which calls are authorized. The default is `current_session()`.
             estimate: The expected cost of a call in US dollars.
             wait: How long a call waits for an approver. After that, the model receives a message
                 that approval is pending.
             suspend: End the run with `DeferredToolRequests` instead if approval is still pending
                 after `wait`. Resuming the run requests a new verdict.
         """
+        wait = wait or 0 if suspend else wait
         self._authorizer, self._suspend = Authorizer(session, estimate, wait), suspend
-        self._suspensions = vars(session).setdefault("_pydantic_ai_suspensions", _Suspensions())
 
     def get_ordering(self) -> CapabilityOrdering:
         return CapabilityOrdering(position="innermost")
@@ -70,7 +70,7 @@ class HaltgateCapability(AbstractCapability[Any]):
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         # `wrap_tool_execute` is unsuitable, because other capabilities can change the arguments
         # after it.
-        return _GuardedToolset(toolset, self._authorizer, self._suspend, self._suspensions)
+        return _GuardedToolset(toolset, self._authorizer, self._suspend)
 
     async def prepare_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
@@ -187,7 +187,12 @@ class _GuardedToolset(WrapperToolset[Any]):
 
     authorizer: Authorizer
     suspend: bool
-    suspensions: _Suspensions
+
+    @property
+    def suspensions(self) -> _Suspensions:
+        state = vars(self.authorizer.session)
+        suspensions: _Suspensions = state.setdefault("_pydantic_ai_suspensions", _Suspensions())
+        return suspensions
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]

@@ -43,6 +43,10 @@ uses the following terms:
 
 # Each section has a title, the module from which users import its names, and its source file.
 SECTIONS = [
+    ("Three-line start", "haltgate", "_runtime"),
+    ("Runs", "haltgate", "_run"),
+    ("Local approvals", "haltgate", "_approvals"),
+    ("Inspection", "haltgate", "_inspection"),
     ("Synchronous client", "haltgate", "client"),
     ("Asyncio client", "haltgate", "aio"),
     ("Model calls", "haltgate", "_model_call"),
@@ -60,6 +64,7 @@ SECTIONS = [
 ]
 # Public functions and classes that only the package itself uses.
 INTERNAL = {
+    "Approver",
     "HoldRenewer",
     "OpenStreams",
     "stopped_error",
@@ -97,7 +102,7 @@ def render_page() -> Iterator[str]:
         for node in parse(source):
             if isinstance(node, ast.ClassDef) and is_public(node.name):
                 yield from render_class(node, bases)
-            elif isinstance(node, Function) and is_public(node.name):
+            elif isinstance(node, Function) and is_public(node.name) and not is_overload(node):
                 yield f"### `{node.name}`"
                 # Tests request fixtures by name, so their signatures are not useful.
                 if module:
@@ -105,7 +110,8 @@ def render_page() -> Iterator[str]:
                 yield from render_docstring(node)
     yield "## Type aliases"
     yield "These names appear in the signatures above. `StrPath` is a `str` or an `os.PathLike`."
-    yield "\n".join(render_attributes(parse("_client_logic") + parse("_adapter")))
+    sources = "_client_logic", "_adapter", "_runtime", "_approvals"
+    yield "\n".join(render_attributes([node for source in sources for node in parse(source)]))
 
 
 def render_class(node: ast.ClassDef, bases: dict[str, ast.ClassDef]) -> Iterator[str]:
@@ -204,6 +210,10 @@ def wrap(text: str, indent: str = "") -> str:
 
 def parse(source: str) -> list[ast.stmt]:
     return ast.parse((SDK / f"haltgate/{source}.py").read_text()).body
+
+
+def is_overload(function: Function) -> bool:
+    return "overload" in map(ast.unparse, function.decorator_list)
 
 
 def is_public(name: str) -> bool:

@@ -1,0 +1,145 @@
+"""Converts the options of `init` and `run` to sets of limits with the keys of a guard file.
+
+The server merges the sets and validates their contents. This module checks only the options that
+have a different name or meaning there. For example, the server reads zero as "no limit".
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections.abc import Collection, Mapping
+from decimal import Decimal
+from typing import Any
+
+from haltgate._client_logic import Money, Wait, format_dollars, parse_wait
+from haltgate._http import StrPath
+from haltgate._private_node import run_command
+
+Limits = dict[str, Any]
+
+_MAX_COUNT = 2**32 - 1
+# No legitimate task needs these actions. The `content` preset has the same rules.
+_DENIED_SIGNALS = (
+    "shell.delete_root",
+    "shell.delete_system",
+    "shell.disk_write",
+    "shell.fork_bomb",
+    "shell.reverse_shell",
+    "sql.drop_database",
+    "sql.drop_table",
+    "sql.truncate",
+    "sql.delete_all",
+    "sql.update_all",
+    "sql.delete_tautology",
+    "sql.update_tautology",
+)
+_INSPECTORS = {"command": "shell", "cmd": "shell", "sql": "sql"}
+DEFAULT_RULES: Limits = {
+    "tools": [
+        {
+            "tool": "*",
+            "inspect": [
+                {"path": [name], "as": kind, "optional": True} for name, kind in _INSPECTORS.items()
+            ],
+        }
+    ],
+    "rules": [
+        {"id": signal, "effect": "deny", "ignore_unresolved": True, "signals": [signal]}
+        for signal in _DENIED_SIGNALS
+    ],
+}
+
+
+def collect_limits(
+    budget_usd: Money | float | None,
+    allowed_tools: Collection[str] | None,
+    allowed_models: Collection[str] | None,
+    max_repeats: int | None,
+    max_calls: int | None,
+    timeout: Wait | None,
+    limits: Mapping[str, Any] | None,
+) -> list[Limits]:
+    """Returns the sets of limits, or raises a `TypeError` or `ValueError` that names an option."""
+    named: Limits = {}
+    if budget_usd is not None:
+        named["budget_usd"] = float(dollars("budget_usd", budget_usd))
+        if not named["budget_usd"]:
+            raise ValueError("budget_usd must be greater than zero; omit it to set no budget")
+    for option, names in ("allowed_tools", allowed_tools), ("allowed_models", allowed_models):
+        if names is not None:
+            named[option] = _names(option, names)
+    if max_repeats is not None:
+        named["max_repeat_calls"] = _count("max_repeats", max_repeats)
+    if max_calls is not None:
+        named["max_total_calls"] = _count("max_calls", max_calls)
+    if timeout is not None:
+        named["timeout_seconds"] = _seconds(timeout)
+    return [each for each in (named, _copy(limits)) if each]
+
+
+def with_default_rules(sets: list[Limits], guard_file: StrPath | None) -> list[Limits]:
+    """Adds the guard file, or else the default rules unless the program has rules of its own."""
+    if guard_file is not None:
+        return [*sets, read_guard_file(guard_file)]
+    return sets if any("rules" in each for each in sets) else [*sets, DEFAULT_RULES]
+
+
+def read_guard_file(path: StrPath) -> Limits:
+    """Returns the limits in a guard file, which the `haltgate` executable validates."""
+    if not isinstance(path, (str, os.PathLike)):
+        raise TypeError(f"guard_file must be a path, not {type(path).__name__}")
+    try:
+        limits: Limits = run_command("guard", "limits", os.path.abspath(path))
+    except ValueError as error:
+        raise ValueError(f"invalid guard_file: {error}") from None
+    return limits
+
+
+def dollars(option: str, amount: object) -> str:
+    """Formats an amount of any numeric type, or raises an error that names `option`."""
+    if isinstance(amount, bool) or not isinstance(amount, (str, Decimal, int, float)):
+        raise TypeError(f'{option} must be an amount in US dollars, such as "5.00": {amount!r}')
+    try:
+        return format_dollars(str(amount))
+    except ValueError as error:
+        raise ValueError(f"{option}: {error}") from None
+
+
+def _names(option: str, names: object) -> list[str]:
+    is_text = isinstance(names, (str, bytes))
+    if isinstance(names, Collection) and not is_text and all(isinstance(n, str) for n in names):
+        return sorted(names)
+    raise TypeError(f'{option} must be a list of names, such as ["search"], not {names!r}')
+
+
+def _count(option: str, count: object) -> int:
+    if isinstance(count, bool) or not isinstance(count, int):
+        raise TypeError(f"{option} must be an integer, not {count!r}")
+    if not 1 <= count <= _MAX_COUNT:
+        raise ValueError(f"{option} must be between 1 and {_MAX_COUNT}; omit it to set no limit")
+    return count
+
+
+def _seconds(timeout: Wait) -> int:
+    problem = f'timeout must be a positive number of seconds, "30s" or "5m", not {timeout!r}'
+    if isinstance(timeout, bool) or not isinstance(timeout, (str, int, float)):
+        raise TypeError(problem)
+    try:
+        return _count("timeout", math.ceil(parse_wait(timeout)))
+    except (ValueError, OverflowError):
+        raise ValueError(problem) from None
+
+
+def _copy(limits: Mapping[str, Any] | None) -> Limits:
+    """Returns a copy that later changes by the caller do not affect."""
+    if not isinstance(limits, (Mapping, type(None))):
+        raise TypeError(f"limits must be a mapping with the keys of a guard file, not {limits!r}")
+    copy = {}
+    for name, value in (limits or {}).items():
+        try:
+            copy[name] = json.loads(json.dumps(value, allow_nan=False))
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"limits.{name}: {error}") from None
+    return copy

@@ -1,0 +1,210 @@
+"""The `haltgate` executable: the private node of local mode, and the commands that the SDK runs.
+
+A private node is the ordinary server with one member, so the rules have only one implementation. It
+exits when its standard input closes or its parent dies. Nothing restarts it, because a new node
+would have a fresh budget.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import weakref
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from haltgate._client_logic import Attempt, unavailable
+from haltgate._http import Request, Response, StrPath
+from haltgate.client import Haltgate
+from haltgate.verdict import Unavailable
+
+_PROTOCOL = 1
+# All times are in seconds. A busy laptop is slow, and there is no other node to fail over to.
+_REQUEST_TIMEOUT = 10.0
+_STOP_TIMEOUT = 5.0
+_INSTALL_HINT = 'install it with `pip install "haltgate[local]"`'
+
+
+@dataclass(frozen=True)
+class NodeAddress:
+    """What a process needs to use a private node. It must stay out of the environment."""
+
+    url: str
+    api_key: str = field(repr=False)
+    admin_env: dict[str, str] = field(repr=False)
+    binary: str
+
+    def command(self, *arguments: str) -> Any:
+        """Runs a command as the node's administrator. See `run_command`."""
+        return run_command(*arguments, node=self)
+
+
+class PrivateNode:
+    """A child process that serves this program and its workers."""
+
+    def __init__(self, data_dir: StrPath | None, has_console: bool) -> None:
+        """Starts the node, and returns when it can give verdicts."""
+        binary = find_binary()
+        command = [binary, "private-node", *(["--console"] if has_console else [])]
+        if data_dir is not None:
+            command += ["--data-dir", os.path.abspath(os.path.expanduser(data_dir))]
+        # Unlike a pipe, a file cannot fill up and block the node.
+        with tempfile.TemporaryFile() as errors:
+            self._process = subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=_environment(),
+                # Ctrl+C must reach only the program, which may still have calls to make.
+                start_new_session=True,
+            )
+            self.is_owned = True
+            _nodes.add(self)
+            try:
+                assert self._process.stdout
+                ready = json.loads(self._process.stdout.readline())
+                if ready["protocol"] != _PROTOCOL:
+                    raise ValueError("incompatible protocol")
+                self.address = NodeAddress(
+                    ready["url"], ready["api_key"], ready["admin_env"], binary
+                )
+            except BaseException as error:
+                self.stop()
+                if not isinstance(error, Exception):
+                    raise
+                errors.seek(0)
+                reason = _error_text(errors.read()) or (
+                    f"the executable does not match this version of the SDK; {_INSTALL_HINT}"
+                )
+                raise RuntimeError(f"`{' '.join(command)}` failed to start: {reason}") from None
+
+    def stop(self) -> None:
+        """Stops the node and waits for it, unless this process is a fork of the node's parent."""
+        self._close_pipes()
+        try:
+            self._process.wait(_STOP_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+
+    def _close_pipes(self) -> None:
+        for pipe in self._process.stdin, self._process.stdout:
+            if pipe:
+                pipe.close()
+
+    def _disown(self) -> None:
+        # A fork must not keep the node's input open, or wait for a process that is not its child.
+        self.is_owned, self._process.returncode = False, 0
+        self._close_pipes()
+
+
+class LocalClient(Haltgate):
+    """The client of a private node. It does not retry after the node has exited."""
+
+    def __init__(self, node: NodeAddress) -> None:
+        super().__init__(node.url, api_key=node.api_key, timeout=_REQUEST_TIMEOUT)
+        self.node = node
+        self._has_exited = False
+
+    def _exchange(self, attempt: Attempt) -> Response:
+        try:
+            response = super()._exchange(attempt)
+        except (FileNotFoundError, ConnectionRefusedError):
+            self._has_exited = True
+            raise unavailable(
+                "daemon_unavailable",
+                "the private Haltgate node has exited, so every call is denied; restart the program",
+            ) from None
+        self._has_exited = False
+        return response
+
+    def _send(self, request: Request) -> None:
+        try:
+            super()._send(request)
+        except Unavailable:
+            # No node will ever accept the report, and waiting for one would delay the exit.
+            if not self._has_exited:
+                raise
+
+
+def run_command(*arguments: str, input: bytes = b"", node: NodeAddress | None = None) -> Any:
+    """Returns the JSON output of a command, or raises `ValueError` if it printed only an error."""
+    output, error, _ = try_command(*arguments, input=input, node=node)
+    if output is None:
+        raise ValueError(error)
+    return output
+
+
+def try_command(
+    *arguments: str, input: bytes = b"", node: NodeAddress | None = None
+) -> tuple[Any, str, int]:
+    """Returns a command's JSON output or `None`, its error message and its exit status."""
+    result = subprocess.run(
+        [node.binary if node else find_binary(), "--output", "json", *arguments],
+        input=input,
+        capture_output=True,
+        env={**_environment(), **(node.admin_env if node else {})},
+        check=False,
+    )
+    output = None
+    with suppress(ValueError):
+        output = json.loads(result.stdout)
+    error = _error_text(result.stderr) or f"haltgate exited with status {result.returncode}"
+    return output, error, result.returncode
+
+
+def find_binary() -> str:
+    """Returns the path of the executable, or raises `FileNotFoundError`."""
+    if configured := os.environ.get("HALTGATE_BIN"):
+        if path := shutil.which(configured):
+            return os.path.abspath(path)
+        raise FileNotFoundError(
+            f"HALTGATE_BIN is {configured}, which is not an executable; "
+            f"correct the variable, or unset it and {_INSTALL_HINT}"
+        )
+    if path := _wheel_binary() or shutil.which("haltgate"):
+        return os.path.abspath(path)
+    raise FileNotFoundError(f"the haltgate executable was not found; {_INSTALL_HINT}")
+
+
+def _wheel_binary() -> str | None:
+    """Finds the script of the `haltgate-server` wheel, even if its directory is not on `PATH`."""
+    if path := shutil.which("haltgate", path=sysconfig.get_path("scripts")):
+        return path
+    # This is slower, but it also covers `pip install --user` and layered environments.
+    from importlib import metadata
+
+    with suppress(metadata.PackageNotFoundError):
+        for file in metadata.files("haltgate-server") or ():
+            if file.name == "haltgate" and (path := shutil.which(str(file.locate()))):
+                return path
+    # `pip install --target` records a wrong path for the script.
+    return shutil.which("haltgate", path=os.path.join(os.path.dirname(__file__), "..", "bin"))
+
+
+def _environment() -> dict[str, str]:
+    """Returns the environment without the settings for another cluster."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("HALTGATE_")}
+
+
+def _error_text(stderr: bytes) -> str:
+    return stderr.decode(errors="replace").strip().removeprefix("error: ")
+
+
+_nodes: weakref.WeakSet[PrivateNode] = weakref.WeakSet()
+
+
+def _disown_after_fork() -> None:
+    for node in _nodes:
+        node._disown()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_disown_after_fork)
