@@ -167,11 +167,11 @@ pub enum Command {
     Policy(Policy),
     /// Inspect a shell command, SQL statement, path, URL or email address.
     ///
-    /// This runs the same inspectors and policy rules as a node, and needs no cluster. It exits
-    /// with status 1 if the call would be denied, and with status 3 if it would need approval or
-    /// the inspector cannot determine what it does.
+    /// This runs the same inspectors and policy rules as a node, explains the result, and needs no
+    /// cluster. It exits with status 1 if the call would be denied, and with status 3 if it would
+    /// need approval or the inspector cannot determine what it does.
     #[command(after_help = examples![
-        "haltgate check shell 'git push --force'",
+        "haltgate check 'git push --force'",
         "haltgate check sql 'SELECT * FROM users' --dialect postgres",
     ])]
     Check(Check),
@@ -306,6 +306,13 @@ pub enum Command {
     /// This does not start the nodes. It prints the commands that do.
     #[command(after_help = examples!["haltgate local-cluster ./cluster --nodes 3"])]
     LocalCluster(LocalCluster),
+    /// Run the node that an SDK starts in local mode.
+    ///
+    /// The node serves one program on a Unix socket. It prints one line of JSON with its address
+    /// and credentials, and exits when its standard input closes or its parent exits. See
+    /// docs/reference/private-node.md.
+    #[command(after_help = examples!["haltgate private-node", "haltgate private-node --data-dir ./state --console"])]
+    PrivateNode(PrivateNode),
     /// Measure throughput and latency on a temporary three-node cluster.
     ///
     /// docs/internals/benchmark-method.md describes the workload.

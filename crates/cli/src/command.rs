@@ -39,7 +39,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,
-        Command::Check(args) => policy::check_text::run(args, output),
+        Command::Check(args) => policy::check_text::run(&args, output),
         Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
         Command::Prices(command) => prices::run(command, output).await,
@@ -64,6 +64,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,
         Command::Restore(args) => cluster::backup::restore(args, output).await,
         Command::LocalCluster(args) => development::local_cluster::run(&args, output),
+        Command::PrivateNode(args) => Box::pin(development::private_node::run(args)).await,
         Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,
         Command::Conformance(Conformance::Run { file }) => development::conformance::run(&file),
         Command::Openapi => {

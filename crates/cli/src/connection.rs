@@ -1,5 +1,6 @@
 //! The gRPC connection to a cluster, with helpers for paginated lists and streams.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{Client, Credentials, Pool, request_id};
@@ -14,6 +15,9 @@ use crate::error::CliError;
 
 /// The number of items to request per page.
 const PAGE_SIZE: u32 = 500;
+/// The variables with a second certificate and its key, for the commands that an approver runs.
+pub const APPROVER_CERT_VARIABLE: &str = "HALTGATE_APPROVER_CERT";
+pub const APPROVER_KEY_VARIABLE: &str = "HALTGATE_APPROVER_KEY";
 
 /// A connection pool for a cluster's nodes, and the timeout for each request.
 pub struct Remote {
@@ -25,6 +29,19 @@ impl RemoteArgs {
     /// Creates a connection pool for all nodes in `--endpoints`.
     pub fn connect(&self) -> Result<Remote, CliError> {
         Remote::new(&self.endpoints, &self.credentials(), self.timeout)
+    }
+
+    /// Like [`Self::connect`], but an approver's certificate in the environment replaces the one in
+    /// `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
+    pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
+        let path = |name| std::env::var_os(name).map(PathBuf::from);
+        let mut credentials = self.credentials();
+        if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
+            && let (Some(cert), Some(key)) = (path(APPROVER_CERT_VARIABLE), path(APPROVER_KEY_VARIABLE))
+        {
+            (credentials.cert, credentials.key) = (cert, key);
+        }
+        Remote::new(&self.endpoints, &credentials, self.timeout)
     }
 
     /// Creates a connection pool for a single node.

@@ -17,6 +17,19 @@ pub fn read_text(path: &Path) -> Result<String, CliError> {
     std::fs::read_to_string(path).map_err(file_error(path))
 }
 
+/// Reads UTF-8 text of at most `bytes_max` bytes from standard input.
+pub fn read_stdin(bytes_max: u64) -> Result<String, CliError> {
+    let (mut input, mut bytes) = (std::io::stdin().take(bytes_max.saturating_add(1)), Vec::new());
+    let failed = |reason: String| CliError::usage(reason).context("cannot read standard input");
+    input
+        .read_to_end(&mut bytes)
+        .map_err(|error| failed(error.to_string()))?;
+    if input.limit() == 0 {
+        return Err(failed(format!("it is larger than {} MiB", bytes_max >> 20)));
+    }
+    String::from_utf8(bytes).map_err(|error| failed(error.to_string()))
+}
+
 /// Reads a file, and decompresses it if it is compressed with gzip.
 pub fn read_decompressed(path: &Path) -> Result<Vec<u8>, CliError> {
     let bytes = std::fs::read(path).map_err(file_error(path))?;

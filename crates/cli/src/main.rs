@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use clap::FromArgMatches as _;
 use clap::error::ErrorKind;
 
-use crate::args::Cli;
+use crate::args::{Cli, Command};
 use crate::error::CliError;
 
 /// The process uses jemalloc, because a node makes thousands of small allocations per verdict on
@@ -33,8 +33,14 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),
     };
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if matches!(cli.command, Command::PrivateNode(_)) {
+        // A call passes through several tasks, and waking another thread for each step takes
+        // longer than the step itself. Each thread also needs memory.
+        builder.worker_threads(1);
+    }
     // Report the result before the runtime is dropped, because dropping it waits for blocking tasks.
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = builder.enable_all().build();
     let result = match &runtime {
         Ok(runtime) => runtime.block_on(command::run(cli)),
         Err(error) => Err(CliError::failure(error).context("cannot start the async runtime")),

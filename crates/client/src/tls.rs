@@ -22,6 +22,7 @@ use rustls::{
 };
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -139,16 +140,25 @@ pub(crate) fn without_certificate(ca: &Path) -> Result<ClientConfig, OpenError> 
 }
 
 /// Connects to `host:port` and negotiates HTTP/2.
-pub(crate) async fn connect(mut config: ClientConfig, address: &str) -> io::Result<TlsStream<TcpStream>> {
-    config.alpn_protocols = vec![ALPN.to_vec()];
-    config.resumption = Resumption::disabled();
+pub(crate) async fn connect(config: ClientConfig, address: &str) -> io::Result<TlsStream<TcpStream>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    // `NodeVerifier` ignores the host name, which then serves only for SNI routing.
-    let name = ServerName::try_from(host).map_err(io::Error::other)?;
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
-    let connected = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
+    handshake(config, host, tcp).await
+}
+
+/// Performs the TLS handshake on an open connection and negotiates HTTP/2.
+pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    mut config: ClientConfig,
+    host: String,
+    stream: S,
+) -> io::Result<TlsStream<S>> {
+    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.resumption = Resumption::disabled();
+    // `NodeVerifier` ignores the host name, which then serves only for SNI routing.
+    let name = ServerName::try_from(host).map_err(io::Error::other)?;
+    let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     connected.map_err(
         |error| match error.get_ref().and_then(|error| error.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForName)) => io::Error::other(

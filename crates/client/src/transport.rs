@@ -14,6 +14,8 @@ use tonic::codegen::http::Uri;
 use crate::tls::{self, Credentials, FileVersions, OpenError};
 
 const UNIX_SCHEME: &str = "unix://";
+/// The host name in requests on a Unix socket.
+const UNIX_HOST: &str = "localhost";
 const HTTPS_PORT: u16 = 443;
 
 /// A connection to a node.
@@ -24,7 +26,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Determines how a pool connects, and therefore the form of its endpoints.
 #[derive(Debug)]
 pub(crate) enum Transport {
-    /// Mutual TLS to `host:port` addresses.
+    /// Mutual TLS to `host:port` addresses, or to the `unix://` URL of a private node.
     Certificate(Credentials),
     /// `https://` and `unix://` URLs. An HTTPS server's certificate must chain to `ca`.
     ApiKey { ca: PathBuf },
@@ -44,8 +46,11 @@ impl Transport {
     /// authority to send in requests to it.
     pub fn check(&self, endpoint: &str) -> Result<String, OpenError> {
         match self {
+            Self::Certificate(credentials) if endpoint.starts_with(UNIX_SCHEME) => {
+                credentials.tls().map(|_| UNIX_HOST.to_owned())
+            }
             Self::Certificate(credentials) => credentials.tls().map(|_| endpoint.to_owned()),
-            Self::ApiKey { .. } if endpoint.starts_with(UNIX_SCHEME) => Ok("localhost".to_owned()),
+            Self::ApiKey { .. } if endpoint.starts_with(UNIX_SCHEME) => Ok(UNIX_HOST.to_owned()),
             Self::ApiKey { ca } => {
                 let address = https_address(endpoint)?;
                 tls::without_certificate(ca).map(|_| address)
@@ -57,7 +62,14 @@ impl Transport {
     /// certificates.
     pub async fn connect(&self, endpoint: &str) -> io::Result<Box<dyn Stream>> {
         let (config, address) = match (self, endpoint.strip_prefix(UNIX_SCHEME)) {
-            (Self::Certificate(credentials), _) => (credentials.tls(), endpoint.to_owned()),
+            (Self::Certificate(credentials), Some(path)) => {
+                let config = credentials.tls().map_err(io::Error::other)?;
+                let stream = UnixStream::connect(path).await?;
+                return Ok(Box::new(
+                    tls::handshake(config, UNIX_HOST.to_owned(), stream).await?,
+                ));
+            }
+            (Self::Certificate(credentials), None) => (credentials.tls(), endpoint.to_owned()),
             (Self::ApiKey { .. }, Some(path)) => return Ok(Box::new(UnixStream::connect(path).await?)),
             (Self::ApiKey { ca }, None) => {
                 let address = https_address(endpoint).map_err(io::Error::other)?;

@@ -41,6 +41,7 @@ pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;
 pub use restore::restore;
+pub use server::private_node::{PrivateNode, PrivateOptions};
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};
 pub use server::{RunError, check, raise_file_limit, run};

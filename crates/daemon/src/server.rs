@@ -4,6 +4,9 @@
 //! background tasks. [`run`] adds signal handling. If Raft, a listener or an essential task ends
 //! unexpectedly, the whole node exits instead of continuing to serve requests without it.
 
+mod listeners;
+pub mod private_node;
+
 use std::fs::{self, DirBuilder, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -35,9 +38,11 @@ use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::net::agent_runtime::AgentRuntime;
 use crate::net::connection::{grpc, http1_and_grpc, http2, serve, supervise};
-use crate::net::listener::{incoming, listen, split_agent_connections};
+use crate::net::listener::{Listener, incoming, split_agent_connections};
 use crate::net::unix;
 use crate::prices::{PriceTable, PriceTableError};
+use crate::server::listeners::Listeners;
+use crate::server::private_node::PrivateOptions;
 use crate::state::ServerState;
 use crate::tasks::audit_signing_key::{self, KeyError};
 use crate::tasks::{metrics_collector, readiness};
@@ -60,6 +65,8 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A connection limit that is sufficient for most deployments. If the default limit must be reduced
 /// but stays at or above this value, the node logs an informational message instead of a warning.
 const CONNECTIONS_SUFFICIENT: usize = 256;
+/// The value of `OPEN_MAX` on macOS.
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// The reason why a node failed to start or had to exit.
 #[derive(Debug, thiserror::Error)]
@@ -179,7 +186,12 @@ impl Running {
     ///
     /// # Errors
     /// Fails if a file, a port or the data directory cannot be used.
-    pub async fn start(mut config: Config) -> Result<Self, RunError> {
+    pub async fn start(config: Config) -> Result<Self, RunError> {
+        Self::start_as(config, None).await
+    }
+
+    /// Starts a private node if `private` is set, and otherwise a member of a cluster.
+    async fn start_as(mut config: Config, private: Option<PrivateOptions>) -> Result<Self, RunError> {
         logging::init(&config.log)?;
         config.channel.iter().try_for_each(slack_buttons::check)?;
         let limits = &mut config.limits;
@@ -196,25 +208,19 @@ impl Running {
             min_free_bytes: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
-        let store = Store::open(&config.node.data_dir, options)?;
+        let store = match private.as_ref().and_then(|private| private.memory_bytes_max) {
+            Some(bytes_max) => Store::volatile(&config.node.data_dir, bytes_max, options)?,
+            None => Store::open(&config.node.data_dir, options)?,
+        };
         let signer = audit_signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bind before Raft starts, so that a node that cannot listen never announces itself to its
         // peers.
-        let listen = &config.listen;
-        let clients = bind("listen.grpc", listen.grpc)?;
-        let peers = bind("listen.peer", listen.peer)?;
-        let http = bind("listen.http", listen.http)?;
-        let https = listen
-            .https
-            .map(|address| bind("listen.https", address))
-            .transpose()?;
-        let socket = bind_socket(listen.socket.as_deref()).await?;
-        let addresses = Addresses {
-            grpc: clients.local_addr().unwrap_or(listen.grpc),
-            https: https.as_ref().and_then(|listener| listener.local_addr().ok()),
-            peer: peers.local_addr().unwrap_or(listen.peer),
-            http: http.local_addr().unwrap_or(listen.http),
-        };
+        let listeners = Listeners::bind(&config.listen, private.as_ref()).await?;
+        let addresses = listeners.addresses(&config.listen);
+        if private.is_some() {
+            // Links to the console must contain the port that the operating system assigned.
+            config.listen.https = addresses.https;
+        }
         let node = Node::start(Setup {
             member: config.member(),
             configured_members: config.members(),
@@ -243,15 +249,22 @@ impl Running {
             draining,
             closing: watch::Sender::new(false),
             servers: JoinSet::new(),
-            agent_runtime: AgentRuntime::start().map_err(internal)?,
+            agent_runtime: match private {
+                Some(_) => AgentRuntime::shared(),
+                None => AgentRuntime::start().map_err(internal)?,
+            },
             peers: JoinSet::new(),
             tasks: JoinSet::new(),
             traces,
         };
-        running.serve_peers(peers);
-        let http_routes = running.serve_clients(clients)?;
-        running.serve_http_api(http_routes, https, socket);
-        running.serve_probes(http);
+        if let Some(peers) = listeners.peers {
+            running.serve_peers(peers);
+        }
+        let http_routes = running.serve_clients(listeners.clients)?;
+        running.serve_http_api(http_routes, listeners.https, listeners.socket);
+        if let Some(http) = listeners.http {
+            running.serve_probes(http);
+        }
         running.spawn_tasks();
         tracing::info!(
             node = running.state.config.node.id,
@@ -310,7 +323,7 @@ impl Running {
 
     fn serve_peers(&mut self, listener: TcpListener) {
         let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
-        let incoming = incoming(listener, Port::Peers, admission, max);
+        let incoming = incoming(Listener::Tcp(listener), Port::Peers, admission, max);
         let interceptor = InterceptorLayer::new(peers_only(Arc::clone(&self.state)));
         let service = interceptor.layer(Routes::new(self.node.peer_service()).prepare());
         let closing = self.closing.subscribe();
@@ -319,7 +332,7 @@ impl Running {
     }
 
     /// Serves the gRPC port. Returns the HTTP routes, which call the same services.
-    fn serve_clients(&mut self, listener: TcpListener) -> Result<Router, RunError> {
+    fn serve_clients(&mut self, listener: Listener) -> Result<Router, RunError> {
         let state = &self.state;
         let (admission, max) = (&state.admission, state.config.limits.connections);
         let incoming = incoming(listener, Port::Clients, admission, max);
@@ -355,7 +368,7 @@ impl Running {
     fn serve_http_api(&mut self, routes: Router, https: Option<TcpListener>, socket: Option<UnixListener>) {
         let (admission, max) = (&self.state.admission, self.state.config.limits.connections);
         if let Some(listener) = https {
-            let incoming = incoming(listener, Port::Https, admission, max);
+            let incoming = incoming(Listener::Tcp(listener), Port::Https, admission, max);
             let (routes, draining) = (routes.clone(), self.draining.subscribe());
             let serving = serve(
                 "the HTTPS port",
@@ -496,12 +509,11 @@ pub fn raise_file_limit() -> Option<u64> {
     if current == maximum {
         return maximum;
     }
-    let all = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    match setrlimit(Resource::Nofile, all) {
-        Ok(()) => maximum,
+    let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum }).map(|()| current);
+    // macOS can report an unlimited hard limit, and yet reject a soft limit above `OPEN_MAX`.
+    let fallback = current.max(Some(MACOS_OPEN_MAX));
+    match raise_to(maximum).or_else(|_| raise_to(fallback)) {
+        Ok(limit) => limit,
         Err(error) => {
             tracing::warn!(%error, ?current, "cannot raise the limit on open files");
             current
@@ -540,18 +552,6 @@ fn connection_limit(wanted: usize, files: Option<u64>) -> usize {
         );
     }
     possible.min(wanted)
-}
-
-fn bind(key: &str, address: SocketAddr) -> Result<TcpListener, RunError> {
-    let listener = format!("{key} {address}");
-    listen(address).map_err(|source| RunError::Bind { listener, source })
-}
-
-async fn bind_socket(path: Option<&Path>) -> Result<Option<UnixListener>, RunError> {
-    let Some(path) = path else { return Ok(None) };
-    let listener = format!("listen.socket {}", path.display());
-    let failed = |source| RunError::Bind { listener, source };
-    Ok(Some(unix::bind(path).await.map_err(failed)?))
 }
 
 async fn join_all(tasks: &mut JoinSet<()>) {

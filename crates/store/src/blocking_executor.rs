@@ -51,9 +51,12 @@ impl Executor {
         let thread = std::thread::Builder::new()
             .name("background".to_owned())
             .spawn(|| {
-                // If this fails, the job runs at the normal priority.
-                let _ = getpriority_process(None)
-                    .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
+                // Only Linux has a priority for each thread. If this fails, the job runs at the
+                // normal priority.
+                if cfg!(target_os = "linux") {
+                    let _ = getpriority_process(None)
+                        .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
+                }
                 job()
             })?;
         let joined = spawn_blocking(|| thread.join()).await.map_err(io::Error::other)?;

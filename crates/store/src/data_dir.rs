@@ -1,19 +1,21 @@
 //! The data directory, which contains a node's databases, snapshots and identity.
 //!
-//! The [`DataDir`] trait is implemented by a real directory (`fs`) and, for tests, in memory
-//! (`memory`). The `metadata` module documents the layout on disk.
+//! The [`DataDir`] trait is implemented by a real directory (`fs`), in memory (`volatile`) and by
+//! a simulation for tests (`memory`). The `metadata` module documents the layout on disk.
 
 pub(crate) mod disk_space;
 mod fs;
 #[cfg(feature = "testing")]
 pub(crate) mod memory;
 pub(crate) mod metadata;
+mod volatile;
 
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 
 pub(crate) use fs::FsDataDir;
+pub(crate) use volatile::VolatileDataDir;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;

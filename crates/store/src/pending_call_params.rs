@@ -80,7 +80,6 @@ struct IndexEntry {
 enum Backend {
     /// Each set of parameters is a file, whose first line is the organization ID.
     Directory(PathBuf),
-    #[cfg(feature = "testing")]
     Memory(BTreeMap<(ApprovalId, ParamsKind), Vec<u8>>),
 }
 
@@ -103,7 +102,6 @@ impl PendingParams {
         Ok(Self(Arc::new(Mutex::new(inner))))
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn in_memory() -> Self {
         Self(Arc::new(Mutex::new(Inner::new(Backend::Memory(BTreeMap::new())))))
     }
@@ -186,7 +184,6 @@ impl Inner {
     fn get(&self, key: &(ApprovalId, ParamsKind)) -> Option<Vec<u8>> {
         self.index.get(key)?;
         match &self.backend {
-            #[cfg(feature = "testing")]
             Backend::Memory(all) => all.get(key).cloned(),
             Backend::Directory(dir) => read(&file_path(dir, key)).map(|(_, _, bytes)| bytes),
         }
@@ -199,7 +196,6 @@ impl Inner {
         bytes: &[u8],
     ) -> io::Result<()> {
         match &mut self.backend {
-            #[cfg(feature = "testing")]
             Backend::Memory(all) => {
                 all.insert(key.clone(), bytes.to_vec());
                 Ok(())
@@ -233,7 +229,6 @@ impl Inner {
             }
         }
         match &mut self.backend {
-            #[cfg(feature = "testing")]
             Backend::Memory(all) => drop(all.remove(key)),
             Backend::Directory(dir) => {
                 let path = file_path(dir, key);

@@ -221,7 +221,6 @@ enum Content {
     },
     /// A placeholder has no chunks.
     Placeholder,
-    #[cfg(feature = "testing")]
     Memory(Arc<Vec<Chunk>>),
 }
 
@@ -277,7 +276,6 @@ impl SnapshotData {
         let no_such_chunk = || SnapshotError::NoSuchChunk(number);
         let chunk = match &self.content {
             Content::Placeholder => return Err(no_such_chunk().into()),
-            #[cfg(feature = "testing")]
             Content::Memory(chunks) => {
                 let number = usize::try_from(number).map_err(|_| no_such_chunk())?;
                 chunks.get(number).cloned().ok_or_else(no_such_chunk)?
@@ -334,7 +332,6 @@ impl SnapshotData {
         Ok(Self::new(info, content))
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn in_memory(chunks: Vec<Chunk>, info: SnapshotInfo) -> Self {
         Self::new(info, Content::Memory(Arc::new(chunks)))
     }
@@ -362,7 +359,6 @@ impl SnapshotData {
     }
 
     /// Returns a handle that does not hold the receive permit.
-    #[cfg(feature = "testing")]
     pub(crate) fn without_permit(&self) -> Self {
         Self {
             _permit: None,

@@ -8,9 +8,10 @@ use crate::blocking_executor::Executor;
 use crate::context::StoreContext;
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
-use crate::data_dir::{DataDir, FsDataDir};
+use crate::data_dir::{DataDir, FsDataDir, VolatileDataDir};
 use crate::error::StoreError;
 use crate::kv::KvStore;
+use crate::kv::rocks::Kind;
 use crate::pending_call_params::PendingParams;
 use crate::raft::log_store::LogStore;
 use crate::raft::log_writer::Writer;
@@ -119,6 +120,20 @@ impl Store {
         let state = data_dir.open_state()?;
         let writer =
             Writer::on_thread(Arc::clone(&log)).map_err(StoreError::io("starting the log writer thread"))?;
+        Self::assemble(data_dir, [log, state], writer, Executor::Threads, options)
+    }
+
+    /// Creates an empty store that keeps all of its data in memory, for a cluster with one member.
+    /// It creates only empty directories in `dir`. Its [`DiskMonitor`] refuses calls when the
+    /// estimated size of the data exceeds `bytes_max`.
+    ///
+    /// # Errors
+    /// Fails if a directory or a thread cannot be created.
+    pub fn volatile(dir: &Path, bytes_max: u64, options: Options) -> Result<Self, StoreError> {
+        let data_dir = Arc::new(VolatileDataDir::new(dir, options.cache_bytes, bytes_max)?);
+        let log = data_dir.create_db("log", Kind::Log)?;
+        let state = data_dir.create_db("state", Kind::State)?;
+        let writer = Writer::Immediate(Arc::clone(&log));
         Self::assemble(data_dir, [log, state], writer, Executor::Threads, options)
     }
 

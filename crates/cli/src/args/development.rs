@@ -1,4 +1,4 @@
-//! Arguments of `dev`, `local-cluster`, `bench` and `conformance`.
+//! Arguments of `dev`, `private-node`, `local-cluster`, `bench` and `conformance`.
 
 use std::path::PathBuf;
 
@@ -19,6 +19,25 @@ pub struct Dev {
     /// Keep the node's data in memory and discard it on exit.
     #[arg(long)]
     pub memory: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct PrivateNode {
+    /// Keep the state and the audit log in this directory instead of in memory.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Serve the web console on a free loopback port.
+    #[arg(long)]
+    pub console: bool,
+    /// Size of the data in memory above which all calls are denied.
+    #[arg(
+        long,
+        value_name = "MIB",
+        default_value_t = 1_024,
+        conflicts_with = "data_dir"
+    )]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub memory_mib: u32,
 }
 
 #[derive(Debug, Args)]

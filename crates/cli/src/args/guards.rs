@@ -66,6 +66,15 @@ pub enum Guard {
         #[arg(value_enum, required = true)]
         presets: Vec<Preset>,
     },
+    /// Validate a guard file and print it as the limits of a run, in JSON.
+    ///
+    /// The output is the `limits` field of the HTTP API. A run can only tighten the guards that
+    /// apply to it, so this rejects each setting that could loosen one. It needs no cluster.
+    #[command(after_help = examples!["haltgate guard limits guard.toml"])]
+    Limits {
+        /// Guard file (TOML).
+        file: PathBuf,
+    },
     /// Generate entries for a guard's tool catalog.
     #[command(subcommand, after_help = examples!["haltgate guard tools import tools.json"])]
     Tools(Tools),
@@ -211,6 +220,20 @@ pub enum Policy {
         #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
+    /// Show the verdicts that a sequence of calls would get, without a cluster.
+    ///
+    /// The calls run in order in one session, and each allowed call counts as successful. This
+    /// exits with status 1 if a call would be denied, and otherwise with status 3 if one would
+    /// need approval.
+    #[command(after_help = examples!["haltgate policy evaluate calls.json --guard guard.toml"])]
+    Evaluate {
+        /// JSON file such as `{"calls": [{"tool": "pay", "params": {}, "cost": "0.25"}]}`, or `-`
+        /// for standard input (see docs/how-to/test-a-policy.md).
+        file: PathBuf,
+        /// Guard file to apply. The default is the built-in guard.
+        #[arg(long, value_name = "FILE")]
+        guard: Option<PathBuf>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -244,13 +267,15 @@ pub struct CheckPolicy {
 }
 
 #[derive(Debug, Args)]
+#[command(override_usage = "haltgate check [OPTIONS] [KIND] <TEXT>")]
 pub struct Check {
-    /// Inspector to use.
-    #[arg(value_parser = ["shell", "sql", "path", "url", "mail"])]
-    pub kind: String,
-    /// Text to inspect. It is never executed.
+    /// Inspector to use: `shell`, `sql`, `path`, `url` or `mail`. If you omit it, the kind is
+    /// detected from the text.
+    #[arg(value_name = "KIND", allow_hyphen_values = true)]
+    pub first: String,
+    /// Text to inspect, or `-` to read it from standard input. It is never executed.
     #[arg(allow_hyphen_values = true)]
-    pub text: String,
+    pub text: Option<String>,
     /// Guard file whose rules apply. The default is the `team` preset. The command finds the first
     /// tool in the guard that uses the inspector, and evaluates a call to that tool with the text
     /// as its argument.

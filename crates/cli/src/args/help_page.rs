@@ -43,6 +43,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
         "Developer tools",
         &[
             "local-cluster",
+            "private-node",
             "bench",
             "conformance",
             "openapi",

@@ -25,13 +25,13 @@ const FIELDS: &str = "approval status reason rule_message exceeded_meter finding
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
     match command {
-        Approvals::List { remote, all } => list(&remote.connect()?, all, output).await,
+        Approvals::List { remote, all } => list(&remote.connect_as_approver()?, all, output).await,
         Approvals::Show {
             remote,
             approval,
             show_secrets,
         } => {
-            let fetched = fetch(&remote.connect()?, approval, show_secrets).await?;
+            let fetched = fetch(&remote.connect_as_approver()?, approval, show_secrets).await?;
             let mut row = approval_json(&fetched);
             let masked: &[String] = match show_secrets {
                 true => &[],
@@ -57,7 +57,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             };
             submit_decision(decide, ApprovalDecision::Modify, Some(successor), output).await
         }
-        Approvals::Watch(remote) => watch(&remote.connect()?, output).await,
+        Approvals::Watch(remote) => watch(&remote.connect_as_approver()?, output).await,
     }
 }
 
@@ -130,7 +130,7 @@ async fn submit_decision(
     mut successor: Option<Successor>,
     output: Output,
 ) -> Result<(), CliError> {
-    let remote = args.remote.connect()?;
+    let remote = args.remote.connect_as_approver()?;
     if let Some(successor) = &mut successor {
         // The signature covers the real parameters, so an edit needs the secret values.
         let original = fetch(&remote, args.approval.clone(), true).await?;

@@ -30,6 +30,7 @@ pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
         Guard::Put(args) => put(args, output).await?,
         Guard::Preset { presets } => output::outln!("{}", files::presets(&presets).trim_end()),
+        Guard::Limits { file } => output::outln!("{}", files::read_as_limits(&file)?),
         Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,
         Guard::Delete(args) => delete(args, output).await?,

@@ -10,14 +10,17 @@
 //! - `hold` is the budget that the call would reserve.
 
 pub mod check_text;
+mod evaluate_calls;
 mod run_test_file;
 pub mod simulate_breakers;
+mod text_kind;
 
-use decision::NanoUsd;
+use decision::session_labels::Findings;
+use decision::{NanoUsd, Signals};
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
-use wire::proto::shackle::v1::Verdict;
+use wire::proto::shackle::v1::{PreExecResponse, Verdict};
 
 use crate::args::{CheckPolicy, Output, Policy};
 use crate::command::guard::display_error;
@@ -29,6 +32,7 @@ pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(args) => check(*args, output).await,
         Policy::Test { file, guard } => run_test_file::run(&file, guard, output),
+        Policy::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }
 }
 
@@ -73,6 +77,20 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
     let fields = "verdict reason all_reasons explanation blocked_by findings signals labels points level hold guards log_index";
     output.object(&value, fields);
     verdict_result(verdict)
+}
+
+/// Explains a verdict in full sentences. The node's own explanation mentions the signals only if
+/// they led to the verdict, so this adds the others.
+fn explanation(response: &PreExecResponse, signals: Signals) -> String {
+    let reason = &response.human_readable_reason;
+    let unmentioned = signals
+        .iter()
+        .filter(|signal| !reason.contains(&format!("({signal})")));
+    let findings = Findings {
+        signals: unmentioned.collect(),
+        ..Findings::default()
+    };
+    format!("{reason} {findings}").trim().to_owned()
 }
 
 /// Converts a verdict to the command's result, and thereby to its exit status.

@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 const NICE_INCREMENT: i32 = 5;
 
 /// The runtime for agent traffic and its handle. Dropping it stops the threads. The first field
-/// becomes `None` when the runtime is shut down.
+/// is `None` if there is no separate runtime, or if it has been shut down.
 #[derive(Debug)]
 pub struct AgentRuntime(Option<Runtime>, Handle);
 
@@ -32,6 +32,11 @@ impl AgentRuntime {
         Ok(Self(Some(runtime), handle))
     }
 
+    /// Returns a value that runs agent traffic on the current runtime.
+    pub fn shared() -> Self {
+        Self(None, Handle::current())
+    }
+
     pub fn handle(&self) -> &Handle {
         &self.1
     }
@@ -46,6 +51,10 @@ impl AgentRuntime {
 }
 
 fn lower_priority() {
+    // On other systems, the priority belongs to the whole process.
+    if !cfg!(target_os = "linux") {
+        return;
+    }
     // `None` selects the calling thread. Raising the nice value needs no privilege, and a failure
     // only loses the prioritization.
     let result = rustix::process::getpriority_process(None).and_then(|current| {

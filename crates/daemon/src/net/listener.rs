@@ -1,20 +1,21 @@
-//! Accepts TCP connections, performs the TLS handshake and enforces connection limits.
+//! Accepts connections, performs the TLS handshake and enforces connection limits.
 //!
 //! The connection limit of a port is divided between agents, tenant users and cluster-wide users.
 //! An operator can therefore connect and engage the kill switch even if agents have exhausted their
 //! share.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use cluster::{Permit, QuotaPool};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 use crate::auth::admission::Admission;
 use crate::auth::failure_audit::AuthFailureLog;
@@ -42,9 +43,35 @@ const CLUSTER_SIXTEENTHS: usize = 1;
 /// file descriptors.
 pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A source of connections that use TLS.
+#[derive(Debug)]
+pub enum Listener {
+    Tcp(TcpListener),
+    /// The admin socket of a private node.
+    Unix(UnixListener),
+}
+
+type Socket = Either<TcpStream, UnixStream>;
+
+impl Listener {
+    /// Accepts a connection. The clients of a Unix socket count as clients on the loopback address.
+    async fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
+        match self {
+            Self::Tcp(listener) => {
+                let (stream, address) = listener.accept().await?;
+                Ok((Either::Left(stream), address))
+            }
+            Self::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                Ok((Either::Right(stream), (Ipv4Addr::LOCALHOST, 0).into()))
+            }
+        }
+    }
+}
+
 /// An accepted connection. Its client certificate, if any, has been verified.
 #[derive(Debug)]
-pub struct Connection<S = TlsStream<TcpStream>> {
+pub struct Connection<S = TlsStream<Socket>> {
     pub stream: S,
     pub caller: Arc<Caller>,
     pub permit: ConnectionPermit,
@@ -90,7 +117,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Accepts connections until the receiver is dropped. At most `max` are open at once, and
 /// connections beyond the caller's share are closed.
 pub fn incoming(
-    listener: TcpListener,
+    listener: Listener,
     port: Port,
     admission: &Admission,
     max: usize,
@@ -139,7 +166,7 @@ impl Acceptor {
     /// passes the established connection to `sender`.
     async fn accept(
         self: Arc<Self>,
-        listener: TcpListener,
+        listener: Listener,
         mut handshakes: Handshakes,
         sender: mpsc::Sender<Connection>,
     ) {
@@ -148,7 +175,7 @@ impl Acceptor {
                 () = sender.closed() => return,
                 accepted = listener.accept() => accepted,
             };
-            let (tcp, address) = match accepted {
+            let (socket, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::debug!(%error, "accept failed");
@@ -158,7 +185,7 @@ impl Acceptor {
             };
             let (acceptor, sender) = (Arc::clone(&self), sender.clone());
             let handshake = |handshake_permit| async move {
-                let established = acceptor.establish(tcp, address, handshake_permit).await;
+                let established = acceptor.establish(socket, address, handshake_permit).await;
                 // If the queue is full, drop the connection. The client will reconnect.
                 let enqueue = |connection| sender.try_send(connection).map_err(|_| Rejection::Full);
                 if let Err(rejection) = established.and_then(enqueue) {
@@ -175,11 +202,17 @@ impl Acceptor {
     /// Performs the handshake and acquires a connection permit.
     async fn establish(
         &self,
-        tcp: TcpStream,
+        socket: Socket,
         from: SocketAddr,
         handshake_permit: HandshakePermit,
     ) -> Result<Connection, Rejection> {
-        let handshake = handshake(tcp, from.ip(), &self.revocation.tls, self.port, &handshake_permit);
+        let handshake = handshake(
+            socket,
+            from.ip(),
+            &self.revocation.tls,
+            self.port,
+            &handshake_permit,
+        );
         let (result, revoked) = with_revoked_leaf(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)).await;
         drop(handshake_permit);
         if let Some(leaf) = revoked
@@ -309,14 +342,20 @@ pub fn split_agent_connections(
 
 /// Performs the TLS handshake and identifies the client.
 async fn handshake(
-    tcp: TcpStream,
+    socket: Socket,
     address: IpAddr,
     tls: &Tls,
     port: Port,
     handshake_permit: &HandshakePermit,
-) -> io::Result<(TlsStream<TcpStream>, Arc<Caller>)> {
-    tcp.set_nodelay(true)?;
-    let hello = Box::pin(LazyConfigAcceptor::new(rustls::server::Acceptor::default(), tcp)).await?;
+) -> io::Result<(TlsStream<Socket>, Arc<Caller>)> {
+    if let Either::Left(tcp) = &socket {
+        tcp.set_nodelay(true)?;
+    }
+    let hello = Box::pin(LazyConfigAcceptor::new(
+        rustls::server::Acceptor::default(),
+        socket,
+    ))
+    .await?;
     // Read the generation before the configuration. If the certificate files are reloaded in
     // between, the recorded generation is outdated, and the chain is verified again.
     let generation = tls.generation();

@@ -6,17 +6,22 @@
 //! The monitor also maintains a reserve file, which it deletes when the disk is almost full. The
 //! node can then still start and accept admin commands, even if another program has filled the
 //! disk.
+//!
+//! A store that is in memory refuses writes in the same stages. Its monitor compares the size of
+//! the databases with a fixed capacity.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
+
+use crate::kv::KvStore;
 
 /// Which writes the free disk space permits, in order of increasing pressure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,8 +54,12 @@ pub struct DiskMonitor(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The data directory, or `None` in a simulation, where space is unlimited.
+    /// The data directory, or `None` in memory and in a simulation, where space is unlimited.
     dir: Option<PathBuf>,
+    /// The capacity in bytes, if the store is in memory.
+    memory_bytes: Option<u64>,
+    /// The databases that share `memory_bytes`.
+    databases: Mutex<Vec<Weak<dyn KvStore>>>,
     /// The configured threshold, which overrides the one derived from the size of the disk.
     configured_min_free: Option<u64>,
     /// The most recent measurement.
@@ -84,15 +93,36 @@ impl DiskMonitor {
         disk_monitor
     }
 
+    /// Creates a monitor that refuses calls when the databases in memory exceed `bytes_max`. A
+    /// further quarter of that size is available for maintenance and admin commands.
+    pub(crate) fn for_memory(bytes_max: u64) -> Self {
+        let disk_monitor = Self(Arc::new(Inner {
+            memory_bytes: Some(bytes_max.saturating_add(bytes_max / 4)),
+            configured_min_free: Some(bytes_max / 4),
+            ..Inner::default()
+        }));
+        disk_monitor.refresh();
+        disk_monitor
+    }
+
+    /// Adds a database to those that share the memory.
+    pub(crate) fn count_in_memory(&self, db: &Arc<dyn KvStore>) {
+        self.0.databases.lock().push(Arc::downgrade(db));
+    }
+
+    pub(crate) fn is_memory(&self) -> bool {
+        self.0.memory_bytes.is_some()
+    }
+
     /// Creates a monitor for a simulated disk that never fills up.
     #[cfg(feature = "testing")]
     pub(crate) fn unbounded() -> Self {
         Self(Arc::default())
     }
 
-    /// Returns `true` for a real disk and `false` for a simulated one.
+    /// Returns `true` for a real disk or memory, and `false` for a simulated disk.
     pub fn is_bounded(&self) -> bool {
-        self.0.dir.is_some()
+        self.0.dir.is_some() || self.is_memory()
     }
 
     /// Returns the most recent measurement.
@@ -103,19 +133,23 @@ impl DiskMonitor {
     /// Measures the disk, and deletes the reserve file if less space is free than the file
     /// occupies.
     pub fn refresh(&self) -> DiskSpace {
-        let Some(dir) = &self.0.dir else {
-            return DiskSpace::default();
-        };
         let mut space = self.0.space.lock();
-        let Ok(stats) = statvfs(dir) else {
+        let Some((free_bytes, total_bytes)) = self.measure() else {
             // Keep the previous measurement. Reads and writes will report the underlying problem.
             return *space;
         };
-        let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
-        let total_bytes = stats.f_blocks.saturating_mul(stats.f_frsize);
         let min_free_bytes = min_free(total_bytes, self.0.configured_min_free);
         let disk_pressure = space.disk_pressure.next(free_bytes, min_free_bytes);
-        if disk_pressure != space.disk_pressure {
+        if self.is_memory()
+            && space.disk_pressure == DiskPressure::Normal
+            && disk_pressure > space.disk_pressure
+        {
+            tracing::error!(
+                "the node has reached its limit of {} MiB for data in memory, so it denies all calls; \
+                 use a data directory for a program that makes this many calls",
+                total_bytes.saturating_sub(min_free_bytes) >> 20
+            );
+        } else if disk_pressure != space.disk_pressure {
             tracing::warn!(
                 ?disk_pressure,
                 free_bytes,
@@ -129,10 +163,24 @@ impl DiskMonitor {
             total_bytes,
             min_free_bytes,
         };
-        if free_bytes < reserve_bytes(min_free_bytes) {
+        if let Some(dir) = &self.0.dir
+            && free_bytes < reserve_bytes(min_free_bytes)
+        {
             release_reserve(&dir.join(RESERVE_FILE_NAME));
         }
         *space
+    }
+
+    /// Returns the free space and the total space, in bytes.
+    fn measure(&self) -> Option<(u64, u64)> {
+        if let Some(total) = self.0.memory_bytes {
+            let databases = self.0.databases.lock();
+            let sizes = databases.iter().filter_map(Weak::upgrade).map(|db| db.size());
+            return Some((sizes.fold(total, u64::saturating_sub), total));
+        }
+        let stats = statvfs(self.0.dir.as_ref()?).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        Some((bytes(stats.f_bavail), bytes(stats.f_blocks)))
     }
 
     /// Creates the reserve file if it is missing and there is enough free space. This blocks, and
@@ -230,7 +278,7 @@ fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
     let mut file = File::create(path)?;
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
         // Write zeros if the file system does not support fallocate.
-        Err(Errno::OPNOTSUPP) => {
+        Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP].contains(&error) => {
             io::copy(&mut io::repeat(0).take(bytes), &mut file)?;
             file.sync_all()
         }

@@ -1,18 +1,18 @@
 //! An in-memory data directory for tests.
 
-use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::Identity;
+use crate::data_dir::volatile::{MemorySnapshotWriter, keep_newest};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::kv::KvStore;
 use crate::kv::memory::{CrashSurvival, MemoryDisk};
 use crate::pending_call_params::PendingParams;
-use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
+use crate::snapshot::SnapshotData;
 
 /// The simulated data directory of one node. Clones share the same data, which outlives the node.
 #[derive(Debug, Clone)]
@@ -130,34 +130,14 @@ impl DataDir for MemoryNode {
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
-        Ok(Box::new(MemorySnapshotWriter(Vec::new())))
+        Ok(Box::<MemorySnapshotWriter>::default())
     }
 
     fn commit_snapshot(&self, data: &SnapshotData) -> Result<SnapshotData, StoreError> {
-        let current = &mut self.0.lock().snapshot;
-        match current {
-            Some(current) if current.info().applied >= data.info().applied => Ok(current.clone()),
-            // A received snapshot holds a permit that blocks further transfers, so the stored copy
-            // must not keep it.
-            Some(_) | None => Ok(current.insert(data.without_permit()).clone()),
-        }
+        Ok(keep_newest(&mut self.0.lock().snapshot, data))
     }
 
     fn snapshot(&self) -> Option<SnapshotData> {
         self.0.lock().snapshot.clone()
-    }
-}
-
-#[derive(Debug)]
-struct MemorySnapshotWriter(Vec<Chunk>);
-
-impl SnapshotWriter for MemorySnapshotWriter {
-    fn append(&mut self, chunk: Chunk) -> io::Result<()> {
-        self.0.push(chunk);
-        Ok(())
-    }
-
-    fn finish(self: Box<Self>, info: SnapshotInfo) -> io::Result<SnapshotData> {
-        Ok(SnapshotData::in_memory(self.0, info))
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRawIterator, DBRecoveryMode, FlushOptions, LogLevel, LruCacheOptions, Options,
+    DBCompressionType, DBRawIterator, DBRecoveryMode, Env, FlushOptions, LogLevel, LruCacheOptions, Options,
     ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 
@@ -97,7 +97,7 @@ const ARCHIVE_OPEN_FILES_MAX: i32 = 32;
 
 impl RocksStore {
     /// Checks the database's files and opens it. `cache_bytes` is the memory budget of the whole
-    /// node.
+    /// node. If `disk_monitor` monitors memory, the files are in memory.
     pub fn open(
         path: &Path,
         kind: Kind,
@@ -112,6 +112,9 @@ impl RocksStore {
             usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
                 .unwrap_or(usize::MAX);
         let mut options = Options::default();
+        if disk_monitor.is_memory() {
+            options.set_env(&Env::mem_env().map_err(failed)?);
+        }
         options.create_if_missing(missing == Missing::Create);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
@@ -248,8 +251,12 @@ impl Read for RocksStore {
 impl KvStore for RocksStore {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
         let mut options = WriteOptions::default();
-        // RocksDB does not sync by default.
-        options.set_sync(durability == Durability::Synced && !crate::injected_bug!(RocksNotSynced));
+        if self.disk_monitor.is_memory() {
+            options.disable_wal(true);
+        } else {
+            // RocksDB does not sync by default.
+            options.set_sync(durability == Durability::Synced && !crate::injected_bug!(RocksNotSynced));
+        }
         self.retry_while_full(|| Ok(self.db.write_opt(self.encode(batch)?, &options)))
     }
 

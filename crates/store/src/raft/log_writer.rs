@@ -23,6 +23,8 @@ pub(crate) enum Writer {
         queue: Option<Sender<Request>>,
         thread: Option<JoinHandle<()>>,
     },
+    /// The submitting thread performs the writes, because the database is in memory.
+    Immediate(Arc<dyn KvStore>),
     /// The submitting thread performs the writes, unless the simulated disk is stalled.
     #[cfg(feature = "testing")]
     Inline(MemoryStore),
@@ -71,6 +73,7 @@ impl Writer {
                     (request.done)(Err(DiskError("the log writer thread has stopped".to_owned())));
                 }
             }
+            Self::Immediate(db) => (request.done)(db.write(&request.ops, request.durability)),
             #[cfg(feature = "testing")]
             Self::Inline(db) => {
                 let target = db.clone();
@@ -124,6 +127,7 @@ impl Drop for Writer {
                     tracing::error!("the log writer thread panicked");
                 }
             }
+            Self::Immediate(_) => {}
             #[cfg(feature = "testing")]
             Self::Inline(_) => {}
         }

@@ -15,7 +15,7 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             sign_out(&remote.connect()?, name, reason, output).await
         }
         (None, Some(remote)) => {
-            create_link(&remote.connect()?, output).await?;
+            create_link(&remote.connect_as_approver()?, output).await?;
             if output == Output::Table && local_node::is_admin_certificate(&remote.cert) {
                 output::note(
                     "your browser will warn about the certificate, because the local node created its own",
@@ -29,11 +29,15 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     }
 }
 
-/// Creates a single-use sign-in link for the current user, and prints it.
-async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
+/// Creates a single-use sign-in link for the current user.
+pub async fn open(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, CliError> {
     let secret = daemon::ConsoleToken::generate().secret().to_owned();
-    let request = admin::CredentialsOpenConsoleRequest { secret };
-    let link = remote.call(request).await?;
+    remote.call(admin::CredentialsOpenConsoleRequest { secret }).await
+}
+
+/// Creates a sign-in link and prints it.
+async fn create_link(remote: &Remote, output: Output) -> Result<(), CliError> {
+    let link = open(remote).await?;
     // The request is a signed command that lets the console session act for the user.
     if link.signing_unavailable {
         output::warning(

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{self, UnixDatagram};
@@ -44,10 +45,11 @@ fn notify_service_manager() -> io::Result<()> {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
-    // A leading `@` denotes a socket in the abstract namespace.
+    // A leading `@` denotes a socket in the abstract namespace, which only Linux has.
     let address = match socket.as_bytes().strip_prefix(b"@") {
+        #[cfg(target_os = "linux")]
         Some(name) => net::SocketAddr::from_abstract_name(name),
-        None => net::SocketAddr::from_pathname(&socket),
+        _ => net::SocketAddr::from_pathname(&socket),
     }?;
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address)?;
     Ok(())

@@ -1,7 +1,6 @@
 //! `haltgate dev`: runs a single node from a self-contained directory, with a funded organization
 //! and an API key so that an agent can connect immediately.
 
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,12 +8,12 @@ use std::time::Duration;
 use client::{Credentials, request_id};
 use daemon::{Config, RunError};
 use serde_json::json;
-use tempfile::TempDir;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Dev, Output};
 use crate::command::access::pki;
 use crate::command::development::local_cluster::{self, Ports};
+use crate::command::development::runtime_dir::RuntimeDir;
 use crate::connection::{Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
 use crate::output::{self, outln};
@@ -61,9 +60,9 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         let message = format!("{} was created with --base-port {port}", args.dir.display());
         return Err(CliError::usage(message).with_hint("use that port or a different directory"));
     }
-    let memory = args.memory.then(MemoryDir::new).transpose()?;
+    let memory = args.memory.then(memory_dir).transpose()?;
     if let Some(memory) = &memory {
-        let configured = std::mem::replace(&mut config.node.data_dir, memory.dir.path().join("data"));
+        let configured = std::mem::replace(&mut config.node.data_dir, memory.path().join("data"));
         // `haltgate emergency-stop` looks for the node's control socket in the configured
         // directory.
         daemon::emergency_stop::redirect_socket(&configured, &config.node.data_dir)
@@ -104,40 +103,13 @@ fn node_error(error: RunError) -> CliError {
     }
 }
 
-const MEMORY_DIR_PREFIX: &str = "haltgate-dev-";
-/// A file in a [`MemoryDir`] that is locked while a node is using the directory.
-const LOCK_FILE: &str = "in-use";
-
-/// A temporary data directory, in shared memory if that is available.
-struct MemoryDir {
-    dir: TempDir,
-    _lock: File,
-}
-
-impl MemoryDir {
-    fn new() -> Result<Self, CliError> {
-        let parent = match Path::new("/dev/shm") {
-            shared_memory if shared_memory.is_dir() => shared_memory.to_owned(),
-            _ => std::env::temp_dir(),
-        };
-        // Remove the directories left behind by nodes that were killed.
-        for entry in std::fs::read_dir(&parent).map_err(file_error(&parent))?.flatten() {
-            let is_ours = entry.file_name().to_string_lossy().starts_with(MEMORY_DIR_PREFIX);
-            let is_free = |lock: File| lock.try_lock().is_ok();
-            if is_ours && File::open(entry.path().join(LOCK_FILE)).is_ok_and(is_free) {
-                let _ = std::fs::remove_dir_all(entry.path());
-            }
-        }
-        let dir = pki::private_temp_dir(&parent, MEMORY_DIR_PREFIX)?;
-        // Lock the file before giving it its final name, so that another process never finds it
-        // unlocked.
-        let unlocked = dir.path().join("new");
-        let lock = File::create(&unlocked).map_err(file_error(&unlocked))?;
-        lock.lock()
-            .and_then(|()| std::fs::rename(&unlocked, dir.path().join(LOCK_FILE)))
-            .map_err(file_error(&unlocked))?;
-        Ok(Self { dir, _lock: lock })
-    }
+/// Creates a temporary data directory, in shared memory if that is available.
+fn memory_dir() -> Result<RuntimeDir, CliError> {
+    let parent = match Path::new("/dev/shm") {
+        shared_memory if shared_memory.is_dir() => shared_memory.to_owned(),
+        _ => std::env::temp_dir(),
+    };
+    RuntimeDir::new(&parent, "haltgate-dev-")
 }
 
 /// The addresses and files through which clients reach the node.

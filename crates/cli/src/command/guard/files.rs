@@ -31,6 +31,20 @@ pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
     })
 }
 
+/// Reads a guard file, and returns it as the `limits` object of the HTTP API.
+pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
+    // `guard show` writes the version of the stored guard, which has no meaning for a run.
+    let config = GuardConfig {
+        version: 0,
+        ..read(path)?
+    };
+    wire::guard_config::limits(&config).map_err(|error| {
+        file_error(path)(error)
+            .with_hint("docs/reference/private-node.md lists the settings that a run cannot have")
+    })?;
+    serde_json::to_value(config).map_err(file_error(path))
+}
+
 pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
     if text.trim().is_empty() {
         return Err(GuardFileError::Empty);

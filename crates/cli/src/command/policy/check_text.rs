@@ -7,67 +7,57 @@
 //! evaluates it with a guard.
 
 use daemon::OfflineSession;
+use decision::Signals;
 use decision::session_labels::Findings;
 use serde_json::json;
-use wire::proto::shackle::v1::{Inspect, PreExecRequest, ToolFact};
+use wire::proto::shackle::v1::{GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict};
 
 use crate::args::{Check, Output, Preset};
 use crate::command::guard::files;
-use crate::command::policy::verdict_result;
+use crate::command::policy::{explanation, text_kind, verdict_result};
 use crate::error::{CliError, ExitStatus};
+use crate::input_file;
 
-pub fn run(check: Check, output: Output) -> Result<(), CliError> {
-    let mut guard = match &check.guard {
+/// The name of each inspector, and a description of what it reads.
+const KINDS: [(&str, &str); 5] = [
+    ("shell", "shell command"),
+    ("sql", "SQL statement"),
+    ("path", "path"),
+    ("url", "URL"),
+    ("mail", "email address"),
+];
+/// The maximum size of the text on standard input, which is that of a call's parameters.
+const TEXT_BYTES_MAX: u64 = 1 << 20;
+
+pub fn run(check: &Check, output: Output) -> Result<(), CliError> {
+    let (kind, text) = kind_and_text(check)?;
+    let guard = match &check.guard {
         Some(path) => files::read(path)?,
-        None => files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)?,
+        None => default_guard()?,
     };
-    let has_kind = |inspect: &&Inspect| inspect.r#as == check.kind;
-    // Use the guard's first tool that has this inspector, or else add such a tool to the guard.
-    let existing_tool = guard.tools.iter().find_map(|entry| {
-        let inspect = entry.inspect.iter().find(has_kind)?;
-        // The entry's name may be a pattern, so replace its wildcards to get a matching name.
-        Some((entry.tool.replace('*', "x"), inspect.path.clone()))
-    });
-    let (tool_name, keys) = existing_tool.unwrap_or_else(|| {
-        let keys = vec!["text".to_owned()];
-        let inspect = Inspect {
-            path: keys.clone(),
-            r#as: check.kind.clone(),
-            allowlist: check.allowlist,
-            optional: false,
-            dialect: check.dialect.unwrap_or_default(),
-        };
-        guard.tools.push(ToolFact {
-            tool: check.kind.clone(),
-            inspect: vec![inspect],
-            ..ToolFact::default()
-        });
-        (check.kind, keys)
-    });
-    // Nest the text under the keys. For example, `["a", "b"]` gives `{"a": {"b": text}}`.
-    let params = keys
+    let (response, signals) = decide(guard, check, kind, &text)?;
+    let outcome = match response.verdict() {
+        Verdict::Allow => "would be allowed",
+        Verdict::Hitl => "would need a person's approval",
+        Verdict::Deny | Verdict::Unspecified => "would be denied",
+    };
+    let subject = KINDS
         .iter()
-        .rfold(json!(check.text), |inner, key| json!({ key: inner }));
-    let call = PreExecRequest {
-        tool_name,
-        params_json: params.to_string().into_bytes(),
-        ..PreExecRequest::default()
-    };
-    // The organization and agent names are placeholders.
-    let result = OfflineSession::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
-    let (response, signals) = result.map_err(CliError::usage)?;
+        .find(|(name, _)| *name == kind)
+        .map_or(kind, |(_, subject)| subject);
     let findings = Findings {
         signals,
         ..Findings::default()
     };
     let value = json!({
+        "kind": kind,
         "verdict": response.verdict().as_str_name(),
         "reason": response.reason,
         "signals": signals.names(),
         "findings": findings.to_string(),
+        "explanation": format!("This {subject} {outcome}. {}", explanation(&response, signals)),
     });
-    let fields_to_print = "verdict reason signals findings";
-    output.object(&value, fields_to_print);
+    output.object(&value, "verdict reason signals kind explanation");
     // Exit with an error unless the verdict is ALLOW.
     verdict_result(response.verdict())?;
     // A signal such as `shell.unresolved` means that the inspector could not analyze the text.
@@ -79,4 +69,92 @@ pub fn run(check: Check, output: Output) -> Result<(), CliError> {
         return Err(CliError::new(ExitStatus::NeedsApproval, message));
     }
     Ok(())
+}
+
+/// Interprets the arguments as `KIND TEXT` or as `TEXT`, and reads standard input for `-`.
+fn kind_and_text(check: &Check) -> Result<(&'static str, String), CliError> {
+    let names = KINDS.map(|(name, _)| name);
+    let kind = names.into_iter().find(|name| *name == check.first);
+    let text = match (kind, &check.text) {
+        (Some(_), Some(text)) => text,
+        (None, None) => &check.first,
+        (Some(kind), None) => {
+            return Err(CliError::usage(format!(
+                "the text to inspect must follow `{kind}`"
+            )));
+        }
+        (None, Some(_)) => {
+            let message = format!(
+                "invalid kind {:?}: expected one of {}",
+                check.first,
+                names.join(", ")
+            );
+            return Err(CliError::usage(message).with_hint("put a text that contains spaces in quotes"));
+        }
+    };
+    let mut text = text.clone();
+    if text == "-" {
+        text = input_file::read_stdin(TEXT_BYTES_MAX)?;
+        // `echo` adds a line break, which would be a part of a path or a URL.
+        text.truncate(text.strip_suffix('\n').unwrap_or(&text).len());
+    }
+    let kind = match (kind, text_kind::detect(&text)) {
+        (Some(kind), _) => kind,
+        // A text such as `select 1; rm -rf /` only starts like SQL.
+        (None, "sql") if decide(default_guard()?, check, "shell", &text)?.0.verdict() == Verdict::Deny => {
+            "shell"
+        }
+        (None, detected) => detected,
+    };
+    Ok((kind, text))
+}
+
+fn default_guard() -> Result<GuardConfig, CliError> {
+    files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)
+}
+
+/// Decides a call that has `text` as the argument that the inspector `kind` reads.
+fn decide(
+    mut guard: GuardConfig,
+    check: &Check,
+    kind: &str,
+    text: &str,
+) -> Result<(PreExecResponse, Signals), CliError> {
+    let has_kind = |inspect: &&Inspect| inspect.r#as == kind;
+    // Use the guard's first tool that has this inspector, or else add such a tool to the guard.
+    let existing_tool = guard.tools.iter().find_map(|entry| {
+        let inspect = entry.inspect.iter().find(has_kind)?;
+        // The entry's name may be a pattern, so replace its wildcards to get a matching name.
+        Some((entry.tool.replace('*', "x"), inspect.path.clone()))
+    });
+    let (tool_name, keys) = existing_tool.unwrap_or_else(|| {
+        let keys = vec!["text".to_owned()];
+        let inspect = Inspect {
+            path: keys.clone(),
+            r#as: kind.to_owned(),
+            allowlist: check.allowlist.clone(),
+            optional: false,
+            dialect: check
+                .dialect
+                .clone()
+                .filter(|_| kind == "sql")
+                .unwrap_or_default(),
+        };
+        guard.tools.push(ToolFact {
+            tool: kind.to_owned(),
+            inspect: vec![inspect],
+            ..ToolFact::default()
+        });
+        (kind.to_owned(), keys)
+    });
+    // Nest the text under the keys. For example, `["a", "b"]` gives `{"a": {"b": text}}`.
+    let params = keys.iter().rfold(json!(text), |inner, key| json!({ key: inner }));
+    let call = PreExecRequest {
+        tool_name,
+        params_json: params.to_string().into_bytes(),
+        ..PreExecRequest::default()
+    };
+    // The organization and agent names are placeholders.
+    let result = OfflineSession::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
+    result.map_err(CliError::usage)
 }

@@ -4,6 +4,7 @@
 //! directly. This process must survive those signals, because the command may make further requests
 //! while it handles them.
 
+use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
@@ -11,9 +12,10 @@ use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 
 use rustix::process::{
-    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, kill_current_process_group, kill_process,
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getpgrp, kill_current_process_group, kill_process,
     setrlimit, waitid,
 };
+use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
@@ -31,13 +33,8 @@ impl Signals {
     /// Starts to catch the signals. Those that are ignored, as under `nohup`, are left alone, so
     /// that the command inherits that setting.
     pub fn listen() -> io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = mask
-            .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-            .unwrap_or(0);
         let signals = KEYBOARD_SIGNALS.into_iter().chain(OTHER_SIGNALS);
-        let caught = signals.filter(|signal| (ignored >> (signal.as_raw() - 1)) & 1 == 0);
+        let caught = without_ignored(signals.collect()).into_iter();
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         caught.map(listen).collect::<io::Result<_>>().map(Self)
     }
@@ -51,6 +48,22 @@ impl Signals {
         })
         .await
     }
+}
+
+/// Removes the signals that this process ignores. A shell cannot trap a signal that was ignored when
+/// it started (POSIX, `trap`), which makes this test portable without unsafe code.
+fn without_ignored(mut signals: Vec<Signal>) -> Vec<Signal> {
+    let test = |signal: &Signal| format!("trap 'echo {0}' {0}; kill -{0} $$; ", signal.as_raw());
+    let script = String::from_iter(signals.iter().map(test)) + "exit 0";
+    let result = std::process::Command::new(SHELL)
+        .args(["-c", &script])
+        .env_clear()
+        .output();
+    if let Some(output) = result.ok().filter(|output| output.status.success()) {
+        let trapped = String::from_utf8_lossy(&output.stdout);
+        signals.retain(|signal| trapped.lines().any(|line| line.parse() == Ok(signal.as_raw())));
+    }
+    signals
 }
 
 /// Runs the command until it exits, and forwards the signals that it has not received itself.
@@ -110,9 +123,7 @@ fn suspend_if_stopped(pid: Pid) {
 
 /// Returns whether this process group is the foreground job of a terminal.
 fn is_in_foreground() -> bool {
-    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields = Vec::from_iter(stat.rsplit(')').next().unwrap_or_default().split_whitespace());
-    matches!(fields.as_slice(), [_state, _parent, group, _session, _terminal, foreground, ..] if group == foreground)
+    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
 /// Ends this process with the command's exit code, or by the signal that ended the command. A shell

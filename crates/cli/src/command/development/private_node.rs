@@ -1,0 +1,285 @@
+//! `haltgate private-node`: the node that an SDK starts as a child process in local mode.
+//! docs/reference/private-node.md describes the protocol between the two.
+//!
+//! The sockets and credentials are in a temporary directory. A data directory contains the store
+//! and the CA, which must outlive the process because the audit log records it as the authority
+//! for signed commands.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use client::{Credentials, request_id};
+use daemon::{Config, PrivateNode, PrivateOptions};
+use rustix::fs::Mode;
+use rustix::process::{Signal, getpid, getppid, kill_process, umask};
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args;
+use crate::command::access::console;
+use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
+use crate::command::development::dev_node::STARTUP_TIMEOUT;
+use crate::command::development::local_cluster;
+use crate::command::development::runtime_dir::RuntimeDir;
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
+use crate::error::{CliError, file_error};
+use crate::output;
+
+/// The version of the protocol between an SDK and this command.
+const PROTOCOL: u32 = 1;
+const AGENT: &str = "org/local/agent/app";
+/// The base name of the files of each certificate, and its identity. An admin may not decide
+/// approvals, so the owner of the node has two identities.
+const CERTIFICATES: [(&str, &str); 3] = [
+    ("node", "node/1"),
+    ("admin", "cluster/admin/owner"),
+    ("approver", "org/local/approver/owner"),
+];
+/// The lifetime of the certificates and the API key, which is the maximum for an API key.
+const CREDENTIAL_DAYS: u32 = 400;
+const DIR_PREFIX: &str = "haltgate-node-";
+/// The longest parent directory for which a socket's path fits into the 104 bytes that macOS
+/// permits.
+const TEMP_DIR_BYTES_MAX: usize = 64;
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time after which a node that is shutting down kills itself. Together with
+/// `PARENT_POLL_INTERVAL`, it is less than a second.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for a data directory whose previous node may still be shutting down.
+const DATA_DIR_TIMEOUT: Duration = Duration::from_secs(2);
+const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The configuration, with paths that are relative to the temporary directory. The rate limits and
+/// quotas protect tenants from each other, so a node with one tenant disables them.
+const SETTINGS: &str = r#"
+node = { id = 1, data_dir = "data" }
+listen.socket = "agent.sock"
+tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
+guard.max_sessions_per_agent = 100_000
+raft = { snapshot_every = 50_000, retained_entries = 1_000, log_mib = 64 }
+log.level = "error"
+
+[cluster]
+members = [{ id = 1, grpc = "127.0.0.1:0", peer = "127.0.0.1:0" }]
+bootstrap = true
+allow_unbudgeted_organizations = true
+
+[limits]
+calls_per_second_per_identity = 0
+calls_per_second_per_session = 0
+registers_per_second_per_address = 0
+audit_mib_per_day = 0
+overload_wait_ms = 0
+cache_mib = 64
+"#;
+
+pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
+    umask(Mode::RWXG | Mode::RWXO);
+    let released = released_by_parent().map_err(CliError::failure)?;
+    tokio::pin!(released);
+    let dir = RuntimeDir::new(&temp_dir(), DIR_PREFIX)?;
+    let (node, _data_dir_lock) = tokio::select! {
+        started = Box::pin(start(&args, dir.path())) => started?,
+        () = &mut released => {
+            kill_after_timeout();
+            return Ok(());
+        }
+    };
+    let result = tokio::select! {
+        error = node.failed() => Err(CliError::failure(error)),
+        () = released => Ok(()),
+    };
+    // Remove the credentials first, because the shutdown may not finish.
+    drop(dir);
+    if result.is_ok() {
+        kill_after_timeout();
+        node.stop().await;
+    }
+    result
+}
+
+/// Starts the node and prints the line for the parent. Also returns the data directory's lock.
+async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
+    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, std::iter::empty())?;
+    let mut lock = None;
+    let authority = match &args.data_dir {
+        None => CertificateAuthority::create(dir)?,
+        Some(data_dir) => {
+            let data_dir = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
+            lock = Some(lock_data_dir(&data_dir).await?);
+            config.node.data_dir = data_dir.join("store");
+            persistent_authority(&data_dir.join("authority"))?
+        }
+    };
+    config.tls.ca = authority.cert_path();
+    config.listen.https = args.console.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    issue_certificates(&authority, dir)?;
+    let options = PrivateOptions {
+        admin_socket: dir.join("admin.sock"),
+        memory_bytes_max: lock.is_none().then(|| u64::from(args.memory_mib) << 20),
+    };
+    let node = PrivateNode::start(config, options)
+        .await
+        .map_err(CliError::failure)?;
+    let announcement = announcement(dir, &authority.cert_path(), args.console).await?;
+    output::announce(&announcement.to_string());
+    Ok((node, lock))
+}
+
+/// Issues the API key, and returns everything that the parent needs to use the node.
+async fn announcement(dir: &Path, ca: &Path, has_console: bool) -> Result<Value, CliError> {
+    let url = |socket: &str| format!("unix://{}", dir.join(socket).display());
+    let credentials = |name: &str| Credentials {
+        ca: ca.to_owned(),
+        cert: dir.join(format!("{name}.crt")),
+        key: dir.join(format!("{name}.key")),
+    };
+    let connect = |user| Remote::new(&[url("admin.sock")], user, STARTUP_TIMEOUT);
+    let (admin, approver) = (credentials("admin"), credentials("approver"));
+    let api_key = replace_api_key(&connect(&admin)?).await?;
+    let console_url = match has_console {
+        true => Some(console::open(&connect(&approver)?).await?.url),
+        false => None,
+    };
+    Ok(json!({
+        "protocol": PROTOCOL,
+        "version": env!("CARGO_PKG_VERSION"),
+        "url": url("agent.sock"),
+        "api_key": api_key,
+        "admin_env": {
+            "HALTGATE_ENDPOINTS": url("admin.sock"),
+            "HALTGATE_CA": ca.to_string_lossy(),
+            "HALTGATE_CERT": admin.cert,
+            "HALTGATE_KEY": admin.key,
+            APPROVER_CERT_VARIABLE: approver.cert,
+            APPROVER_KEY_VARIABLE: approver.key,
+        },
+        "console_url": console_url,
+    }))
+}
+
+/// Revokes the API keys of earlier starts with the same data directory, and issues a new one.
+async fn replace_api_key(remote: &Remote) -> Result<String, CliError> {
+    let earlier = remote.list(admin::CredentialsListRequest::default()).await?;
+    for key in earlier.into_iter().filter(|key| key.identity == AGENT) {
+        let revoke = admin::CredentialsRevokeRequest {
+            request_id: request_id(),
+            key_id: key.key_id,
+            reason: "the private node was restarted".to_owned(),
+        };
+        remote.call(revoke).await?;
+    }
+    let issue = admin::CredentialsIssueRequest {
+        request_id: request_id(),
+        identity: AGENT.to_owned(),
+        agents: Vec::new(),
+        ttl_seconds: CREDENTIAL_DAYS * 86_400,
+        shared_sessions: false,
+    };
+    Ok(remote.call(issue).await?.key)
+}
+
+fn issue_certificates(authority: &CertificateAuthority, dir: &Path) -> Result<(), CliError> {
+    let hosts = local_cluster::hosts();
+    for (name, identity) in CERTIFICATES {
+        let spec = CertificateSpec {
+            identity,
+            agents: &[],
+            hosts: if name == "node" { &hosts } else { &[] },
+            lifetime: time::Duration::days(CREDENTIAL_DAYS.into()),
+            replace: false,
+        };
+        authority.issue(&spec, &dir.join(name))?;
+    }
+    Ok(())
+}
+
+/// Opens the CA in `dir`. A missing CA is created under another name first, so that an interrupted
+/// start does not leave half of it.
+fn persistent_authority(dir: &Path) -> Result<CertificateAuthority, CliError> {
+    if !dir.exists() {
+        let unfinished = dir.with_extension("part");
+        let _ = std::fs::remove_dir_all(&unfinished);
+        CertificateAuthority::create(&unfinished)?;
+        let sync = |name| File::open(unfinished.join(name))?.sync_all();
+        sync("ca.key")
+            .and_then(|()| sync("ca.crt"))
+            .and_then(|()| std::fs::rename(&unfinished, dir))
+            .map_err(file_error(dir))?;
+    }
+    CertificateAuthority::open(dir)
+}
+
+/// Creates the data directory if necessary, and locks it.
+async fn lock_data_dir(dir: &Path) -> Result<File, CliError> {
+    pki::create_private_dir(dir)?;
+    let (path, started) = (dir.join("node.lock"), Instant::now());
+    let lock = File::create(&path).map_err(file_error(&path))?;
+    loop {
+        match lock.try_lock() {
+            Ok(()) => return Ok(lock),
+            Err(TryLockError::Error(error)) => return Err(file_error(&path)(error)),
+            Err(TryLockError::WouldBlock) if started.elapsed() >= DATA_DIR_TIMEOUT => {
+                let message = format!("the data directory {} is in use by another node", dir.display());
+                return Err(CliError::failure(message)
+                    .with_hint("stop the program that uses it, or give each program its own directory"));
+            }
+            Err(TryLockError::WouldBlock) => sleep(DATA_DIR_POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Returns `TMPDIR` if the path of a socket in it is short enough and needs no escaping in a URL
+/// or in a list of endpoints. Otherwise, it returns `/tmp`.
+fn temp_dir() -> PathBuf {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte);
+    let is_suitable = |path: &str| path.len() <= TEMP_DIR_BYTES_MAX && path.bytes().all(is_plain);
+    let configured = std::env::temp_dir();
+    match configured.is_absolute() && configured.is_dir() && configured.to_str().is_some_and(is_suitable) {
+        true => configured,
+        false => PathBuf::from("/tmp"),
+    }
+}
+
+/// Ignores the terminal's signals from now on. The returned future completes when standard input
+/// closes, the parent process exits or SIGTERM arrives.
+fn released_by_parent() -> io::Result<impl Future<Output = ()>> {
+    // Tokio never removes a signal handler, even if the stream is dropped.
+    for ignored in [Signal::INT, Signal::QUIT, Signal::HUP, Signal::TSTP] {
+        drop(signal(SignalKind::from_raw(ignored.as_raw()))?);
+    }
+    let (mut terminate, parent) = (signal(SignalKind::terminate())?, getppid());
+    // This is not a blocking task, because the runtime would wait for it when the process exits.
+    let (reading, input_closed) = tokio::sync::oneshot::channel::<()>();
+    std::thread::Builder::new().spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        drop(reading);
+    })?;
+    // The parent's forked workers can keep the pipe open after the parent has exited.
+    let orphaned = async move {
+        while getppid() == parent {
+            sleep(PARENT_POLL_INTERVAL).await;
+        }
+    };
+    Ok(async move {
+        tokio::select! {
+            _ = input_closed => {}
+            _ = terminate.recv() => {}
+            () = orphaned => {}
+        }
+    })
+}
+
+/// Ensures that the process ends even if a client stalls the shutdown. No data is lost, because a
+/// node with a data directory syncs its log before it responds.
+fn kill_after_timeout() {
+    std::thread::spawn(|| {
+        std::thread::sleep(SHUTDOWN_TIMEOUT);
+        let _ = kill_process(getpid(), Signal::KILL);
+    });
+}
