@@ -1,0 +1,115 @@
+/** The real node that the conformance suite runs against, and its administrator and approver. */
+
+import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { promisify } from "node:util";
+
+import { cleanEnvironment } from "../local/executable.js";
+
+/** The note that the approver adds to every edit. */
+export const EDIT_NOTE = "Only part of the invoice is due.";
+/** The name of the guard that contains the suite's rules. */
+export const GUARD = "conformance";
+/** The name of a guard with the same rules, whose approval requests expire after three seconds. */
+export const SHORT_TTL_GUARD = "conformance-short-ttl";
+
+const LARGE_AMOUNT = "has(args.amount) && args.amount > 100";
+const RULES = `
+agents = ["*"]
+max_repeat_calls = 0
+pause_scope = "call"
+rules = [
+  { id = "banned", effect = "deny", tools = ["banned", "*.banned"] },
+  { id = "gated", effect = "ask", tools = ["gated*", "*.gated*"] },
+  { id = "refund", effect = "deny", tools = ["refund", "*.refund"], expr = "${LARGE_AMOUNT}" },
+]
+`;
+// The shell kills the node when its standard input closes, even if this process is killed.
+const SUPERVISOR = '"$@" & exec >&-; read _; kill $!; wait';
+
+/** A development node that stores its data in memory. */
+export class Cluster {
+  private constructor(
+    private readonly binary: string,
+    private readonly directory: string,
+    private readonly shell: ChildProcess,
+    /** The path of the node's Unix socket. */
+    readonly socket: string,
+    /** An API key for an agent. */
+    readonly apiKey: string,
+  ) {}
+
+  /** Starts a node with the executable `binary`, and adds the suite's guards. */
+  static async start(binary: string): Promise<Cluster> {
+    const directory = await mkdtemp(join(tmpdir(), "haltgate-"));
+    const socket = join(directory, "socket");
+    const options = ["--memory", "--base-port", "0", "--socket", socket, "--output", "json"];
+    const shell = spawn("sh", ["-c", SUPERVISOR, "sh", binary, "dev", directory, ...options], {
+      stdio: ["pipe", "pipe", "inherit"],
+      detached: true,
+    });
+    const output = await createInterface(shell.stdout)[Symbol.asyncIterator]().next();
+    const apiKey = output.done ? "" : JSON.parse(output.value).key;
+    const cluster = new Cluster(binary, directory, shell, socket, apiKey);
+    try {
+      if (output.done) throw new Error(`\`${binary} dev\` failed to start; see its error output`);
+      await cluster.cli("admin", "budget", "set", "org/acme", "unlimited");
+      await cluster.putGuard(GUARD, 300);
+      await cluster.putGuard(SHORT_TTL_GUARD, 3);
+      return cluster;
+    } catch (error) {
+      await cluster.stop();
+      throw error;
+    }
+  }
+
+  /** Approves or rejects a request, or replaces the parameters of its call. */
+  decide(approval: string, decision: "approve" | "reject" | object): Promise<void> {
+    if (typeof decision === "string") return this.cli("approver", "approvals", decision, approval);
+    const options = ["--params", JSON.stringify(decision), "--note", EDIT_NOTE];
+    return this.cli("approver", "approvals", "modify", approval, ...options);
+  }
+
+  /** Engages the kill switch for a session. */
+  halt(session: string): Promise<void> {
+    return this.cli("admin", "kill", "engage", `session/${session}`, "--reason", "conformance");
+  }
+
+  /** Gives a session a meter of `limit` tokens. */
+  async capTokens(session: string, limit: number): Promise<void> {
+    const scope = `session/${session}`;
+    await this.cli("admin", "budget", "set", scope, "unlimited");
+    const options = ["--unit", "tokens", "--period", "total"];
+    await this.cli("admin", "budget", "meter", "set", scope, "cap", `${limit}`, ...options);
+  }
+
+  /** Stops the node and deletes its directory. */
+  async stop(): Promise<void> {
+    this.shell.stdin?.end();
+    if (this.shell.exitCode === null) await once(this.shell, "exit");
+    await rm(this.directory, { recursive: true, force: true });
+  }
+
+  private async putGuard(name: string, approvalTtlSeconds: number): Promise<void> {
+    const file = join(this.directory, `${name}.toml`);
+    await writeFile(file, `approval_ttl_seconds = ${approvalTtlSeconds}${RULES}`);
+    await this.cli("admin", "guard", "put", `org/acme/guard/${name}`, file);
+  }
+
+  /** Runs a CLI command with the certificate of `user`. */
+  private async cli(user: "admin" | "approver", ...args: string[]): Promise<void> {
+    const script = await readFile(join(this.directory, "env"), "utf8");
+    const settings = [...script.matchAll(/(HALTGATE_\w+)='?([^'\n]*)/g)];
+    const env = {
+      ...cleanEnvironment(),
+      ...Object.fromEntries(settings.map((match) => match.slice(1))),
+      HALTGATE_CERT: join(this.directory, "clients", `${user}.crt`),
+      HALTGATE_KEY: join(this.directory, "clients", `${user}.key`),
+    };
+    await promisify(execFile)(this.binary, args, { env });
+  }
+}

@@ -1,0 +1,289 @@
+/**
+ * The adapter for the Vercel AI SDK: `generateText`, `streamText` and agents.
+ *
+ * `guardTools` wraps each tool's `execute` function, which is the last step before the tool's own
+ * code, and `guardModel` adds a middleware to the model.
+ *
+ * The AI SDK turns every error from `execute` into a message for the model and continues. To end
+ * the run, a guarded tool therefore returns its `RunStopped` as a result, and throws it from
+ * `toModelOutput`, whose errors the AI SDK passes to the application.
+ */
+
+import type { LanguageModel, LanguageModelMiddleware, Tool, ToolSet } from "ai";
+import { asSchema, gateway, jsonSchema, wrapLanguageModel } from "ai";
+
+import { copy } from "./adapter-arguments.js";
+import type { AdapterOptions, Arguments, Execution, Values } from "./adapter.js";
+import { Authorizer, Meter, applySchema, toolName } from "./adapter.js";
+import { Denied, RunStopped } from "./errors.js";
+import { isRecord } from "./json.js";
+import { object } from "./models/json.js";
+import type { Usage } from "./models/usage.js";
+
+type Model = ReturnType<typeof wrapLanguageModel>;
+type ModelParams = Parameters<Model["doGenerate"]>[0];
+type ModelUsage = Awaited<ReturnType<Model["doGenerate"]>>["usage"];
+type ModelStream = Awaited<ReturnType<Model["doStream"]>>["stream"];
+type Execute = NonNullable<Tool["execute"]>;
+type ExecuteOptions = Parameters<Execute>[1];
+type ModelOutput = Awaited<ReturnType<NonNullable<Tool["toModelOutput"]>>>;
+
+/** The options of `guardModel` and `haltgateMiddleware`. */
+export interface GuardModelOptions extends Pick<AdapterOptions, "session" | "wait"> {
+  /** The name of the agent, if a session has several. Loop detection counts each separately. */
+  subagent?: string | undefined;
+}
+
+/** The options of `guardTools`. */
+export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
+  /** The MCP server that provides the tools. They are evaluated as `mcp.SERVER.NAME`. */
+  mcpServer?: string | undefined;
+  /** The name of this set of tools. They are evaluated as `NAMESPACE.NAME`. */
+  namespace?: string | undefined;
+}
+
+// The options of each guarded `execute` function.
+const guarded = new WeakMap<Execute, GuardToolsOptions>();
+
+/**
+ * Returns copies of `tools` that request a verdict before each execution.
+ *
+ * The denial of one call reaches the model as a tool error. A halt, an open circuit breaker or an
+ * exhausted budget ends the run with `RunStopped`. A tool without `execute` is returned unchanged,
+ * because the AI SDK does not run it, and a tool that is already guarded keeps its options.
+ *
+ * @throws TypeError if a tool is already guarded in another session.
+ */
+export function guardTools<T extends ToolSet>(tools: T, options: GuardToolsOptions = {}): T {
+  const entries = Object.entries(tools).map(([name, tool]: [string, Tool]) => {
+    if (!tool.execute) return [name, tool];
+    const earlier = guarded.get(tool.execute);
+    if (!earlier) return [name, guardTool(toolName(name, options), tool, tool.execute, options)];
+    if (earlier.session === options.session) return [name, tool];
+    throw new TypeError(`${name} is already guarded in another session; pass the original tool`);
+  });
+  return Object.fromEntries(entries);
+}
+
+/**
+ * Returns a model that reserves the cost of each request before it is sent, and reports its tokens.
+ *
+ * @param model A model, or the ID of one at the default provider, such as `openai/gpt-4o`.
+ * @throws TypeError if the model is from a provider for AI SDK 5.
+ */
+export function guardModel(model: LanguageModel, options: GuardModelOptions = {}): Model {
+  const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? gateway;
+  const resolved = typeof model === "string" ? provider.languageModel(model) : model;
+  if (resolved.specificationVersion === "v2") {
+    throw new TypeError(`the provider of ${resolved.modelId} is for AI SDK 5; upgrade its package`);
+  }
+  return wrapLanguageModel({ model: resolved, middleware: haltgateMiddleware(options) });
+}
+
+/**
+ * Returns the middleware of `guardModel`, for `wrapLanguageModel` or a provider registry.
+ *
+ * Put it last in a list of middleware, so that it meters exactly the requests that are sent.
+ */
+export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageModelMiddleware {
+  const authorizer = new Authorizer(options);
+
+  async function send<T>(
+    model: Model,
+    params: ModelParams,
+    request: (params: ModelParams) => PromiseLike<T>,
+  ): Promise<[Meter, T]> {
+    // Anthropic's provider adds the thinking budget to `maxOutputTokens`.
+    const thinking = object(params.providerOptions?.["anthropic"]?.["thinking"]);
+    const isThinking = thinking["type"] === "enabled" && model.modelId.includes("claude");
+    const thinkingTokens = (isThinking && Number(thinking["budgetTokens"])) || 0;
+    const meter = await Meter.begin(authorizer, {
+      model: model.modelId,
+      prompt: [params.prompt, params.tools ?? [], params.responseFormat],
+      limit: params.maxOutputTokens && params.maxOutputTokens + thinkingTokens,
+      thinkingTokens,
+      url: baseUrl(model),
+      subagent: options.subagent,
+      signal: params.abortSignal,
+    });
+    const result = await meter.send(() => {
+      const maxOutputTokens = meter.limit ? meter.limit - thinkingTokens : params.maxOutputTokens;
+      return request({ ...params, maxOutputTokens, abortSignal: meter.signal });
+    });
+    return [meter, result];
+  }
+
+  return {
+    specificationVersion: "v3",
+    async wrapGenerate({ model, params }) {
+      const [meter, result] = await send(model, params, (sent) => model.doGenerate(sent));
+      meter.received(result.content);
+      await meter.done(toUsage(result.usage));
+      return result;
+    },
+    async wrapStream({ model, params }) {
+      try {
+        const [meter, result] = await send(model, params, (sent) => model.doStream(sent));
+        return { ...result, stream: meteredStream(result.stream, meter) };
+      } catch (error) {
+        if (!(error instanceof Denied)) throw error;
+        // `streamText` only logs a thrown error, so `textStream` would end as if it were complete.
+        return { stream: new ReadableStream({ start: (stream) => stream.error(error) }) };
+      }
+    },
+  };
+}
+
+function guardTool(name: string, tool: Tool, original: Execute, options: GuardToolsOptions): Tool {
+  const authorizer = new Authorizer(options);
+  const schema = asSchema(tool.inputSchema);
+  // The AI SDK identifies one call by the same input object in all of a tool's functions.
+  const rawInputs = new WeakMap<object, Values>();
+  const editNotices = new WeakMap<object, string>();
+
+  async function validate(value: unknown) {
+    const raw = copy(value);
+    const result = (await schema.validate?.(value)) ?? { success: true as const, value };
+    if (result.success && isRecord(result.value) && isRecord(raw)) rawInputs.set(result.value, raw);
+    return result;
+  }
+
+  async function parse(raw: unknown): Promise<unknown> {
+    if (!schema.validate && isRecord(raw)) return applySchema(raw, await schema.jsonSchema);
+    const result = await validate(raw);
+    if (!result.success) throw result.error;
+    return result.value;
+  }
+
+  /** Returns the allowed execution and a function that starts the tool, or throws `Denied`. */
+  async function begin(input: unknown, context: ExecuteOptions) {
+    const value = schema.validate ? input : await parse(input);
+    // An input that is not a plain object is evaluated as the parameter `input`.
+    const args: Arguments = isRecord(value)
+      ? { values: value, raw: rawInputs.get(value), validate: parse }
+      : { values: { input }, validate: async (raw) => ({ input: await parse(raw["input"]) }) };
+    const origin = { subagent: options.subagent, signal: context?.abortSignal };
+    const execution = await authorizer.begin(name, args, origin);
+    if (execution instanceof Denied) {
+      // The model receives the message of the error.
+      execution.message = execution.modelMessage;
+      throw execution;
+    }
+    editNotices.set(Object(input), execution.editNotice);
+    const allowed = isRecord(value) ? execution.values : execution.values["input"];
+    const start = () => original.call(tool, allowed, { ...context, abortSignal: execution.signal });
+    return { execution, start };
+  }
+
+  /** Yields each result of the tool. The last one is final, and the others are preliminary. */
+  async function* executeStreaming(input: unknown, context: ExecuteOptions) {
+    try {
+      const { execution, start } = await begin(input, context);
+      for await (const result of run(execution, start)) yield execution.withEditNotice(result);
+    } catch (error) {
+      if (!(error instanceof RunStopped)) throw error;
+      yield error;
+    }
+  }
+
+  async function executeOnce(input: unknown, context: ExecuteOptions) {
+    let result: unknown;
+    for await (result of executeStreaming(input, context));
+    return result;
+  }
+
+  // The AI SDK must know whether a tool streams before the verdict arrives.
+  const isGenerator = original.constructor.name === "AsyncGeneratorFunction";
+  const execute = isGenerator ? executeStreaming : executeOnce;
+  guarded.set(execute, options);
+  return {
+    ...tool,
+    inputSchema: jsonSchema(() => schema.jsonSchema, { validate }),
+    execute,
+    async toModelOutput(call) {
+      const { input, output } = call;
+      if (output instanceof RunStopped) throw output;
+      const isText = typeof output === "string";
+      const converted: ModelOutput =
+        (await tool.toModelOutput?.(call)) ??
+        (isText ? { type: "text", value: output } : { type: "json", value: output ?? null });
+      const notice = isText ? "" : editNotices.get(input);
+      return notice ? withNotice(converted, notice) : converted;
+    },
+  } as Tool;
+}
+
+/** Yields the results of an allowed tool, and reports its outcome. */
+async function* run(execution: Execution, start: () => unknown): AsyncGenerator<unknown> {
+  let result: unknown;
+  let iterator: AsyncIterator<unknown> | undefined;
+  try {
+    result = await execution.step(start);
+    const parts = (iterator = Object(result)[Symbol.asyncIterator]?.() as typeof iterator);
+    if (!parts) yield result;
+    while (parts) {
+      const part = await execution.step(() => parts.next());
+      if (part.done) break;
+      yield (result = part.value);
+    }
+  } catch (error) {
+    execution.failed(error);
+    throw error;
+  } finally {
+    // MCP tools return their failures with `isError`.
+    execution.done({ ok: object(result)["isError"] !== true, result });
+    // A halted generator may still be busy, so its cleanup is not awaited.
+    iterator?.return?.().catch(() => {});
+  }
+}
+
+function withNotice(output: ModelOutput, text: string): ModelOutput {
+  if (output.type === "execution-denied") return output;
+  if (output.type === "content") {
+    return { ...output, value: [...output.value, { type: "text", text }] };
+  }
+  const value = output.type.endsWith("json") ? JSON.stringify(output.value) : output.value;
+  const type = output.type.startsWith("error") ? "error-text" : "text";
+  return { ...output, type, value: `${value}\n\n${text}` };
+}
+
+/** Returns a copy of a model's stream that ends `meter`, and fails if the session is halted. */
+function meteredStream(source: ModelStream, meter: Meter): ModelStream {
+  const reader = source.getReader();
+  // This ends a pending read and the hold even if the application has stopped reading.
+  const stop = (reason: unknown) => Promise.allSettled([reader.cancel(), meter.failed(reason)]);
+  meter.signal.addEventListener("abort", () => stop(meter.signal.reason));
+  return new ReadableStream({
+    async pull(stream) {
+      try {
+        meter.signal.throwIfAborted();
+        const { done, value: part } = await reader.read();
+        meter.signal.throwIfAborted();
+        if (done) return await meter.done().then(() => stream.close());
+        if ("delta" in part) meter.received(part.delta);
+        if (part.type === "finish") await meter.done(toUsage(part.usage));
+        stream.enqueue(part);
+      } catch (error) {
+        await stop(error);
+        throw await meter.failed(error);
+      }
+    },
+    cancel: async (reason) => void (await stop(reason)),
+  });
+}
+
+function toUsage({ inputTokens, outputTokens }: ModelUsage): Usage {
+  return {
+    inputTokens: inputTokens.total ?? 0,
+    outputTokens: outputTokens.total ?? 0,
+    cacheReadTokens: inputTokens.cacheRead,
+    cacheWriteTokens: inputTokens.cacheWrite,
+  };
+}
+
+/** Returns the URL of a model, which the official providers keep in a private field. */
+function baseUrl(model: Model): string | undefined {
+  const { baseURL, url } = object(object(model)["config"]);
+  const found = typeof url === "function" ? url({ path: "", modelId: model.modelId }) : baseURL;
+  return typeof found === "string" ? found : undefined;
+}
