@@ -5,8 +5,8 @@
  * It sends the request with `Meter.send`, and ends the meter with `done` or `failed`.
  *
  * A request can also pass through `haltgate proxy` or a metered `fetch`, and must still be counted
- * only once. A request to the proxy is only checked with a dry run, and a metered `fetch` takes over
- * the hold of a request that `Meter.send` makes.
+ * only once. A request to the proxy is only checked with a dry run, and a metered `fetch` passes on
+ * the requests that `Meter.send` makes.
  */
 
 import { setTimeout } from "node:timers/promises";
@@ -15,8 +15,7 @@ import type { Authorizer, Origin } from "./adapter.js";
 import { Denied, RunStopped, stopsRun } from "./errors.js";
 import { DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
-import { anySignal, isProxied, isUnsent } from "./models/fetch.js";
-import { enclosingCall } from "./models/holds.js";
+import { alreadyMetered, anySignal, isProxied, isUnsent } from "./models/fetch.js";
 import { type Json, object } from "./models/json.js";
 import { type Usage, estimateInputTokens, estimateTextTokens } from "./models/usage.js";
 import type { Session } from "./session.js";
@@ -68,6 +67,7 @@ export class Meter {
   private outputTokens: number | undefined;
 
   private constructor(
+    private readonly session: Session,
     private readonly options: MeterOptions,
     private readonly inputTokens: number,
     // A request to the proxy has no call.
@@ -91,7 +91,7 @@ export class Meter {
     const model = options.model?.replace(MODEL_PREFIX, "") || UNKNOWN_MODEL;
     if (process.env["HALTGATE_PROXY_URL"] && (!url || isProxied(url))) {
       await checkRun(authorizer, model);
-      return new Meter(options, 0);
+      return new Meter(session, options, 0);
     }
     const inputTokens = (options.inputTokens ?? 0) + estimateInputTokens(prompt);
     const items = Array.isArray(prompt) ? prompt.filter(Array.isArray).flat().length : 0;
@@ -107,7 +107,7 @@ export class Meter {
       wait: authorizer.options.wait,
       signal,
     });
-    return new Meter(options, inputTokens, call);
+    return new Meter(session, options, inputTokens, call);
   }
 
   /**
@@ -122,7 +122,7 @@ export class Meter {
       throw this.signal.reason;
     }
     try {
-      return await (this.call ? enclosingCall.run(this.call, request) : request());
+      return await (this.call ? alreadyMetered(this.session, request) : request());
     } catch (error) {
       const fallback = (this.options.thinkingTokens ?? 0) + FALLBACK_OUTPUT_TOKENS;
       const canLower = !this.options.limit && (this.limit ?? 0) > fallback;

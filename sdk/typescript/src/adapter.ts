@@ -10,7 +10,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { createHash } from "node:crypto";
 
 import type { Arguments, Values } from "./adapter-arguments.js";
-import { applyEdit, changedNames, describeEdit } from "./adapter-arguments.js";
+import { applyEdit, changedNames, copy, describeEdit } from "./adapter-arguments.js";
 import { differsOnlyInGenerated, isSame, paramsOf } from "./adapter-arguments.js";
 import type { Call, CallOptions } from "./call.js";
 import { currentSession } from "./current.js";
