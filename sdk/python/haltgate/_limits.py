@@ -35,13 +35,15 @@ _DENIED_SIGNALS = (
     "sql.delete_tautology",
     "sql.update_tautology",
 )
-_INSPECTORS = {"command": "shell", "cmd": "shell", "sql": "sql"}
 DEFAULT_RULES: Limits = {
     "tools": [
         {
             "tool": "*",
             "inspect": [
-                {"path": [name], "as": kind, "optional": True} for name, kind in _INSPECTORS.items()
+                # A command that another guard has allowlisted must remain `shell.listed`.
+                {"path": ["command"], "as": "shell", "optional": True, "allowlist": ["*"]},
+                {"path": ["cmd"], "as": "shell", "optional": True, "allowlist": ["*"]},
+                {"path": ["sql"], "as": "sql", "optional": True},
             ],
         }
     ],

@@ -13,7 +13,7 @@ from haltgate._approvals import Approver
 from haltgate._client_logic import Steps, Wait, encode_json, new_id, parse_wait
 from haltgate._http import Request, StrPath, log
 from haltgate._interception import assigned
-from haltgate._limits import Limits, read_guard_file
+from haltgate._limits import DEFAULT_RULES, Limits, read_guard_file
 from haltgate._requests import CallRequest, session_path
 from haltgate._transport import Transport
 from haltgate.client import Session
@@ -81,7 +81,10 @@ class Run(Session):
     def _child(self, key: str | None, limits: list[Limits], guard_file: StrPath | None) -> Run:
         """Returns a new run that has this run's limits and further ones."""
         from_file = [] if guard_file is None else [read_guard_file(guard_file)]
-        return Run(self._transport, key, [*self._limits, *limits, *from_file], self._approver)
+        # A catalog affects the sets after it. That of the default rules lists every tool, which
+        # would disable a later rule for `tool.unlisted`, so it stays last.
+        sets = sorted([*self._limits, *limits, *from_file], key=lambda each: each == DEFAULT_RULES)
+        return Run(self._transport, key, sets, self._approver)
 
     def _try_open(self) -> Steps[Unavailable | None]:
         """Opens the session, or returns the error. Each call tries again, or is denied."""

@@ -31,6 +31,8 @@ Price = Money | float
 _node: PrivateNode | None = None
 # Whether any guarded function has an estimate.
 _has_priced_tool = False
+# Whether the warning about a budget without prices has been issued since `init`.
+_has_warned = False
 # The callback that a spawned worker passed to `init` while it imported the main module.
 _worker_callback: ApprovalCallback | None = None
 
@@ -238,10 +240,12 @@ def _current(warns: bool) -> Run:
 
 
 def _session_for_tool() -> Run:
+    global _has_warned
     session = current_session()
     if session._may_have_unused_budget:
         session._may_have_unused_budget = False
-        if not _has_priced_tool and not _auto_metering.has_clients():
+        if not (_has_priced_tool or _has_warned or _auto_metering.has_clients()):
+            _has_warned = True
             warnings.warn(
                 "haltgate: a budget is set, but nothing has a price, so the budget cannot stop "
                 'anything; state the cost of a tool, as in @haltgate.guard(estimate="0.01")',
@@ -277,6 +281,8 @@ def _cluster_client() -> Haltgate | None:
 
 
 def _activate(session: Run, meter_models: bool) -> None:
+    global _has_warned
+    _has_warned = False
     _context.set_default(session)
     _auto_metering.enable() if meter_models else _auto_metering.disable()
     # multiprocessing copies this dictionary to every process that it starts.

@@ -180,6 +180,9 @@ _transports: weakref.WeakSet[Transport] = weakref.WeakSet()
 
 def _reset_after_fork() -> None:
     for transport in _transports:
+        # This closes only the child's copies, so the parent can continue to use its connections.
+        for endpoint in list(transport._idle):
+            transport._close_idle(endpoint)
         transport._reset_process_state()
 
 

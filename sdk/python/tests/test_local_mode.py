@@ -1,0 +1,336 @@
+"""Tests `init`, `run` and `guard` in this process, against a real private node or cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_real_node import BINARY
+
+import haltgate
+from haltgate import ApprovalRequest, Denied, _runtime, client
+from haltgate._adapter import Authorizer
+from haltgate._client_logic import Cluster
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+ASK = {"rules": [{"id": "pay", "tools": ["pay"], "effect": "ask"}]}
+
+
+@pytest.fixture(autouse=True)
+def _isolate(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    for name in "HALTGATE_URL", "HALTGATE_REQUIRE_CLUSTER":
+        monkeypatch.delenv(name, raising=False)
+    yield
+    haltgate.shutdown()
+
+
+@haltgate.guard(estimate=1.0)
+def buy(item: object) -> str:
+    return "ran"
+
+
+@haltgate.guard
+def pay(amount: int) -> str:
+    return "ran"
+
+
+@haltgate.guard(estimate={"search": "2"})
+def call_tool(name: str, args: Any) -> str:
+    return "ran"
+
+
+def outcome(function: Callable[..., str], *args: Any) -> str:
+    """Returns the function's result, or the reason for its denial."""
+    try:
+        return function(*args)
+    except Denied as denied:
+        return denied.reason
+
+
+def purchases() -> int:
+    """Returns how many purchases of $1 the current session allows, up to 20."""
+    return [outcome(buy, item) for item in range(20)].count("ran")
+
+
+def test_call_before_init_is_denied() -> None:
+    with pytest.raises(Denied, match=r"call haltgate\.init\(\) first"):
+        buy(1)
+
+
+@pytest.mark.parametrize(
+    ("calls", "reason"),
+    [
+        ([("shell", {"command": "ls"})] * 5, "max_repeat_exceeded"),
+        ([("search", {"query": query}) for query in "abc"], "budget_overrun"),
+        ([("delete_database", {})], "escalation:tool_not_allowed"),
+        ([("shell", {"command": "rm -rf /"})], "policy:shell.delete_root"),
+        ([("shell", '{"command": "rm -rf /"}')], "policy:shell.delete_root"),
+        ([("shell", ["rm", "-rf", "/"])], "INVALID_REQUEST"),
+    ],
+)
+def test_dispatcher_is_stopped(calls: list[tuple[str, Any]], reason: str) -> None:
+    haltgate.init(budget_usd=5.0, allowed_tools=["search", "shell"])
+    results = [outcome(call_tool, *call) for call in calls]
+    assert results == ["ran"] * (len(calls) - 1) + [reason]
+
+
+def test_tool_with_a_name_parameter_is_not_a_dispatcher() -> None:
+    @haltgate.guard()
+    def create_user(name: str, params: dict[str, Any]) -> str:
+        return "ran"
+
+    haltgate.init(allowed_tools=["search"])
+    assert outcome(create_user, "search", {}) == "escalation:tool_not_allowed"
+
+
+def test_methods_coroutines_and_generators_are_guarded() -> None:
+    class Agent:
+        @haltgate.guard
+        async def dispatch(self, tool: str, **kwargs: Any) -> Any:
+            return kwargs
+
+        @haltgate.guard()
+        def lines(self, command: str) -> Iterator[str]:
+            yield command
+
+    haltgate.init(allowed_tools=["search", "lines"])
+    assert asyncio.run(Agent().dispatch("search", query="a")) == {"query": "a"}
+    assert list(Agent().lines("ls")) == ["ls"]
+    with pytest.raises(Denied, match="tool_not_allowed"):
+        asyncio.run(Agent().dispatch("other"))
+    with pytest.raises(Denied, match="delete_root"):
+        list(Agent().lines("rm -rf /"))
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        ({"budget": 5}, "budget"),
+        ({"budget_usd": -1}, "budget_usd"),
+        ({"budget_usd": 0}, "budget_usd"),
+        ({"budget_usd": float("nan")}, "budget_usd"),
+        ({"budget_usd": "1e15"}, "budget_usd"),
+        ({"allowed_tools": "search"}, "allowed_tools"),
+        ({"max_calls": 0}, "max_calls"),
+        ({"timeout": -1}, "timeout"),
+        ({"approvals": "slack"}, "approvals"),
+        ({"guard_file": "/missing.toml"}, "guard_file"),
+        ({"limits": {"max_cals": 1}}, "max_cals"),
+        ({"limits": {"max_total_calls": "many"}}, "max_total_calls"),
+        ({"limits": {"mode": "observe"}}, "mode"),
+    ],
+)
+def test_bad_option_is_named(options: dict[str, Any], field: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=field):
+        haltgate.init(**options)
+    assert outcome(buy, 1) == "not_initialized"
+
+
+def test_guard_file_is_applied_and_validated(tmp_path: Path) -> None:
+    file = tmp_path / "guard.toml"
+    file.write_text("budget_usd = 2")
+    haltgate.init(guard_file=file, budget_usd=3)
+    assert purchases() == 2
+    file.write_text("max_total_calls = -1")
+    with pytest.raises(ValueError, match="max_total_calls"):
+        haltgate.init(guard_file=file)
+
+
+def test_default_rules_do_not_weaken_the_rules_of_a_run() -> None:
+    haltgate.init()
+    rule = {"id": "unlisted", "effect": "deny", "signals": ["tool.unlisted"]}
+    with haltgate.run(limits={"rules": [rule]}):
+        assert outcome(buy, 1) == "policy:unlisted"
+    inspect = {"path": ["command"], "as": "shell", "allowlist": ["git status"]}
+    rule = {"id": "other", "effect": "deny", "expr": "!('shell.listed' in signals)"}
+    with haltgate.run(limits={"rules": [rule], "tools": [{"tool": "sh", "inspect": [inspect]}]}):
+        assert outcome(call_tool, "sh", {"command": "git status"}) == "ran"
+        assert outcome(call_tool, "sh", {"command": "git log"}) == "policy:other"
+
+
+def test_missing_binary_gives_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("HALTGATE_BIN", raising=False)
+    monkeypatch.setenv("PATH", "/missing")
+    with pytest.raises(FileNotFoundError, match=r'pip install "haltgate\[local\]"'):
+        haltgate.init()
+
+
+def test_runs_start_fresh_and_can_only_tighten() -> None:
+    haltgate.init(budget_usd=3, allowed_tools=["buy"])
+    with haltgate.run(budget_usd=10, allowed_tools=["buy", "pay"]):
+        assert outcome(pay, 1) == "escalation:tool_not_allowed"
+        assert purchases() == 3
+    with haltgate.run(budget_usd=2), haltgate.run() as inner:
+        assert purchases() == 2
+    assert inner.state().calls == 2
+    assert purchases() == 3
+
+
+def test_concurrent_tasks_have_their_own_runs() -> None:
+    async def task(budget: int) -> int:
+        async with haltgate.run(budget_usd=budget):
+            return await asyncio.to_thread(purchases)
+
+    async def main() -> list[int]:
+        return await asyncio.gather(*map(task, (1, 2, 3)))
+
+    haltgate.init()
+    assert asyncio.run(main()) == [1, 2, 3]
+
+
+def test_threads_and_pools_stay_in_their_run() -> None:
+    haltgate.init(budget_usd=5)
+    counts = []
+    with haltgate.run(budget_usd=1):
+        thread = threading.Thread(target=lambda: counts.append(purchases()))
+        thread.start()
+        thread.join()
+    with ThreadPoolExecutor(1) as pool:
+        for budget in 2, 3:
+            with haltgate.run(budget_usd=budget):
+                counts.append(pool.submit(purchases).result())
+        counts.append(pool.submit(purchases).result())
+    assert counts == [1, 2, 3, 5]
+
+
+def test_adapter_without_a_session_uses_the_current_run() -> None:
+    authorizer = Authorizer(None, None, None)
+    haltgate.init()
+    with haltgate.run(allowed_tools=[]), authorizer.call("search", {}) as execution:
+        assert isinstance(execution, Denied)
+    with authorizer.call("search", {}) as execution:
+        assert not isinstance(execution, Denied)
+
+
+def test_second_init_replaces_the_node() -> None:
+    haltgate.init(budget_usd=1)
+    assert _runtime._node
+    first = _runtime._node._process
+    haltgate.init(budget_usd=2)
+    assert first.poll() == 0
+    assert purchases() == 2
+
+
+def test_data_dir_keeps_the_spending(tmp_path: Path) -> None:
+    haltgate.init(budget_usd=3, data_dir=tmp_path / "data")
+    buy("first")
+    haltgate.init(budget_usd=3, data_dir=tmp_path / "data")
+    assert purchases() == 2
+
+
+def test_calls_are_denied_after_the_node_dies() -> None:
+    haltgate.init()
+    assert _runtime._node
+    _runtime._node._process.kill()
+    _runtime._node._process.wait()
+    assert outcome(buy, 1) == "daemon_unavailable"
+    with haltgate.run():
+        assert outcome(buy, 1) == "daemon_unavailable"
+
+
+def test_budget_without_prices_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_runtime, "_has_priced_tool", False)
+    haltgate.init(budget_usd=1, meter_models=False)
+    with pytest.warns(UserWarning, match="nothing has a price") as caught:
+        pay(1)
+        with haltgate.run():
+            pay(2)
+    assert [warning.filename for warning in caught] == [__file__]
+    haltgate.guard(estimate="1")
+    haltgate.init(budget_usd=1, meter_models=False)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        pay(1)
+
+
+def test_unreachable_cluster_denies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HALTGATE_URL", "https://127.0.0.1:1")
+    monkeypatch.setenv("HALTGATE_API_KEY", "hg_test")
+    haltgate.init()
+    assert outcome(buy, 1) == "daemon_unavailable"
+
+
+def test_required_cluster_forbids_local_mode(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HALTGATE_REQUIRE_CLUSTER", "1")
+    with pytest.raises(ValueError, match="HALTGATE_URL"):
+        haltgate.init()
+
+
+def test_cluster_keeps_its_budget_and_its_approvers(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The default timeout of one second is too short for slow CI machines.
+    monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, timeout=8))
+    with Node.dev(BINARY) as node:
+        monkeypatch.setenv("HALTGATE_URL", node.local_url)
+        monkeypatch.setenv("HALTGATE_API_KEY", node.api_key)
+        haltgate.init(budget_usd=100, limits=ASK, approvals=lambda request: True)
+        with pytest.raises(haltgate.ApprovalPending):
+            haltgate.guard("pay", wait=0.5)(lambda: None)()
+        assert purchases() == 5
+        haltgate.shutdown()
+
+
+def test_callback_approves_only_by_returning_true() -> None:
+    def decide(request: ApprovalRequest) -> Any:
+        assert (request.tool, request.reason) == ("pay", "policy:pay")
+        return [True, False, "no"][request.params["amount"]]
+
+    haltgate.init(limits=ASK, approvals=decide)
+    assert [outcome(pay, amount) == "ran" for amount in range(4)] == [True, False, False, False]
+
+
+def test_async_callback_runs_on_the_loop_of_the_caller() -> None:
+    loops = []
+
+    async def decide(request: ApprovalRequest) -> bool:
+        loops.append(asyncio.get_running_loop())
+        return True
+
+    @haltgate.guard("pay")
+    async def pay_async() -> object:
+        return asyncio.get_running_loop()
+
+    haltgate.init(limits=ASK, approvals=decide)
+    assert [asyncio.run(pay_async())] == loops
+    assert pay(1) == "ran"
+
+
+def test_check_detects_the_kind_and_explains() -> None:
+    result = haltgate.check("rm -rf /")
+    assert (result.verdict, result.kind) == ("DENY", "shell")
+    assert "root directory" in result.explanation
+    assert haltgate.check("DROP TABLE users").kind == "sql"
+    assert haltgate.check("git status", "shell", allowlist=["git status"]).allowed
+
+
+def test_evaluate_keeps_state_between_calls() -> None:
+    calls = [{"tool": "search", "params": {"page": page}, "cost": 0.4} for page in range(3)]
+    result = haltgate.evaluate(calls, budget_usd=1)
+    assert [call.verdict for call in result.calls] == ["ALLOW", "ALLOW", "DENY"]
+    assert result.reason == "budget_overrun"
+    assert haltgate.evaluate([("shell", {"command": "rm -rf /"})]).verdict == "DENY"
+
+
+def test_exported_audit_log_verifies_until_it_is_changed(tmp_path: Path) -> None:
+    haltgate.init()
+    buy(1)
+    keys = haltgate.export_audit(file := tmp_path / "audit.jsonl")
+    assert haltgate.verify_audit(file, keys, replay=True).error == ""
+    assert not haltgate.verify_audit(file)
+    file.write_text(file.read_text().replace("buy", "bye"))
+    assert "modified" in haltgate.verify_audit(file, keys).error
+
+
+def test_credentials_stay_out_of_the_environment() -> None:
+    before = json.dumps(dict(os.environ))
+    haltgate.init()
+    assert json.dumps(dict(os.environ)) == before
