@@ -3,6 +3,8 @@ export { Haltgate, type HaltgateOptions } from "./client.js";
 export { ApprovalPending, Denied, RunStopped, Unavailable } from "./errors.js";
 export type { GuardOptions } from "./guard.js";
 export type { Json, JsonObject } from "./json.js";
+export { ModelCall, type ModelCallOptions } from "./models/call.js";
+export { estimateInputTokens, type Usage } from "./models/usage.js";
 export type { Outcome } from "./outcome.js";
 export { type PendingApproval, Session, type SessionOptions } from "./session.js";
 export type { Money, Wait } from "./units.js";

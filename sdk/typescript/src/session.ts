@@ -5,6 +5,9 @@ import { Channel, type ClientState, newId } from "./channel.js";
 import { checkOptions, notify } from "./errors.js";
 import { guardFunction, type GuardOptions } from "./guard.js";
 import type { JsonObject } from "./json.js";
+import type { ModelCall, ModelCallOptions } from "./models/call.js";
+import { beginModelCall } from "./models/holds.js";
+import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
@@ -162,6 +165,45 @@ export class Session {
     const waitMs = parseWait(options.wait ?? this.waitMs);
     const attempt = this.channel.newAttempt(fields, json, options.id);
     return this.channel.ask(attempt, waitMs, options.signal);
+  }
+
+  /**
+   * Returns a call if the cluster allows a request to a model, and reserves its highest cost.
+   *
+   * If other running calls have reserved the money, this method waits for them for up to a minute.
+   * Send the request with `call.maxOutputTokens` as its output limit, and then end the call with
+   * `done`, `notStarted` or `interrupted`.
+   *
+   * @throws {RunStopped} The session is halted or has ended, its circuit breaker is open, or its
+   *   budget does not pay for the call.
+   * @throws {Denied} The cluster denied the call for another reason, such as `allowed_models`.
+   * @throws {ApprovalPending} The call needs approval, and no approver decided within `wait`.
+   * @throws {Unavailable} No valid verdict arrived in time, the request was invalid, or other calls
+   *   still held the budget after a minute (`BUDGET_HELD`).
+   */
+  modelCall(model: string, options: ModelCallOptions): Promise<ModelCall> {
+    return beginModelCall(this.channel, model, options, this.waitMs);
+  }
+
+  /**
+   * Returns a copy of an `openai`, `@anthropic-ai/sdk` or `@google/genai` client that makes a
+   * `modelCall` for each request. The copy throws the errors of `modelCall`, and refuses requests
+   * that it cannot meter with the reason `not_metered`.
+   *
+   * @throws {TypeError} The client is not supported.
+   */
+  wrap<T extends object>(client: T, options: { subagent?: string | undefined } = {}): T {
+    checkOptions("wrap", options, ["subagent"]);
+    return wrapClient(client, this, options.subagent);
+  }
+
+  /**
+   * Returns the verdict that the smallest request to a model would get, without recording it.
+   * @internal
+   */
+  dryRunModelCall(model: string): Promise<Verdict> {
+    const fields = { model, model_call: { input_tokens: 1 }, dry_run: true };
+    return this.channel.ask(this.channel.newAttempt(fields), 0);
   }
 
   /** Reports the outcome of a call that `ask` allowed. It is retried for up to a day. */

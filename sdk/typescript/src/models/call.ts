@@ -6,7 +6,7 @@
  * token counts, so this package has no price table, and the cluster never receives the prompt.
  */
 
-import { RunStopped } from "../errors.js";
+import type { Wait } from "../units.js";
 import type { Verdict } from "../verdict.js";
 import { type Json, tokenCount } from "./json.js";
 import type { Usage } from "./usage.js";
@@ -56,8 +56,8 @@ export interface ModelCallOptions {
   usageDetails?: Readonly<Record<string, number>> | undefined;
   /** Up to 32 key-value pairs that policy rules can match. */
   tags?: Readonly<Record<string, string>> | undefined;
-  /** How long to wait for an approver, in milliseconds, if the call needs approval. */
-  waitMs?: number | undefined;
+  /** How long to wait for an approver. The default is the `wait` of the session. */
+  wait?: Wait | undefined;
   /** Cancels the wait for the verdict, for the budget or for an approver. */
   signal?: AbortSignal | undefined;
 }
@@ -66,16 +66,21 @@ export interface ModelCallOptions {
 export interface Hold {
   readonly verdict: Verdict;
   /** Is aborted when the session is halted or ends. */
-  readonly controller: AbortController;
+  readonly signal: AbortSignal;
   /** Stops renewing the hold and sends the report, which is queued if that fails. */
   settle(outcome: Json): Promise<void>;
 }
+
+/** Reports a call that the application has dropped, whose hold would otherwise be renewed forever. */
+const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => hold.settle(outcome));
 
 /**
  * An allowed request to a model. Create it with `Session.modelCall`.
  *
  * End it with `done`, `notStarted` or `interrupted`. Only the first of these has an effect. They
- * never reject, and resolve when the cluster has the report or when it has been queued for a retry.
+ * never reject, and resolve when the cluster has the report or after the client's timeout. A report
+ * that has not arrived by then is retried in the background.
+ *
  * With `await using`, a call that has not been ended is interrupted when its block exits.
  */
 export class ModelCall {
@@ -92,7 +97,7 @@ export class ModelCall {
   /** @internal Returns the usage of the response so far, which an interrupted call is charged. */
   currentUsage: (() => Usage) | undefined;
   readonly #options: ModelCallOptions;
-  #hold: Hold | undefined;
+  readonly #hold: Hold;
   #report: Promise<void> | undefined;
 
   /** @internal */
@@ -102,9 +107,10 @@ export class ModelCall {
     this.model = model;
     this.verdict = hold.verdict;
     this.maxOutputTokens = Math.min(wanted, hold.verdict.maxOutputTokens || wanted);
-    this.signal = hold.controller.signal;
+    this.signal = hold.signal;
     this.#options = options;
     this.#hold = hold;
+    dropped.register(this, [hold, this.#outcome(this.#heldUsage())], this);
   }
 
   /** Reports the tokens that the request used. Unusable counts are corrected. */
@@ -126,11 +132,7 @@ export class ModelCall {
    * @param error The error that ended the request, if there is one.
    */
   interrupted(error?: unknown): Promise<void> {
-    const usage = this.currentUsage?.() ?? {
-      inputTokens: this.#options.inputTokens,
-      outputTokens: this.maxOutputTokens * (tokenCount(this.#options.candidates) || 1),
-      estimated: true,
-    };
+    const usage = this.currentUsage?.() ?? this.#heldUsage();
     // Only the type is reported, because a provider's message can quote the prompt.
     const hasFailed = error instanceof Error && error.name !== "AbortError";
     const failure = hasFailed ? { ok: false, error: error.name } : {};
@@ -141,15 +143,15 @@ export class ModelCall {
     return this.interrupted();
   }
 
-  /** @internal Returns the hold of an open call to another call, which then has to settle it. */
-  takeHold(): Hold | undefined {
-    const hold = this.#hold;
-    this.#hold = undefined;
-    return hold;
+  #heldUsage(): Usage {
+    const { inputTokens, candidates } = this.#options;
+    const outputTokens = this.maxOutputTokens * (tokenCount(candidates) || 1);
+    return { inputTokens, outputTokens, estimated: true };
   }
 
   #settle(outcome: Json): Promise<void> {
-    return (this.#report ??= this.takeHold()?.settle(outcome) ?? Promise.resolve());
+    dropped.unregister(this);
+    return (this.#report ??= this.#hold.settle(outcome));
   }
 
   /** Returns the fields of a report. Unusable values are corrected, so that it is accepted. */
@@ -174,14 +176,6 @@ export class ModelCall {
       usage_estimated: Boolean(usage.estimated) || undefined,
     };
   }
-}
-
-/** @internal Returns the error for a halt that the session learned of without a verdict. */
-export function stoppedError(reason: string): RunStopped {
-  return new RunStopped(`Haltgate stopped the run during a model call (${reason})`, {
-    reason,
-    modelMessage: `Haltgate stopped this run (${reason}).`,
-  });
 }
 
 /** Returns the first `limit` pairs that have a value and are short enough for the API. */

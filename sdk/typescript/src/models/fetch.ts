@@ -7,10 +7,14 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { Denied } from "../errors.js";
+import { Denied, stoppedError } from "../errors.js";
 import type { Session } from "../session.js";
-import { DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS, LIMIT_ERROR } from "./call.js";
-import { type ModelCall, stoppedError } from "./call.js";
+import {
+  DEFAULT_OUTPUT_TOKENS,
+  FALLBACK_OUTPUT_TOKENS,
+  LIMIT_ERROR,
+  type ModelCall,
+} from "./call.js";
 import { asList, object, parseObject, text } from "./json.js";
 import { findApi, isFree, ModelRequest, notMetered } from "./request.js";
 import { ResponseMeter } from "./response.js";
@@ -34,8 +38,8 @@ const SDK_HEADERS = ["x-stainless-lang", "x-goog-api-client"];
 const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
 
-/** Set while a metered `fetch` calls the one that it wraps, which must not meter the request too. */
-const isSending = new AsyncLocalStorage<true>();
+/** Marks the requests that an adapter or an outer `meteredFetch` has a model call for. */
+const enclosing = new AsyncLocalStorage<{ session: Session | undefined; isActive: boolean }>();
 const denials = new WeakMap<object, Denied>();
 
 /**
@@ -49,8 +53,12 @@ export function meteredFetch(
   options: MeteredFetchOptions = {},
 ): Fetch {
   return async (input, init) => {
-    const session = isSending.getStore() ? undefined : getSession();
-    if (!session) return inner(input, init);
+    const session = getSession();
+    const outer = enclosing.getStore();
+    // A client that was wrapped for another session than the adapter's keeps that session's limits.
+    const isCovered =
+      outer?.isActive && (options.isShared || !outer.session || outer.session === session);
+    if (!session || isCovered) return inner(input, init);
     const request = new HttpRequest(inner, input, init);
     if (options.isShared && !(await request.isForModel())) return inner(input, init);
     try {
@@ -61,6 +69,23 @@ export function meteredFetch(
       throw error;
     }
   };
+}
+
+/**
+ * Calls `send`, whose requests `meteredFetch` then does not count against `session` again. Without
+ * a session, it does not count them against any.
+ */
+export async function alreadyMetered<T>(
+  session: Session | undefined,
+  send: () => T | PromiseLike<T>,
+): Promise<T> {
+  const marker = { session, isActive: true };
+  try {
+    return await enclosing.run(marker, send);
+  } finally {
+    // The callbacks of a stream inherit this context, and can run tools that call a model.
+    marker.isActive = false;
+  }
 }
 
 /** Throws the denial that a response of `meteredFetch` carries, if there is one. */
@@ -117,7 +142,10 @@ async function exchange(call: ModelCall, request: ModelRequest, http: HttpReques
   call.currentUsage = () => meter.usage();
   // A provider finishes and bills a request that is not streamed even if its connection closes, so
   // a halt lets such a request return its exact usage.
-  const { signal, release } = anySignal([http.signal, request.isStreamed ? call.signal : undefined]);
+  const { signal, release } = anySignal([
+    http.signal,
+    request.isStreamed ? call.signal : undefined,
+  ]);
   let [isSent, isStreaming] = [false, false];
   try {
     call.signal.throwIfAborted();
@@ -196,7 +224,7 @@ class HttpRequest {
       init = { ...init, ...changes, headers };
     }
     const fetch = this.#fetch;
-    return isSending.run(true, () => fetch(this.#input, init));
+    return alreadyMetered(undefined, () => fetch(this.#input, init));
   }
 }
 
@@ -210,7 +238,7 @@ function withBody(response: Response, body: ReadableStream | ArrayBuffer | null)
 }
 
 /** Works like `AbortSignal.any`, whose result Node 20 can garbage collect while it is in use. */
-function anySignal(signals: (AbortSignal | undefined)[]) {
+export function anySignal(signals: (AbortSignal | undefined)[]) {
   const controller = new AbortController();
   const abort = () => controller.abort(signals.find((signal) => signal?.aborted)?.reason);
   for (const signal of signals) signal?.addEventListener("abort", abort);
@@ -219,10 +247,13 @@ function anySignal(signals: (AbortSignal | undefined)[]) {
   return { signal: controller.signal, release };
 }
 
-function isUnsent(error: unknown): boolean {
+/** Returns whether an error of `fetch` shows that the provider has not received the request. */
+export function isUnsent(error: unknown): boolean {
   const cause = object(object(error).cause ?? error);
   // A host with several addresses has an error for each one.
   return asList(cause.errors ?? cause)
     .map(object)
-    .every((each) => UNSENT_SYSCALLS.includes(text(each.syscall)) || UNSENT_CODES.test(text(each.code)));
+    .every(
+      (each) => UNSENT_SYSCALLS.includes(text(each.syscall)) || UNSENT_CODES.test(text(each.code)),
+    );
 }

@@ -1,5 +1,7 @@
 /** Readers for JSON of unknown shape. A value of the wrong type counts as absent. */
 
+export { tokenCount } from "../outcome.js";
+
 export type Json = Record<string, unknown>;
 
 export function isObject(value: unknown): value is Json {
@@ -26,12 +28,6 @@ export function isEmpty(value: Json): boolean {
   return Object.keys(value).length === 0;
 }
 
-/** Converts a value to a token count. An unusable value counts as zero. */
-export function tokenCount(value: unknown): number {
-  const number = ["number", "string", "bigint"].includes(typeof value) ? Number(value) : 0;
-  return number > 0 ? Math.min(Math.ceil(number), Number.MAX_SAFE_INTEGER) : 0;
-}
-
 /** Returns a JSON object, or an empty one if the content is anything else. */
 export function parseObject(content: string): Json {
   try {
@@ -47,6 +43,7 @@ export function* walk(value: unknown): Generator<Json> {
   while (stack.length > 0) {
     const item = stack.pop();
     if (isObject(item)) yield item;
-    if (typeof item === "object" && item) for (const child of Object.values(item)) stack.push(child);
+    if (typeof item === "object" && item)
+      for (const child of Object.values(item)) stack.push(child);
   }
 }

@@ -182,7 +182,8 @@ export class ModelRequest {
     // A query parameter of Gemini, such as `fields`, could remove the usage from the response.
     for (const [name, value] of this.api === "gemini" ? query : []) {
       const isFormat = ["alt", "$alt"].includes(name) && ["sse", "json"].includes(value);
-      if (name !== "key" && !isFormat) throw notMetered(`a request with the query parameter ${name}`);
+      if (name !== "key" && !isFormat)
+        throw notMetered(`a request with the query parameter ${name}`);
     }
     if (!this.model) throw notMetered("a request that names no model");
     if (body.background) throw notMetered("a background response");

@@ -45,7 +45,16 @@ const CONTENT_FIELDS = new Set([
   ...["reasoning_details", "thinking_blocks", "tool_calls", "extra_content", "extras", "google"],
 ]);
 // The fields that contain the data or the URL of an image or a file.
-const PAYLOAD_FIELDS = ["data", "base64", "file_data", "result", "url", "uri", "image_url", "image"];
+const PAYLOAD_FIELDS = [
+  "data",
+  "base64",
+  "file_data",
+  "result",
+  "url",
+  "uri",
+  "image_url",
+  "image",
+];
 // Encrypted reasoning is billed as the text that it contains, which base64 has made longer.
 const ENCRYPTED_FIELDS = /^(encrypted_(content|index)|signature|thought(S|_s)ignature)$/;
 const ENCRYPTED_TYPES = ["redacted_thinking", "reasoning.encrypted"];

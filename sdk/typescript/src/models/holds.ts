@@ -1,0 +1,156 @@
+/** Obtains, renews and settles the holds of model calls. */
+
+import type { Attempt, Channel } from "../channel.js";
+import { checkOptions, denialError, Unavailable } from "../errors.js";
+import { resolvesWithin, sessionPath, sleep } from "../transport.js";
+import { parseWait } from "../units.js";
+import type { Verdict } from "../verdict.js";
+import { DEFAULT_OUTPUT_TOKENS, type Hold, ModelCall, type ModelCallOptions } from "./call.js";
+import { isEmpty, tokenCount } from "./json.js";
+
+const OPTIONS = [
+  ...["inputTokens", "maxOutputTokens", "minOutputTokens", "provider", "subagent", "candidates"],
+  ...["cacheWrite", "priceContext", "hostedTools", "usageDetails", "tags", "wait", "signal"],
+];
+// While other calls hold the budget, a call waits for this output limit for `PREFER_MS`. It then
+// accepts any useful limit, and it gives up after `GIVE_UP_MS`.
+const PREFERRED_OUTPUT_TOKENS = 32_000;
+const PREFER_MS = 10_000;
+const GIVE_UP_MS = 60_000;
+const MIN_BACKOFF_MS = 25;
+const MAX_BACKOFF_MS = 500;
+// This is the limit of the HTTP API.
+const MAX_RENEWALS = 256;
+// A longer delay would overflow a timer.
+const MAX_RENEWAL_INTERVAL_MS = 3_600_000;
+
+const renewers = new WeakMap<Channel, Renewer>();
+
+/** Returns the call if the request may be sent, and throws `Denied` otherwise. */
+export async function beginModelCall(
+  channel: Channel,
+  model: string,
+  options: ModelCallOptions,
+  defaultWaitMs: number,
+): Promise<ModelCall> {
+  checkOptions("modelCall", options, OPTIONS);
+  for (const name of ["inputTokens", "maxOutputTokens", "minOutputTokens", "candidates"] as const) {
+    const count = options[name];
+    const isValid = typeof count === "number" ? count >= 0 : count === undefined;
+    if (!isValid || (name === "inputTokens" && count === undefined)) {
+      throw new RangeError(`${name} must be a number that is not negative, but it is ${count}`);
+    }
+  }
+  const waitMs = parseWait(options.wait ?? defaultWaitMs);
+  return new ModelCall(model, options, await authorize(channel, model, options, waitMs));
+}
+
+/** Asks for a verdict, and keeps asking while other calls hold the budget. */
+async function authorize(
+  channel: Channel,
+  model: string,
+  options: ModelCallOptions,
+  waitMs: number,
+): Promise<Hold> {
+  const { subagent, tags, signal } = options;
+  const request = requestFields(options);
+  const start = performance.now();
+  let attempt: Attempt | undefined;
+  for (let backoff = MIN_BACKOFF_MS; ; backoff = Math.min(MAX_BACKOFF_MS, 2 * backoff)) {
+    // An approval belongs to the ID of its request, so a call that has one keeps its ID.
+    if (!attempt || !channel.pendingIds.has(attempt.id)) {
+      const acceptsLess = performance.now() - start >= PREFER_MS;
+      const preferred = Math.min(request.max_output_tokens, PREFERRED_OUTPUT_TOKENS);
+      const model_call = { ...request, preferred_output_tokens: acceptsLess ? 0 : preferred };
+      attempt = channel.newAttempt({ model, subagent: subagent || undefined, tags, model_call });
+    }
+    try {
+      const verdict = await channel.ask(attempt, waitMs, signal);
+      if (!verdict.allowed) throw denialError(verdict, { isModelCall: true });
+      return openHold(channel, attempt, verdict);
+    } catch (error) {
+      const isHeld = error instanceof Unavailable && error.reason === "BUDGET_HELD";
+      if (!isHeld || performance.now() - start >= GIVE_UP_MS) throw error;
+    }
+    await sleep(MIN_BACKOFF_MS + Math.random() * (backoff - MIN_BACKOFF_MS), { signal });
+  }
+}
+
+/** Returns the field `model_call` of a verdict request. */
+function requestFields(options: ModelCallOptions) {
+  const { candidates = 1, cacheWrite, priceContext = {}, usageDetails = {} } = options;
+  const limit = tokenCount(options.maxOutputTokens ?? DEFAULT_OUTPUT_TOKENS);
+  return {
+    input_tokens: tokenCount(options.inputTokens),
+    max_output_tokens: limit,
+    min_output_tokens: Math.min(tokenCount(options.minOutputTokens), limit) || undefined,
+    candidates: candidates > 1 ? tokenCount(candidates) : undefined,
+    cache_write: cacheWrite === "none" ? undefined : cacheWrite,
+    provider: options.provider || undefined,
+    price_context: isEmpty(priceContext) ? undefined : priceContext,
+    hosted_tools: options.hostedTools?.length ? options.hostedTools : undefined,
+    usage_details: isEmpty(usageDetails) ? undefined : usageDetails,
+  };
+}
+
+function openHold(channel: Channel, attempt: Attempt, verdict: Verdict): Hold {
+  const controller = new AbortController();
+  const untrack = channel.track(controller);
+  const renewer = renewers.get(channel) ?? new Renewer(channel);
+  renewers.set(channel, renewer);
+  if (verdict.holdTtlMs > 0) renewer.add(attempt, verdict.holdTtlMs);
+  return {
+    verdict,
+    signal: controller.signal,
+    async settle(outcome) {
+      untrack();
+      renewer.delete(attempt);
+      const report = channel.report(attempt, outcome);
+      await resolvesWithin(report.finished, channel.transport.timeoutMs);
+    },
+  };
+}
+
+/** Renews the holds of a session's model calls, because a response can outlast its hold. */
+class Renewer {
+  readonly #channel: Channel;
+  readonly #attempts = new Set<Attempt>();
+  #timer: NodeJS.Timeout | undefined;
+  #intervalMs = Infinity;
+
+  constructor(channel: Channel) {
+    this.#channel = channel;
+  }
+
+  add(attempt: Attempt, ttlMs: number): void {
+    this.#attempts.add(attempt);
+    // Two renewals in a row can fail before the hold expires.
+    const intervalMs = Math.min(ttlMs / 4, MAX_RENEWAL_INTERVAL_MS);
+    if (intervalMs >= this.#intervalMs) return;
+    clearInterval(this.#timer);
+    this.#intervalMs = intervalMs;
+    this.#timer = setInterval(() => this.#renew(), intervalMs).unref();
+  }
+
+  delete(attempt: Attempt): void {
+    this.#attempts.delete(attempt);
+    if (this.#attempts.size > 0) return;
+    clearInterval(this.#timer);
+    this.#intervalMs = Infinity;
+  }
+
+  #renew(): void {
+    const { id, isEnded, transport } = this.#channel;
+    // The cluster has settled the holds of a session that has ended.
+    for (const attempt of this.#attempts) {
+      if (isEnded || attempt.session !== id) this.delete(attempt);
+    }
+    const ids = [...this.#attempts].map((attempt) => attempt.id);
+    const path = `${sessionPath(id)}/heartbeat`;
+    while (ids.length > 0) {
+      const body = JSON.stringify({ renew_holds: ids.splice(0, MAX_RENEWALS) });
+      // The next interval repeats a renewal that has failed.
+      transport.send({ method: "POST", path, body, isBackground: true }, () => {}).catch(() => {});
+    }
+  }
+}
