@@ -1,0 +1,156 @@
+/**
+ * The metering of the model calls that Claude Code makes for the Claude Agent SDK.
+ *
+ * Claude Code is a separate process and has no hook for model calls. It does run a hook after a
+ * prompt and after each batch of tools, and its next step is then a request to the model. `Turn`
+ * authorizes that request in the hook, and reads its usage from the forwarded stream events.
+ *
+ * The model's name is known only from a response. The first request, and the requests of subagents,
+ * are therefore only checked beforehand, and are authorized when their response arrives.
+ */
+
+import { setImmediate } from "node:timers/promises";
+
+import type { SDKAssistantMessage, SDKMessage } from "@anthropic-ai/claude-agent-sdk";
+import type { SDKPartialAssistantMessage } from "@anthropic-ai/claude-agent-sdk";
+
+import { type Authorizer, Meter, checkRun } from "../adapter.js";
+import { Denied } from "../errors.js";
+import { type Usage, estimateInputTokens } from "../models/usage.js";
+
+/** The `usage` of a response of Anthropic's Messages API. */
+type Counts = Record<string, any>;
+
+// The URL that Claude Code uses unless `ANTHROPIC_BASE_URL` is set.
+const DEFAULT_URL = "https://api.anthropic.com";
+
+/** The state of the current turn of one Claude Code process. */
+export class Turn {
+  /** The reason why the turn must end, if any. */
+  denial: Denied | undefined;
+  private meter: Meter | undefined;
+  // The model and the usage of the main agent's latest response.
+  private model: string | undefined;
+  private counts: Counts = {};
+  // How far the response to the open request has progressed.
+  private progress: "none" | "started" | "counted" = "none";
+  // The ID of the latest response, by the tool call that started its subagent.
+  private readonly responseIds = new Map<string | null, string>();
+  private observing: Promise<void> = Promise.resolve();
+
+  constructor(
+    private readonly authorizer: Authorizer,
+    private readonly url: string | undefined,
+    private readonly interrupt: () => void,
+  ) {}
+
+  /** Interrupts the turn if the session is halted. Returns a function that stops watching. */
+  watchHalts(): () => void {
+    return this.authorizer.session.onHalt(() =>
+      checkRun(this.authorizer).catch((error: unknown) => this.stop(error)),
+    );
+  }
+
+  /** Sets `denial` unless the next request may be sent. */
+  async beforeRequest(newInput: unknown, subagent: string | undefined): Promise<void> {
+    // The SDK runs a hook at once, even if earlier messages have not been observed yet.
+    for (let observed; observed !== this.observing; await setImmediate()) {
+      await (observed = this.observing);
+    }
+    try {
+      if (subagent || !this.model || this.meter) {
+        await checkRun(this.authorizer);
+      } else if (!this.denial) {
+        const { inputTokens, outputTokens } = usageOf(this.counts, this.model);
+        this.meter = await this.begin(this.model, newInput, inputTokens + outputTokens);
+      }
+    } catch (error) {
+      if (!(error instanceof Denied)) throw error;
+      this.denial ??= error;
+    }
+  }
+
+  /** Meters a message of Claude Code. Call this for each message, in order. */
+  observe(message: SDKMessage): Promise<void> {
+    return (this.observing = this.meterMessage(message).catch((error) => this.stop(error)));
+  }
+
+  /** Reports the open request, if there is one. */
+  async settle(): Promise<void> {
+    const { meter, progress } = this;
+    [this.meter, this.progress] = [undefined, "none"];
+    if (progress === "none") await meter?.notStarted();
+    else await meter?.done(progress === "counted" ? usageOf(this.counts, this.model) : undefined);
+  }
+
+  private stop(error: unknown): void {
+    if (!(error instanceof Denied)) throw error;
+    if (!this.denial) this.interrupt();
+    this.denial ??= error;
+  }
+
+  private async meterMessage(message: SDKMessage): Promise<void> {
+    if (message.type === "stream_event" && !message.parent_tool_use_id) {
+      await this.meterEvent(message.event);
+    } else if (message.type === "assistant") {
+      await this.meterUnstreamed(message);
+    } else if (message.type === "result") {
+      this.responseIds.clear();
+      await this.settle();
+    }
+  }
+
+  private async meterEvent(event: SDKPartialAssistantMessage["event"]): Promise<void> {
+    if (event.type === "message_start") {
+      // Claude Code repeats a request whose stream has failed.
+      if (this.progress !== "none") await this.settle();
+      const { id, model, usage } = event.message;
+      [this.model, this.counts, this.progress] = [model, { ...usage }, "started"];
+      this.responseIds.set(null, id);
+      this.meter ??= await this.begin(model, undefined, usageOf(usage, model).inputTokens);
+      this.meter.received("");
+    } else if (event.type === "content_block_delta") {
+      const { type: _, ...content } = event.delta;
+      this.meter?.received(Object.values(content).join(""));
+    } else if (event.type === "message_delta") {
+      // The counts are totals, and a count that is absent has not changed.
+      for (const [name, count] of Object.entries(event.usage)) if (count) this.counts[name] = count;
+      this.progress = "counted";
+    } else if (event.type === "message_stop") {
+      await this.settle();
+    }
+  }
+
+  /** Reports a response that had no stream events, and whose output count can be partial. */
+  private async meterUnstreamed({ message, parent_tool_use_id: parent }: SDKAssistantMessage) {
+    if (this.responseIds.get(parent) === message.id) return;
+    this.responseIds.set(parent, message.id);
+    const usage = usageOf(message.usage ?? {}, message.model);
+    // Claude Code's own error messages have no usage.
+    if (!usage.inputTokens) return;
+    let meter: Meter | undefined;
+    if (!parent && this.progress === "none") [meter, this.meter] = [this.meter, undefined];
+    meter ??= await this.begin(message.model, undefined, usage.inputTokens);
+    const outputTokens = Math.max(usage.outputTokens, estimateInputTokens(message.content));
+    await meter.done({ ...usage, outputTokens, estimated: true });
+  }
+
+  private begin(model: string, prompt: unknown, inputTokens: number): Promise<Meter> {
+    const url = this.url ?? DEFAULT_URL;
+    return Meter.begin(this.authorizer, { model, prompt, inputTokens, canLimit: false, url });
+  }
+}
+
+function usageOf(counts: Counts, model: string | undefined): Usage {
+  const cacheReadTokens = counts["cache_read_input_tokens"] ?? 0;
+  const cacheWriteTokens = counts["cache_creation_input_tokens"] ?? 0;
+  const longWrites = counts["cache_creation"]?.ephemeral_1h_input_tokens;
+  return {
+    inputTokens: (counts["input_tokens"] ?? 0) + cacheReadTokens + cacheWriteTokens,
+    outputTokens: counts["output_tokens"] ?? 0,
+    cacheReadTokens,
+    cacheWriteTokens,
+    details: longWrites ? { cache_write_1h_tokens: longWrites } : undefined,
+    model,
+  };
+}
