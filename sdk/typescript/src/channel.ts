@@ -71,6 +71,8 @@ export class Channel {
   readonly endListeners: (() => void)[] = [];
   /** The IDs of the calls that are waiting for approval. */
   readonly pendingIds = new Set<string>();
+  /** Runs before each registration. `init` and `run` use it to register their limits. */
+  beforeOpen: (() => Promise<void>) | undefined;
   readonly #client: ClientState;
   readonly #key: string;
   readonly #registration: string;
@@ -113,6 +115,7 @@ export class Channel {
     if (ending && !(await this.outbox.flush(this.transport.timeoutMs, ending.session))) {
       throw unavailable("daemon_unavailable", "the last session with this key has not ended yet");
     }
+    await this.beforeOpen?.();
     const request = { method: "POST", path: "/v1/sessions", body: this.#registration } as const;
     this.id = await this.transport.send(request, (body) => text(body, "session"));
     if (!this.isEnded) this.#watcher = watch(this.#client, this.id, this);

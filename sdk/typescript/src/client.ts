@@ -73,6 +73,11 @@ export class Haltgate {
     return new Haltgate({ endpoints, ca: env.HALTGATE_CA, ...credentials, ...options });
   }
 
+  /** @internal */
+  get transport(): Transport {
+    return this.#state.transport;
+  }
+
   /** Returns a session for one run of an agent, without contacting the cluster. */
   session(options: SessionOptions = {}): Session {
     return new Session(this.#state, options);

@@ -7,14 +7,19 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
+import { unavailable } from "./errors.js";
+import type { Run } from "./local/run.js";
 import type { Session } from "./session.js";
 
-/** @internal The state that `init` and `run` share with `currentSession`. */
-export interface Current {
-  /** The session of the innermost `run`. */
-  readonly run: AsyncLocalStorage<Session>;
-  /** The default session of `init`. */
-  session?: Session | undefined;
+interface Current {
+  /** The innermost `run`. */
+  readonly run: AsyncLocalStorage<Run>;
+  /** The run that `init` started, which has the default session. */
+  root?: Run | undefined;
+  /** Resolves when every earlier configuration has shut down. */
+  stopped?: Promise<unknown>;
+  /** Whether a tool has an estimate, or a request to a model has been metered. */
+  hasPrices?: boolean;
 }
 
 const globals = globalThis as Record<symbol, unknown>;
@@ -27,10 +32,15 @@ export const current = (globals[Symbol.for("haltgate.current")] ??= {
 /**
  * Returns the session of the innermost `run`, or the default session of `init` outside any run.
  *
- * @throws Error if `init` has not been called in this thread.
+ * @throws {Unavailable} `init` has not been called (`not_initialized`).
  */
 export function currentSession(): Session {
-  const session = current.run.getStore() ?? current.session;
-  if (!session) throw new Error("Haltgate is not initialized; call haltgate.init() first");
-  return session;
+  return currentRun().session;
+}
+
+/** @internal */
+export function currentRun(): Run {
+  const run = current.run.getStore() ?? current.root;
+  if (run) return run;
+  throw unavailable("not_initialized", "Haltgate is not running; call haltgate.init() first");
 }

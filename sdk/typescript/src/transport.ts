@@ -35,6 +35,8 @@ class Retryable extends Error {
 
 /** Sends requests to whichever node answers. */
 export class Transport {
+  /** Whether the only endpoint is a private node, which does not come back after it has exited. */
+  isPrivate = false;
   /** The index of the endpoint that all requests use until an attempt on it fails. */
   #current: number;
 
@@ -78,6 +80,9 @@ export class Transport {
       if (failure instanceof Denied || failure === rateLimit) counts.answered++;
       if (failure instanceof Denied) throw failure;
       const problem = describe(failure);
+      if (this.isPrivate && /ECONNREFUSED|ENOENT/.test(problem)) {
+        throw unavailable("daemon_unavailable", "the private node has exited; restart the program");
+      }
       if (/certificate/.test(problem)) hint = CERTIFICATE_HINT;
       // An attempt that outlasts its timer shows that the event loop was blocked. The node is not
       // at fault, so the request gets its time again, but only once.

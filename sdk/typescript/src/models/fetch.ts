@@ -33,7 +33,7 @@ export interface MeteredFetchOptions {
 }
 
 // The providers' SDKs identify themselves with these headers.
-const SDK_HEADERS = ["x-stainless-lang", "x-goog-api-client"];
+export const SDK_HEADERS = ["x-stainless-lang", "x-goog-api-client"];
 // After these errors, the provider has not received the request.
 const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
@@ -86,6 +86,11 @@ export async function alreadyMetered<T>(
     // The callbacks of a stream inherit this context, and can run tools that call a model.
     marker.isActive = false;
   }
+}
+
+/** Returns whether a request that is sent now already has a model call. */
+export function isBeingMetered(): boolean {
+  return enclosing.getStore()?.isActive ?? false;
 }
 
 /** Throws the denial that a response of `meteredFetch` carries, if there is one. */

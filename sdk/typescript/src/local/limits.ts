@@ -1,0 +1,126 @@
+/**
+ * Converts the options of `init` and `run` to sets of limits with the keys of a guard file.
+ *
+ * The server merges the sets and validates their contents. This module checks only the options that
+ * have a different name or meaning there. For example, the server reads zero as "no limit".
+ */
+
+import { isRecord } from "../json.js";
+import { formatDollars, type Money, parseWait, type Wait } from "../units.js";
+import { absolutePath, runCommand } from "./executable.js";
+
+/** Limits and rules with the keys of a guard file, such as `{ max_call_usd: 0.5 }`. */
+export type Limits = Readonly<Record<string, unknown>>;
+
+/** The limits that `init` and `run` accept. They can only make verdicts stricter. */
+export interface LimitOptions {
+  /** The most that the calls may spend in total, such as `"5.00"`. */
+  budgetUsd?: Money | undefined;
+  /** The names or patterns of the tools that may be called. The default is all. */
+  allowedTools?: readonly string[] | undefined;
+  /** The names or patterns of the models that may be called. The default is all. */
+  allowedModels?: readonly string[] | undefined;
+  /** The number of consecutive identical calls that may run. It can only lower the default of 4. */
+  maxRepeats?: number | undefined;
+  /** The number of calls that may run. */
+  maxCalls?: number | undefined;
+  /** The time after the first call at which further calls are denied, such as `"5m"`. */
+  timeout?: Wait | undefined;
+  /** The path of a guard file with further limits and rules. */
+  guardFile?: string | URL | undefined;
+  /** Further limits and rules, with the keys of a guard file. */
+  limits?: Limits | undefined;
+}
+
+export const LIMIT_OPTIONS = [
+  ...["budgetUsd", "allowedTools", "allowedModels", "maxRepeats", "maxCalls"],
+  ...["timeout", "guardFile", "limits"],
+];
+
+const MAX_COUNT = 2 ** 32 - 1;
+// No legitimate task needs these actions. The `content` preset has the same rules.
+const DENIED_SIGNALS = [
+  ...["shell.delete_root", "shell.delete_system", "shell.disk_write", "shell.fork_bomb"],
+  ...["shell.reverse_shell", "sql.drop_database", "sql.drop_table", "sql.truncate"],
+  ...["sql.delete_all", "sql.update_all", "sql.delete_tautology", "sql.update_tautology"],
+];
+const INSPECTED = [
+  // A command that another guard has allowlisted must remain `shell.listed`.
+  { path: ["command"], as: "shell", optional: true, allowlist: ["*"] },
+  { path: ["cmd"], as: "shell", optional: true, allowlist: ["*"] },
+  { path: ["sql"], as: "sql", optional: true },
+];
+
+/** The rules of a program that has none of its own. The Python SDK has the same ones. */
+export const DEFAULT_RULES = {
+  tools: [{ tool: "*", inspect: INSPECTED }],
+  rules: DENIED_SIGNALS.map((id) => ({
+    id,
+    effect: "deny",
+    ignore_unresolved: true,
+    signals: [id],
+  })),
+};
+
+/** Returns the sets of limits except for the guard file, or throws an error that names an option. */
+export function collectLimits(options: LimitOptions): Limits[] {
+  const named: Record<string, unknown> = {};
+  const add = <T>(key: string, value: T | undefined, convert: (value: T) => unknown) => {
+    if (value !== undefined) named[key] = convert(value);
+  };
+  add("budget_usd", options.budgetUsd, budget);
+  add("allowed_tools", options.allowedTools, (value) => names("allowedTools", value));
+  add("allowed_models", options.allowedModels, (value) => names("allowedModels", value));
+  add("max_repeat_calls", options.maxRepeats, (value) => count("maxRepeats", value));
+  add("max_total_calls", options.maxCalls, (value) => count("maxCalls", value));
+  add("timeout_seconds", options.timeout, seconds);
+  return [named, copy(options.limits ?? {})].filter((each) => Object.keys(each).length > 0);
+}
+
+/** Returns the limits in a guard file, which the `haltgate` executable validates. */
+export async function readGuardFile(path: string | URL): Promise<Limits> {
+  const args = ["guard", "limits", absolutePath("guardFile", path)];
+  try {
+    return await runCommand<Limits>(args);
+  } catch (error) {
+    throw new Error(`cannot use guardFile: ${(error as Error).message}`);
+  }
+}
+
+export function names(option: string, values: readonly string[]): string[] {
+  if (Array.isArray(values) && values.every((name) => typeof name === "string")) {
+    return values.toSorted();
+  }
+  throw new TypeError(`${option} must be an array of strings, such as ["search"]`);
+}
+
+function budget(amount: Money): number {
+  // A guard file states its budget as a JSON number.
+  const dollars = Number(formatDollars(amount, "budgetUsd"));
+  if (dollars > 0 && Number.isFinite(dollars)) return dollars;
+  throw new RangeError("budgetUsd must be greater than zero; omit it to set no budget");
+}
+
+function count(option: string, value: number): number {
+  if (Number.isInteger(value) && value >= 1 && value <= MAX_COUNT) return value;
+  throw new RangeError(`${option} must be an integer from 1 to ${MAX_COUNT}; omit it for no limit`);
+}
+
+function seconds(timeout: Wait): number {
+  const milliseconds = parseWait(timeout, "timeout");
+  if (milliseconds >= 1000) return count("timeout", Math.ceil(milliseconds / 1000));
+  throw new RangeError('timeout must be at least one second, such as "30s" or 30000');
+}
+
+/** Returns a copy that later changes by the caller do not affect. */
+function copy(limits: Limits): Limits {
+  if (!isRecord(limits)) throw new TypeError("limits must be an object with a guard file's keys");
+  // `JSON.stringify` would turn NaN into null, which means that there is no limit.
+  const text = JSON.stringify(limits, (name, value: unknown) => {
+    if (typeof value === "bigint" || (typeof value === "number" && !Number.isFinite(value))) {
+      throw new RangeError(`${name} in limits must be a finite number`);
+    }
+    return value;
+  });
+  return JSON.parse(text) as Limits;
+}

@@ -1,0 +1,60 @@
+/** What one call of `init` connects to: a cluster, its own private node, or its parent's node. */
+
+import { Haltgate } from "../client.js";
+import type { Transport } from "../transport.js";
+import { type Approver, serveWorkers } from "./approvals.js";
+import { type NodeAddress, PrivateNode } from "./private-node.js";
+
+// A busy laptop is slow, and there is no other node to fail over to.
+const LOCAL_TIMEOUT_MS = 10_000;
+
+export class Runtime {
+  readonly client: Haltgate;
+  /** The address of the private node, once it has started. */
+  node: NodeAddress | undefined;
+  metersModels = false;
+  hasWarnedAboutPrices = false;
+  #process: PrivateNode | undefined;
+  #stopServingWorkers: (() => void) | undefined;
+
+  constructor(
+    readonly isLocal: boolean,
+    readonly approver: Approver | undefined,
+  ) {
+    // The client exists before the node does, so that a session is available as soon as `init` has
+    // been called. No request is sent before `connect` has replaced these values.
+    this.client = isLocal
+      ? new Haltgate({ endpoints: "unix:///starting", apiKey: "-", timeoutMs: LOCAL_TIMEOUT_MS })
+      : Haltgate.fromEnv();
+  }
+
+  /** Starts a private node, and connects to it. */
+  async startNode(dataDir: string | undefined, hasConsole: boolean): Promise<void> {
+    this.#process = new PrivateNode(dataDir, hasConsole);
+    const node = await this.#process.ready();
+    if (this.approver) this.#stopServingWorkers = serveWorkers(node, this.approver);
+    this.connect(node);
+  }
+
+  connect(node: NodeAddress): void {
+    const { url, apiKey } = node;
+    const socketPath = url.slice("unix://".length);
+    const { connections } = this.transport;
+    connections.endpoints[0] = { ...connections.endpoints[0]!, url, socketPath };
+    connections.headers.authorization = `Bearer ${apiKey}`;
+    this.transport.isPrivate = true;
+    this.node = node;
+  }
+
+  get transport(): Transport {
+    return this.client.transport;
+  }
+
+  /** Sends the remaining reports, and stops the node if this thread started it. */
+  async stop(): Promise<void> {
+    this.#stopServingWorkers?.();
+    this.#stopServingWorkers = undefined;
+    await this.client.close();
+    await this.#process?.stop();
+  }
+}
