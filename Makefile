@@ -8,7 +8,7 @@ MAKEFLAGS += --no-print-directory --no-builtin-rules
 
 CACHE := $(HOME)/.cache/haltgate
 export CARGO_TARGET_DIR ?= $(CACHE)/target
-export PATH := $(CACHE)/venv/bin:$(HOME)/.cargo/bin:$(PATH)
+export PATH := $(CACHE)/venv/bin:$(CACHE)/node/bin:$(HOME)/.cargo/bin:$(PATH)
 
 # scripts/cargo runs Cargo with ccache, and with the prebuilt RocksDB if that is installed.
 CARGO := scripts/cargo
@@ -51,6 +51,7 @@ lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses,
 	@$(STEP) protobuf   $(MAKE) lint-proto
 	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
 	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
+	@$(STEP) typescript scripts/test-typescript-sdk lint
 	@$(STEP) reference  scripts/generate-guard-reference --check
 	@$(STEP) licenses   scripts/check-dependencies
 	@$(STEP) monitoring scripts/test-monitoring
@@ -64,6 +65,7 @@ test: build-tests ## Run the unit, integration and SDK tests and a short simulat
 	@$(STEP) doctests   $(CARGO) test --locked --workspace --doc --quiet
 	@$(STEP) simulation scripts/simulate 0..20
 	@$(STEP) sdk        scripts/test-python-sdk
+	@$(STEP) typescript scripts/test-typescript-sdk
 
 .PHONY: fmt
 fmt: setup-test ## Format the Rust and protobuf sources.
@@ -77,9 +79,9 @@ proto-baseline: setup-test ## Update the protobuf baseline after a change to pro
 ##@ Slow test suites (most need root)
 
 .PHONY: test-all
-test-all: ## Run the linters, `make test` and the next seven suites.
+test-all: ## Run the linters, `make test` and the next eight suites.
 	@$(MAKE) lint test test-processes test-simulation test-chaos test-injected-bugs test-fuzz \
-	  test-frameworks test-proxy
+	  test-frameworks test-typescript test-proxy
 
 .PHONY: test-processes
 test-processes: build-tests build-next ## Run all tests on real processes, including crashes and upgrades.
@@ -106,6 +108,10 @@ test-fuzz: setup-build setup-test ## Fuzz the parsers and inspectors briefly.
 .PHONY: test-frameworks
 test-frameworks: build-tests ## Test three Python adapters; FRAMEWORKS=all tests every integration.
 	@$(STEP) frameworks scripts/test-python-sdk $(or $(FRAMEWORKS),pinned)
+
+.PHONY: test-typescript
+test-typescript: build-tests ## Test the four TypeScript adapters with the real frameworks.
+	@$(STEP) typescript scripts/test-typescript-sdk adapters
 
 .PHONY: test-proxy
 test-proxy: build-tests ## Test the LLM proxy's prices, and its budgets under load and failures.

@@ -172,9 +172,9 @@ export class Call<P extends object = Record<string, unknown>> {
   }
 
   /** Throws `Denied` unless this call may still run. Use it if the tool starts after a delay. */
-  async reconfirm(): Promise<void> {
+  async reconfirm(signal?: AbortSignal): Promise<void> {
     if (this.#state === "reported") throw alreadyAllowedError(this.id);
-    const verdict = await this.#channel.request(this.#attempt, 0);
+    const verdict = await this.#channel.request(this.#attempt, 0, signal);
     if (!verdict.allowed) throw denialError(verdict);
   }
 

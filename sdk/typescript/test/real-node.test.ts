@@ -1,0 +1,140 @@
+/** The client against the executable in `HALTGATE_BIN`. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { after, before, test } from "node:test";
+import { currentCall } from "../src/call.js";
+import { Haltgate } from "../src/client.js";
+import { ApprovalPending, RunStopped } from "../src/errors.js";
+import type { SessionOptions } from "../src/session.js";
+import { Cluster, EDIT_NOTE, GUARD } from "../src/testing/cluster.js";
+import { mustNotRun } from "./support/fake-node.js";
+
+const timeoutMs = 20_000;
+let cluster: Cluster;
+let client: Haltgate;
+
+before(async () => {
+  cluster = await Cluster.start(process.env.HALTGATE_BIN ?? "haltgate");
+  client = new Haltgate({
+    endpoints: `unix://${cluster.socket}`,
+    apiKey: cluster.apiKey,
+    timeoutMs,
+  });
+});
+after(async () => {
+  await client.close(timeoutMs);
+  await cluster.stop();
+});
+
+/** Returns a session in which the tool `gated` needs approval, and gets `decision`. */
+function decidedSession(decision: "approve" | "reject" | object, options: SessionOptions = {}) {
+  const onApproval = ({ id }: { id: string }) => cluster.decide(id, decision);
+  return client.session({ guard: GUARD, wait: "2m", onApproval, ...options });
+}
+
+test("a client fails over to a node that it reaches over TLS", async () => {
+  const script = readFileSync(join(dirname(cluster.socket), "agent-env"), "utf8");
+  const setting = (name: string) => new RegExp(`${name}='?([^'\\s]*)`).exec(script)![1]!;
+  const endpoints = ["https://127.0.0.1:2", setting("HALTGATE_URL"), "unix:///missing"];
+  const options = { endpoints, apiKey: cluster.apiKey, ca: setting("HALTGATE_CA"), timeoutMs };
+  await using secure = new Haltgate(options);
+  await using session = secure.session();
+  assert.equal(
+    await session.call("search", { query: "raft" }, ({ params }) => params.query),
+    "raft",
+  );
+});
+
+test("reported costs replace estimates, and the budget stops an overspend", async () => {
+  await using session = client.session({ budget: "1.00" });
+  const pay = (n: number) =>
+    session.call("pay", { n }, { estimate: "0.60" }, (call) => call.done({ cost: "0.30" }));
+  await pay(1);
+  await pay(2);
+  await assert.rejects(pay(3), { reason: "budget_overrun" });
+  assert.equal((await session.ask("pay", {}, { dryRun: true })).budgetRemaining, "0.40");
+});
+
+test("repeats stop the run only if their results are the same", async () => {
+  await using progressing = client.session();
+  for (let page = 0; page < 6; page++) await progressing.call("next", {}, () => ({ page }));
+  await using looping = client.session();
+  for (let page = 0; page < 4; page++) await looping.call("next", {}, () => ({ page: 0 }));
+  await assert.rejects(looping.call("next", {}, mustNotRun), /repeat/);
+  await assert.rejects(looping.call("other", {}, mustNotRun), RunStopped);
+});
+
+test("concurrent calls with one ID are allowed once", async () => {
+  let runs = 0;
+  const sessions = Array.from({ length: 10 }, () => client.session({ key: "once" }));
+  const results = await Promise.allSettled(
+    sessions.map((session) => session.begin("pay", {}, { id: "a/b?#" }).then(() => runs++)),
+  );
+  const reasons = results.flatMap((result) => ("reason" in result ? [result.reason.reason] : []));
+  assert.deepEqual([runs, reasons], [1, Array(9).fill("already_allowed")]);
+});
+
+test("a session serves more concurrent calls than it has connections", async () => {
+  await using session = client.session({ guard: GUARD });
+  const numbers = Array.from({ length: 50 }, (_, n) => n);
+  const echo = session.guard("echo", (n: number) => n);
+  assert.deepEqual(await Promise.all(numbers.map((n) => echo(n))), numbers);
+});
+
+test("a call waits for its approver's decision", async () => {
+  assert.equal(await decidedSession("approve").call("gated", {}, () => "ran"), "ran");
+  await assert.rejects(decidedSession("reject").call("gated", {}, mustNotRun), { name: "Denied" });
+});
+
+test("a tool runs with the approver's edit, and is charged its estimate", async () => {
+  const session = decidedSession({ amount: 2 }, { budget: "10" });
+  const pay = session.guard("gated", (amount: number) => [amount, currentCall()?.edit?.note], {
+    names: ["amount"],
+    estimate: (amount) => `${amount}`,
+  });
+  assert.deepEqual(await pay(5), [2, EDIT_NOTE]);
+  assert.equal((await session.ask("pay", {}, { dryRun: true })).budgetRemaining, "8.00");
+});
+
+test("an edit that the tool cannot receive denies the call", async () => {
+  const call = decidedSession({ amount: "all" }).call("gated", { amount: 5 }, mustNotRun);
+  await assert.rejects(call, { reason: "invalid_edit" });
+  const guarded = decidedSession({}).guard("gated", mustNotRun as (amount: number) => void, {
+    names: ["amount"],
+  });
+  await assert.rejects(guarded(5), /amount was removed/);
+});
+
+test("a later run resumes a call that was waiting for approval", async () => {
+  const run = async () => {
+    await using session = client.session({ key: "resumed", guard: GUARD });
+    return await session.call("gated", {}, { id: "refund-1" }, () => "ran");
+  };
+  const pending = await run().catch((error: unknown) => error);
+  assert.ok(pending instanceof ApprovalPending);
+  await cluster.decide(pending.verdict!.approval!.id, "approve");
+  assert.equal(await run(), "ran");
+});
+
+test("a key that is reused while its session ends gets a new session", async () => {
+  const first = await client.session({ key: "reused" }).open();
+  void first.end();
+  const second = await client.session({ key: "reused" }).open();
+  assert.notEqual(second.id, first.id);
+});
+
+test("the kill switch aborts a running tool and denies the next call", async () => {
+  await using session = client.session();
+  const waiting = await session.begin("later", {});
+  await waiting.reconfirm();
+  const crawl = session.call("crawl", {}, async ({ signal }) => {
+    await Promise.all([once(signal, "abort"), cluster.halt(session.id)]);
+    signal.throwIfAborted();
+  });
+  await assert.rejects(crawl, { name: "RunStopped", reason: "run_halted:session" });
+  await assert.rejects(waiting.reconfirm(), RunStopped);
+  await assert.rejects(session.call("search", {}, mustNotRun), RunStopped);
+});
