@@ -12,6 +12,7 @@
 import { setTimeout } from "node:timers/promises";
 
 import type { Authorizer, Origin } from "./adapter.js";
+import { current } from "./current.js";
 import { Denied, RunStopped, stopsRun } from "./errors.js";
 import { DEFAULT_OUTPUT_TOKENS, FALLBACK_OUTPUT_TOKENS, LIMIT_ERROR } from "./models/call.js";
 import type { ModelCall, ModelCallOptions } from "./models/call.js";
@@ -62,7 +63,8 @@ export class Meter {
   /** The signal for the request. It is aborted by a halt and by `MeterOptions.signal`. */
   readonly signal: AbortSignal;
   private readonly release: () => void;
-  private isLimitLowered = false;
+  /** Whether the budget made `limit` lower than the request would otherwise have had. */
+  isLimitLowered = false;
   // An estimate of the output that has arrived, or `undefined` if none has.
   private outputTokens: number | undefined;
 
@@ -93,6 +95,7 @@ export class Meter {
       await checkRun(authorizer, model);
       return new Meter(session, options, 0);
     }
+    current.hasPrices = true;
     const inputTokens = (options.inputTokens ?? 0) + estimateInputTokens(prompt);
     const items = Array.isArray(prompt) ? prompt.filter(Array.isArray).flat().length : 0;
     const maxOutputTokens = wantedLimit(options);

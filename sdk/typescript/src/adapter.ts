@@ -13,8 +13,9 @@ import type { Arguments, Values } from "./adapter-arguments.js";
 import { applyEdit, changedNames, copy, describeEdit } from "./adapter-arguments.js";
 import { differsOnlyInGenerated, isSame, paramsOf } from "./adapter-arguments.js";
 import type { Call, CallOptions } from "./call.js";
-import { currentSession } from "./current.js";
+import { current, currentSession } from "./current.js";
 import { ApprovalPending, Denied, RunStopped, Unavailable } from "./errors.js";
+import { anySignal } from "./models/fetch.js";
 import type { Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
 import type { Session } from "./session.js";
@@ -148,10 +149,12 @@ export class Authorizer {
     for (let edits = 0; edits < MAX_EDITS; edits++) {
       refuseIfPendingForOtherOwner(session, { ...key, args });
       const sent = paramsOf(args.values);
-      const options = this.callOptions(tool, args.values, origin);
+      // A paused call outlives this run, so it follows the run's signal only while it waits.
+      const waiting = anySignal([signal]);
+      const options = { ...this.callOptions(tool, args.values, origin), signal: waiting.signal };
       let call: Call;
       try {
-        call = await session.begin(tool, args.values, options);
+        call = await session.begin(tool, args.values, options).finally(waiting.release);
       } catch (error) {
         if (error instanceof ApprovalPending) {
           const expiresAt = Date.parse(error.verdict?.approval?.expiresAt ?? "");
@@ -191,7 +194,6 @@ export class Authorizer {
       secretParams: this.options.secretParams?.(tool),
       followApproval: true,
       subagent: this.subagentField(origin),
-      signal: origin.signal,
       // The framework's own validation converts an approver's edit.
       convertEdit: (_original, edited) => edited,
     };
@@ -199,6 +201,7 @@ export class Authorizer {
 
   private price(tool: string, values: Values): CallOptions["estimate"] {
     const { estimate } = this.options;
+    if (estimate !== undefined) current.hasPrices = true;
     return typeof estimate === "function" ? estimate(tool, values) : estimate;
   }
 }
@@ -209,6 +212,8 @@ export class Execution {
   readonly values: Values;
   /** The signal for the tool. It is aborted by a halt and by `Origin.signal`. */
   readonly signal: AbortSignal;
+  private readonly release: () => void;
+  private hasStarted = false;
   private isFinished = false;
 
   constructor(
@@ -220,7 +225,7 @@ export class Execution {
     readonly editNotice: string,
   ) {
     this.values = encodeParams(request.args.values).copy;
-    this.signal = call.signal;
+    ({ signal: this.signal, release: this.release } = anySignal([call.signal, origin.signal]));
   }
 
   /** The input from which validation produced `values`, including an approver's edits. */
@@ -263,13 +268,15 @@ export class Execution {
   async step<T>(part: () => T | PromiseLike<T>): Promise<T> {
     const { session, signal, request } = this;
     const context = { session, path: joinPath(request.subagent, request.tool), id: this.call.id };
+    if (signal.aborted && !this.hasStarted) this.notStarted();
+    signal.throwIfAborted();
+    this.hasStarted = true;
     let onAbort = () => {};
     try {
       return await new Promise<T>((resolve, reject) => {
         onAbort = () => signal.reason instanceof RunStopped && reject(signal.reason);
         signal.addEventListener("abort", onAbort);
-        if (signal.reason instanceof RunStopped) onAbort();
-        else running.run(context, async () => part()).then(resolve, reject);
+        running.run(context, async () => part()).then(resolve, reject);
       });
     } finally {
       signal.removeEventListener("abort", onAbort);
@@ -313,6 +320,7 @@ export class Execution {
   private finish(): boolean {
     const isFirst = !this.isFinished;
     this.isFinished = true;
+    this.release();
     return isFirst;
   }
 }
@@ -363,6 +371,8 @@ async function resume(session: Session, key: CallKey, origin: Origin) {
   try {
     await paused.call.reconfirm();
     origin.signal?.throwIfAborted();
+    // A halt during the pause has aborted the call, even if the halt was released again.
+    paused.call.signal.throwIfAborted();
     return new Execution(session, paused.call, request, origin, paused.editNotice);
   } catch (error) {
     if (error instanceof Denied && !(error instanceof Unavailable)) {

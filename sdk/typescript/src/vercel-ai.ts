@@ -203,11 +203,9 @@ function guardTool(name: string, tool: Tool, original: Execute, options: GuardTo
     async toModelOutput(call) {
       const { input, output } = call;
       if (output instanceof RunStopped) throw output;
-      const isText = typeof output === "string";
-      const converted: ModelOutput =
-        (await tool.toModelOutput?.(call)) ??
-        (isText ? { type: "text", value: output } : { type: "json", value: output ?? null });
-      const notice = isText ? "" : editNotices.get(input);
+      const converted = (await tool.toModelOutput?.(call)) ?? defaultModelOutput(output);
+      // A text result already contains the notice.
+      const notice = typeof output === "string" ? "" : editNotices.get(input);
       return notice ? withNotice(converted, notice) : converted;
     },
   } as Tool;
@@ -235,6 +233,12 @@ async function* run(execution: Execution, start: () => unknown): AsyncGenerator<
     // A halted generator may still be busy, so its cleanup is not awaited.
     iterator?.return?.().catch(() => {});
   }
+}
+
+/** Converts a result as the AI SDK does for a tool without `toModelOutput`. */
+function defaultModelOutput(output: unknown): ModelOutput {
+  if (typeof output === "string") return { type: "text", value: output };
+  return { type: "json", value: JSON.parse(JSON.stringify(output) ?? "null") };
 }
 
 function withNotice(output: ModelOutput, text: string): ModelOutput {

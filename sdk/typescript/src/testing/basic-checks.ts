@@ -8,6 +8,7 @@
 import { once } from "node:events";
 
 import { current } from "../current.js";
+import type { Run } from "../local/run.js";
 import { EDIT_NOTE } from "./cluster.js";
 import { FAILING_AMOUNT, SLOW_AMOUNT } from "./driver.js";
 import { traceStatements } from "./fault-injection.js";
@@ -192,7 +193,8 @@ export async function modes(target: Target): Promise<void> {
     for (const stream of [false, true]) {
       await target.trial(async (trial) => {
         const options = { variant, stream, withoutSession: true };
-        const results = await current.run.run(trial.session, () => trial.run(calls, options));
+        const run = { session: trial.session } as Run;
+        const results = await current.run.run(run, () => trial.run(calls, options));
         trial.expectRuns([["free", 6]], `with variant ${variant} and stream ${stream}`);
         expectText(results, "policy:banned", "paid 6");
       });

@@ -1,11 +1,11 @@
 /**
  * Fault injection that makes a chosen statement of an adapter throw an error.
  *
- * `instrument` registers this module as a module loader hook. The hook inserts a call before each
- * statement in the functions of the adapter's modules.
+ * `instrument` registers a module loader hook, which inserts a call before each statement in
+ * the functions of the adapter's modules.
  */
 
-import { type LoadHook, register } from "node:module";
+import module, { type LoadFnOutput, type LoadHook } from "node:module";
 import { basename } from "node:path";
 
 import { type Node, parse } from "acorn";
@@ -16,7 +16,13 @@ let prefixes: string[] = [];
 
 /** Instruments the modules whose URLs start with one of `urls`, unless they are already loaded. */
 export function instrument(urls: string[]): void {
-  register(import.meta.url, { data: urls });
+  // If Node has synchronous hooks, a TypeScript loader uses them, and must run before this hook.
+  const { registerHooks } = module as { registerHooks?: (hooks: object) => void };
+  if (!registerHooks) return module.register(import.meta.url, { data: urls });
+  registerHooks({
+    load: (url: string, context: object, next: (url: string, context: object) => LoadFnOutput) =>
+      addHooks(urls, url, next(url, context)),
+  });
 }
 
 /** Returns the instrumented statements that `run` executes, and makes `fault` throw. */
@@ -51,9 +57,11 @@ export function initialize(urls: string[]): void {
 }
 
 /** The loader hook that instruments a module. */
-export const load: LoadHook = async (url, context, nextLoad) => {
-  const loaded = await nextLoad(url, context);
-  if (!prefixes.some((prefix) => url.startsWith(prefix))) return loaded;
+export const load: LoadHook = async (url, context, nextLoad) =>
+  addHooks(prefixes, url, await nextLoad(url, context));
+
+function addHooks(urls: string[], url: string, loaded: LoadFnOutput): LoadFnOutput {
+  if (!urls.some((prefix) => url.startsWith(prefix))) return loaded;
   let source = Buffer.from(loaded.source as string).toString();
   const tree = parse(source, { ecmaVersion: "latest", sourceType: "module" });
   for (const start of [...statementOffsets(tree)].sort((a, b) => b - a)) {
@@ -62,7 +70,7 @@ export const load: LoadHook = async (url, context, nextLoad) => {
     source = source.slice(0, start) + hook + source.slice(start);
   }
   return { ...loaded, source };
-};
+}
 
 /** Yields the offset of each statement that is in a block. */
 function* statementOffsets(node: unknown): Generator<number> {

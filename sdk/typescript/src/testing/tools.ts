@@ -3,6 +3,7 @@
 import { once } from "node:events";
 import { z } from "zod";
 
+import { anySignal } from "../models/fetch.js";
 import type { Driver, ScenarioTool } from "./driver.js";
 import { FAILING_AMOUNT, FAILURE_RESULT_AMOUNT, SLOW_AMOUNT } from "./driver.js";
 import type { Json } from "./recorder.js";
@@ -45,7 +46,7 @@ export class Tools {
     if (amount === FAILING_AMOUNT) throw new Error("simulated tool failure");
     if (amount === FAILURE_RESULT_AMOUNT) return this.driver.failureResult("simulated failure");
     if (amount === SLOW_AMOUNT) {
-      const stop = AbortSignal.any([this.released.signal, ...(signal ? [signal] : [])]);
+      const stop = anySignal([this.released.signal, signal]).signal;
       if (!stop.aborted) await once(stop, "abort");
       throw stop.reason;
     }

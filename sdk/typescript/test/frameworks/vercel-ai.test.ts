@@ -1,0 +1,257 @@
+/** The behavior of the AI SDK adapter that the conformance suite does not cover. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { after, test } from "node:test";
+
+import { type MCPTransport, createMCPClient } from "@ai-sdk/mcp";
+import { createOpenAI } from "@ai-sdk/openai";
+import type { LanguageModel, ToolSet } from "ai";
+import { APICallError, dynamicTool, generateText, stepCountIs, streamText, tool } from "ai";
+import { MockLanguageModelV3 } from "ai/test";
+import { z } from "zod";
+
+import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
+import { findExecutable } from "../../src/local/executable.js";
+import { meteredFetch } from "../../src/models/fetch.js";
+import { Cluster, GUARD } from "../../src/testing/cluster.js";
+import { scriptedModel } from "../../src/testing/drivers/vercel-ai.js";
+import { type Json, Recorder } from "../../src/testing/recorder.js";
+import { waitUntil } from "../../src/testing/trial.js";
+import { guardModel, guardTools } from "../../src/vercel-ai.js";
+
+const cluster = await Cluster.start(findExecutable());
+const clients: Haltgate[] = [];
+after(async () => {
+  await Promise.all(clients.map((client) => client.close()));
+  await cluster.stop();
+});
+
+const inputSchema = z.object({ amount: z.number() });
+const free = tool({ inputSchema, execute: ({ amount }) => `paid ${amount}` });
+const prompt = "go";
+
+async function open(options: SessionOptions = {}) {
+  const recorder = new Recorder();
+  const { socket, apiKey } = cluster;
+  const { fetch } = recorder;
+  const client = new Haltgate({ endpoints: `unix://${socket}`, apiKey, timeoutMs: 20_000, fetch });
+  clients.push(client);
+  return { recorder, session: await client.session({ guard: GUARD, ...options }).open() };
+}
+
+/** Returns a model that requests one call, and the lists of what it has received. */
+function calling(name: string, args: Json = { amount: 5 }) {
+  const script = { calls: [{ name, args }], modelCalls: [], modelSaw: [] as string[] };
+  return { ...script, model: scriptedModel(script) };
+}
+
+/** Runs an agent that makes one call, and returns the result that its model saw. */
+async function callOnce(tools: ToolSet, name: string, args?: Json): Promise<string> {
+  const { model, modelSaw } = calling(name, args);
+  await generateText({ model, tools, prompt, stopWhen: stepCountIs(2) });
+  return modelSaw.join();
+}
+
+async function readText(model: LanguageModel, tools?: ToolSet): Promise<void> {
+  for await (const _ of streamText({ model, tools, prompt }).textStream);
+}
+
+function stoppedBy(reason: string) {
+  return (error: unknown) => error instanceof RunStopped && error.reason.startsWith(reason);
+}
+
+/** Returns the tools of an MCP server that records the arguments of its calls in `received`. */
+async function mcpTools(received: unknown[]): Promise<ToolSet> {
+  const properties = { amount: { type: "number", default: 5000 } };
+  const results: Record<string, (params: Json) => object> = {
+    initialize: ({ protocolVersion }) => ({
+      protocolVersion,
+      capabilities: { tools: {} },
+      serverInfo: { name: "bank", version: "1" },
+    }),
+    "tools/list": () => ({
+      tools: [{ name: "refund", inputSchema: { type: "object", properties } }],
+    }),
+    "tools/call": (params) => {
+      received.push(params["arguments"]);
+      return { content: [{ type: "text", text: "refunded" }] };
+    },
+  };
+  const transport: MCPTransport = {
+    start: async () => {},
+    close: async () => {},
+    async send({ id, method, params }: Json) {
+      if (id === undefined) return;
+      const result = results[method]?.(params);
+      const answer = result ? { result } : { error: { code: -32601, message: "unknown method" } };
+      transport.onmessage?.({ jsonrpc: "2.0", id, ...answer } as never);
+    },
+  };
+  return (await (await createMCPClient({ transport })).tools()) as ToolSet;
+}
+
+test("an MCP tool is evaluated with its server's name and its schema's defaults", async () => {
+  const { session, recorder } = await open();
+  const received: unknown[] = [];
+  const bank = guardTools(await mcpTools(received), { session, mcpServer: "bank" });
+  // Guarding the combined set again must not evaluate the call twice.
+  const tools = guardTools({ ...bank, free }, { session });
+  assert.match(await callOnce(tools, "refund", {}), /policy:refund/);
+  assert.match(await callOnce(tools, "refund", { amount: "500" }), /policy:refund/);
+  assert.match(await callOnce(tools, "refund", { amount: "all" }), /amount must have the type/);
+  assert.match(await callOnce(tools, "refund", { amount: 5, force: true }), /refunded/);
+  assert.deepEqual(received, [{ amount: 5 }]);
+  const names = recorder.requests.map((request) => request["tool"]);
+  assert.deepEqual(names, Array(3).fill("mcp.bank.refund"));
+});
+
+test("a tool that is guarded in one session cannot be guarded in another", async () => {
+  const tools = guardTools({ free }, { session: (await open()).session });
+  assert.throws(() => guardTools(tools), /free is already guarded in another session/);
+});
+
+test("a dynamic tool is guarded", async () => {
+  const { session } = await open();
+  const banned = dynamicTool({ inputSchema, execute: () => assert.fail("the tool ran") });
+  assert.match(await callOnce(guardTools({ banned }, { session }), "banned"), /policy:banned/);
+});
+
+test("a streaming tool keeps its preliminary results, and is reported once", async () => {
+  const { session, recorder } = await open();
+  async function* execute() {
+    yield* ["working", "paid"];
+  }
+  const tools = guardTools({ free: tool({ inputSchema, execute }) }, { session });
+  const outputs = [];
+  for await (const part of streamText({ model: calling("free").model, tools, prompt }).fullStream) {
+    if (part.type === "tool-result") outputs.push([part.output, Boolean(part.preliminary)]);
+  }
+  await session.end();
+  assert.deepEqual([outputs[0], outputs.at(-1)].flat(), ["working", true, "paid", false]);
+  const reports = [...recorder.outcomes.values()].flat().map((report) => report["ok"]);
+  assert.deepEqual(reports, [true]);
+});
+
+test("only the model's copy of an object result gets the notice of an edit", async () => {
+  const onApproval = ({ id }: { id: string }) => cluster.decide(id, { amount: 7 });
+  const { session } = await open({ wait: "2m", onApproval });
+  const tools = guardTools({ gated: tool({ inputSchema, execute: (args) => args }) }, { session });
+  const { model, modelSaw } = calling("gated");
+  const { steps } = await generateText({ model, tools, prompt, stopWhen: stepCountIs(2) });
+  assert.deepEqual(steps[0]?.toolResults[0]?.output, { amount: 7 });
+  assert.match(modelSaw.join(), /^{"amount":7}\n\n.*amount is now 7/);
+});
+
+test("a stop in the last step ends the run, even if the model is not guarded", async () => {
+  const { session } = await open();
+  await cluster.halt(session.id);
+  const [{ model }, tools] = [calling("free"), guardTools({ free }, { session })];
+  await assert.rejects(generateText({ model, tools, prompt }), stoppedBy("run_halted"));
+  await assert.rejects(readText(model, tools), stoppedBy("run_halted"));
+});
+
+test("an open circuit breaker ends a loop", async () => {
+  const { session } = await open({ guard: undefined, limits: { max_repeat_calls: 2 } });
+  const { model } = calling("free");
+  const run = generateText({
+    model: guardModel(model, { session }),
+    tools: guardTools({ free }, { session }),
+    prompt,
+    stopWhen: stepCountIs(10),
+    // The model never sees a result, so it repeats its call.
+    prepareStep: ({ messages }) => ({ messages: messages.slice(0, 1) }),
+  });
+  await assert.rejects(run, stoppedBy("circuit_open"));
+});
+
+test("an unaffordable tool is denied, and an exhausted budget ends the run", async () => {
+  const { session } = await open({ budget: "1.00" });
+  const costing = (estimate: string) => guardTools({ free }, { session, estimate });
+  assert.match(await callOnce(costing("2.00"), "free"), /budget_overrun/);
+  assert.equal(await callOnce(costing("1.00"), "free"), "paid 5");
+  await assert.rejects(callOnce(costing("0.01"), "free"), stoppedBy("budget_exhausted"));
+});
+
+test("a denied model call fails the run with Denied, whether or not it streams", async () => {
+  const { session } = await open({ limits: { allowed_models: ["o3"] } });
+  const script = calling("free");
+  const model = guardModel(script.model, { session });
+  await assert.rejects(generateText({ model, prompt }), Denied);
+  await assert.rejects(readText(model), Denied);
+  assert.deepEqual(script.modelCalls, []);
+});
+
+test("a halt ends a stream, which is charged for the output that arrived", async () => {
+  const { session, recorder } = await open();
+  const stream = new ReadableStream({
+    start(controller) {
+      controller.enqueue({ type: "text-start", id: "1" });
+      controller.enqueue({ type: "text-delta", id: "1", delta: "Hello" });
+    },
+  });
+  const endless = new MockLanguageModelV3({ modelId: "gpt-4o", doStream: { stream } });
+  const { textStream } = streamText({ model: guardModel(endless, { session }), prompt });
+  await assert.rejects(async () => {
+    for await (const _ of textStream) await cluster.halt(session.id);
+  }, stoppedBy("run_halted"));
+  await waitUntil(() => recorder.usage.size, "the call is reported");
+  const [report] = recorder.usage.values();
+  assert.deepEqual([report?.["tokens_out"], report?.["usage_estimated"]], [2, true]);
+});
+
+test("a response that the budget has cut short ends the run", async () => {
+  const { session } = await open({ budget: "0.01" });
+  const { model } = calling("free");
+  const verbose = new MockLanguageModelV3({
+    modelId: "gpt-4o",
+    async doGenerate(params) {
+      const result = await model.doGenerate(params);
+      result.usage.outputTokens.total = params.maxOutputTokens;
+      return result;
+    },
+  });
+  const run = generateText({ model: guardModel(verbose, { session }), prompt });
+  await assert.rejects(run, stoppedBy("budget_exhausted"));
+});
+
+test("a rejected default limit is lowered once, and a rejected request is free", async () => {
+  const { session, recorder } = await open();
+  const error = { message: "max_tokens is too large", statusCode: 400 };
+  const doGenerate = () =>
+    Promise.reject(new APICallError({ ...error, url: "", requestBodyValues: {} }));
+  const model = new MockLanguageModelV3({ modelId: "gpt-4o", doGenerate });
+  await assert.rejects(generateText({ model: guardModel(model, { session }), prompt }), error);
+  const limits = model.doGenerateCalls.map((call) => call.maxOutputTokens);
+  assert.deepEqual(limits, [16_384, 4096]);
+  const executions = [...recorder.usage.values()].map((report) => report["execution"]);
+  assert.deepEqual(executions, ["not_started"]);
+});
+
+test("a real provider's request is counted once, and only its own proxy is trusted", async (t) => {
+  const server = createServer((_, response) => {
+    const choices = [{ index: 0, message: { content: "done" }, finish_reason: "stop" }];
+    response.writeHead(200, { "content-type": "application/json", connection: "close" });
+    response.end(JSON.stringify({ choices, usage: { prompt_tokens: 9, completion_tokens: 3 } }));
+  }).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  t.after(() => void (server.close(), delete process.env["HALTGATE_PROXY_URL"]));
+  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const cases = [
+    ["", [[9, 3]]],
+    [`${url}/other`, [[9, 3]]],
+    [`${url}/secret`, []],
+  ] as const;
+  for (const [proxy, expected] of cases) {
+    process.env["HALTGATE_PROXY_URL"] = proxy;
+    const { session, recorder } = await open();
+    // This is how `init` meters the global `fetch`.
+    const metered = meteredFetch(fetch, () => session, { isShared: true });
+    const openai = createOpenAI({ baseURL: `${url}/secret/v1`, apiKey: "none", fetch: metered });
+    await generateText({ model: guardModel(openai.chat("gpt-4o"), { session }), prompt });
+    const usage = [...recorder.usage.values()].map((each) => [each.tokens_in, each.tokens_out]);
+    assert.deepEqual(usage, expected, `with the proxy ${proxy}`);
+  }
+});
