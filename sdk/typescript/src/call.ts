@@ -57,7 +57,7 @@ export interface Edit {
 
 const current = new AsyncLocalStorage<Call<object>>();
 
-/** Returns the call whose tool is running, for example to get its `signal` in a guarded function. */
+/** Returns the call whose tool is running, for example to get its `signal`. */
 export function currentCall(): Call<object> | undefined {
   return current.getStore();
 }

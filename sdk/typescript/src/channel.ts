@@ -248,7 +248,9 @@ export class Channel {
   /** Lets earlier outcomes arrive first, so that the next verdict takes them into account. */
   async #deliverReports(signal: AbortSignal | undefined): Promise<void> {
     // Costs and result hashes get a short time. A report that has already failed gets none.
-    const fresh = this.outbox.pending(this.id).filter(({ tries, timer }) => tries <= 1 && !timer);
+    const fresh = this.outbox
+      .pending(this.id)
+      .filter(({ tries, timer, isRepeated }) => tries <= 1 && !timer && !isRepeated);
     if (fresh.length > 0) await resolvesWithin(allFinished(fresh), this.transport.timeoutMs / 4);
     // Labels restrict the session, so no call is evaluated without them.
     for (const report of this.#labelReports) {
@@ -343,7 +345,7 @@ export class Channel {
   }
 }
 
-/** Starts a watcher. This is a separate function so that its closure does not retain the channel. */
+/** Starts a watcher. Inside `Channel`, the closure would keep the channel in memory. */
 function watch({ transport, watchers }: ClientState, id: string, channel: Channel): Watcher {
   const watcher: Watcher = new Watcher(transport, id, channel, () => watchers.delete(watcher));
   watchers.add(watcher);

@@ -22,7 +22,7 @@ export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
    * The names under which rules and approvers see the positional arguments. `null` marks an
    * argument that the application supplies, such as a connection, which is not sent.
    *
-   * Without names, a single plain object is sent as it is, and other arguments as `{ args: […] }`.
+   * Without names, a single plain object is sent as it is, and anything else as `{ args }`.
    */
   names?: readonly (string | null)[] | undefined;
 }

@@ -17,10 +17,14 @@ const OPTIONS = [
   ...["key", "agent", "guard", "budget", "limits", "framework", "metadata"],
   ...["wait", "onApproval"],
 ];
+const CALL_OPTIONS = [
+  ...["id", "estimate", "wait", "tags", "model", "estimatedTokens", "followApproval"],
+  ...["subagent", "secretParams", "signal"],
+];
 
 /** The options of a session. */
 export interface SessionOptions {
-  /** A name for the run. Using it again, on any machine, resumes the session if it is still open. */
+  /** A name for the run. Using it again, on any machine, resumes an open session. */
   key?: string | undefined;
   /** The name of the agent. It can be omitted if the credentials belong to one agent. */
   agent?: string | undefined;
@@ -122,6 +126,7 @@ export class Session {
     if (typeof fn !== "function") {
       throw new TypeError("the last argument of call must be the function that runs the tool");
     }
+    checkOptions("call", options as object, CALL_OPTIONS);
     const call = await this.begin(tool, params, options as CallOptions);
     return call.run(fn as () => unknown);
   }
@@ -160,6 +165,7 @@ export class Session {
     params: object,
     options: CallOptions & { dryRun?: boolean | undefined } = {},
   ): Promise<Verdict> {
+    checkOptions("ask", options, [...CALL_OPTIONS, "dryRun"]);
     const { json } = encodeParams(params);
     const fields = { ...callFields(tool, json, options), dry_run: options.dryRun || undefined };
     const waitMs = parseWait(options.wait ?? this.waitMs);

@@ -14,7 +14,7 @@ const POLL_INTERVAL_MS = 400;
 // Polls count against the agent's rate limit, so a process with many sessions polls less often.
 const MAX_POLLS_PER_SECOND = 500;
 const FAILED_POLL_DELAY_MS = 2000;
-// A node sends a keep-alive comment every 15 seconds, so a stream that is idle for longer is broken.
+// A node sends a keep-alive comment every 15 seconds, so a longer silence means a broken stream.
 const IDLE_TIMEOUT_MS = 17_000;
 // A session becomes stale after 90 seconds without a heartbeat or an open stream.
 const HEARTBEAT_INTERVAL_MS = 15_000;

@@ -259,6 +259,20 @@ test("a halt that overtakes an ALLOW keeps the tool from starting", async (t) =>
   assert.equal((await node.waitFor("outcome")).body.execution, "not_started");
 });
 
+test("a broken event stream is opened again", async (t) => {
+  const node = await FakeNode.start(t);
+  node.on.events = inTurn(drop, node.on.events!);
+  await node
+    .client()
+    .session()
+    .call("crawl", {}, async ({ signal }) => {
+      await node.waitFor("events", 2);
+      node.send("abort", { reason: "circuit_open" });
+      await once(signal, "abort");
+      assert.equal(signal.reason.reason, "circuit_open");
+    });
+});
+
 test("behind a buffering proxy, the session polls and sends heartbeats", async (t) => {
   const node = await FakeNode.start(t);
   node.on.events = () => {};

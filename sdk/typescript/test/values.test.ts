@@ -134,7 +134,7 @@ test("an unusable value in an outcome does not lose the cost", () => {
   assert.deepEqual([fields.ok, fields.error], [false, "€".repeat(1365)]);
 });
 
-test("an invalid option is an error that names it", () => {
+test("an invalid option is an error that names it", async () => {
   const options = { endpoints: "https://node:8443", apiKey: "k" };
   assert.throws(() => new Haltgate({ ...options, endpoints: "http://node" }), /invalid endpoint/);
   assert.throws(() => new Haltgate({ ...options, apiKey: "" }), /no credentials/);
@@ -142,6 +142,8 @@ test("an invalid option is an error that names it", () => {
   assert.throws(() => new Haltgate({ ...options, timeoutMs: NaN }), /timeoutMs/);
   const client = new Haltgate(options);
   assert.throws(() => client.session({ budgetUsd: "1" } as never), /no option budgetUsd/);
+  const call = client.session().call("pay", {}, { cost: "1" } as never, () => {});
+  await assert.rejects(call, /no option cost/);
   assert.throws(() => client.session({ budget: "0" }), /budget must be greater/);
   assert.throws(() => client.session({ limits: { max_total_calls: NaN } }), /max_total_calls/);
 });
