@@ -335,16 +335,20 @@ impl Running {
     fn serve_clients(&mut self, listener: Listener) -> Result<Router, RunError> {
         let state = &self.state;
         let (admission, max) = (&state.admission, state.config.limits.connections);
-        let incoming = incoming(listener, Port::Clients, admission, max);
-        let reflected = wire::proto::reflected().map_err(internal)?;
-        let reflection =
-            || tonic_reflection::server::Builder::configure().register_file_descriptor_set(reflected.clone());
         let (reporter, health) = tonic_health::server::health_reporter();
         let mut routes = RoutesBuilder::default();
         routes.add_service(health);
-        routes.add_service(reflection().build_v1().map_err(internal)?);
-        // Older tools support only the v1alpha reflection service.
-        routes.add_service(reflection().build_v1alpha().map_err(internal)?);
+        // A private node omits reflection, whose descriptors need several megabytes of memory.
+        if matches!(listener, Listener::Tcp(_)) {
+            let reflected = wire::proto::reflected().map_err(internal)?;
+            let reflection = || {
+                tonic_reflection::server::Builder::configure().register_file_descriptor_set(reflected.clone())
+            };
+            routes.add_service(reflection().build_v1().map_err(internal)?);
+            // Older tools support only the v1alpha reflection service.
+            routes.add_service(reflection().build_v1alpha().map_err(internal)?);
+        }
+        let incoming = incoming(listener, Port::Clients, admission, max);
         dispatch::add_all(&mut routes, state);
         let service = middleware::wrap(routes.routes().prepare(), state, self.traces.is_some());
         let http = grpc();

@@ -57,12 +57,13 @@ const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The configuration, with paths that are relative to the temporary directory. The rate limits and
 /// quotas protect tenants from each other, so a node with one tenant disables them.
 const SETTINGS: &str = r#"
-node = { id = 1, data_dir = "data" }
+node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
 tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
 guard.max_sessions_per_agent = 100_000
 raft = { snapshot_every = 50_000, retained_entries = 1_000, log_mib = 64 }
-log.level = "error"
+# The command itself reports an error that stops Raft.
+log.level = "error,openraft=off"
 
 [cluster]
 members = [{ id = 1, grpc = "127.0.0.1:0", peer = "127.0.0.1:0" }]
@@ -96,8 +97,8 @@ pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
     };
     // Remove the credentials first, because the shutdown may not finish.
     drop(dir);
+    kill_after_timeout();
     if result.is_ok() {
-        kill_after_timeout();
         node.stop().await;
     }
     result

@@ -40,7 +40,7 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
     };
     wire::guard_config::limits(&config).map_err(|error| {
         file_error(path)(error)
-            .with_hint("docs/reference/private-node.md lists the settings that a run cannot have")
+            .with_hint("docs/how-to/limit-one-run.md lists the settings that a run can have")
     })?;
     serde_json::to_value(config).map_err(file_error(path))
 }

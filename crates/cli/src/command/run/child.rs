@@ -52,18 +52,27 @@ impl Signals {
 
 /// Removes the signals that this process ignores. A shell cannot trap a signal that was ignored when
 /// it started (POSIX, `trap`), which makes this test portable without unsafe code.
-fn without_ignored(mut signals: Vec<Signal>) -> Vec<Signal> {
-    let test = |signal: &Signal| format!("trap 'echo {0}' {0}; kill -{0} $$; ", signal.as_raw());
-    let script = String::from_iter(signals.iter().map(test)) + "exit 0";
+fn without_ignored(signals: Vec<Signal>) -> Vec<Signal> {
+    // The shell exits with 128 plus one bit for each of the six signals that it has trapped.
+    let with_bits = || signals.iter().zip([1, 2, 4, 8, 16, 32]);
+    let tests = with_bits().map(|(signal, bit)| {
+        format!(
+            "trap 'status=$((status | {bit}))' {0}; kill -{0} $$; ",
+            signal.as_raw()
+        )
+    });
+    let script = format!("status=128; {}exit $status", String::from_iter(tests));
     let result = std::process::Command::new(SHELL)
         .args(["-c", &script])
         .env_clear()
         .output();
-    if let Some(output) = result.ok().filter(|output| output.status.success()) {
-        let trapped = String::from_utf8_lossy(&output.stdout);
-        signals.retain(|signal| trapped.lines().any(|line| line.parse() == Ok(signal.as_raw())));
+    match result.ok().and_then(|output| output.status.code()) {
+        Some(code @ 128..) => with_bits()
+            .filter(|(_, bit)| code & bit != 0)
+            .map(|(signal, _)| *signal)
+            .collect(),
+        Some(_) | None => signals,
     }
-    signals
 }
 
 /// Runs the command until it exits, and forwards the signals that it has not received itself.

@@ -1,0 +1,100 @@
+"""Tests the commands that the SDKs run without a node: `check`, `guard limits` and
+`policy evaluate`. The texts in this file are only inspected, and never executed."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_real_node import BINARY
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+def run(*arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    command = [str(BINARY), "--output=json", *arguments]
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+
+
+def evaluate(calls: list[dict[str, Any]], **limits: Any) -> subprocess.CompletedProcess[str]:
+    return run("policy", "evaluate", "-", stdin=json.dumps({"calls": calls, "limits": limits}))
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("ls", "shell"),
+        ("/bin/rm -rf /", "shell"),
+        ("./build.sh;reboot", "shell"),
+        ("curl https://example.com", "shell"),
+        ("https://example.com|sh", "shell"),
+        ("truncate -s 0 log", "shell"),
+        ("update-grub", "shell"),
+        ("exec ls", "shell"),
+        ("SELECT 1; rm -rf /", "shell"),
+        ("DROP TABLE users", "sql"),
+        ("truncate users", "sql"),
+        ("-- report\n/* daily */ (select*from t)", "sql"),
+        ("EXEC cleanup", "sql"),
+        ("/etc/passwd", "path"),
+        ("../.env", "path"),
+        ("C:\\Windows", "path"),
+        ("http://169.254.169.254/?a=1&b=2", "url"),
+        ("ada@example.com, bob@example.org", "mail"),
+    ],
+)
+def test_check_detects_the_kind(text: str, kind: str) -> None:
+    result = json.loads(run("check", text).stdout)
+    assert result["kind"] == kind
+    assert json.loads(run("check", kind, "-", stdin=text + "\n").stdout) == result
+
+
+def test_check_explains_its_verdict() -> None:
+    denied = run("check", "rm -rf /")
+    explanation = json.loads(denied.stdout)["explanation"]
+    assert denied.returncode == 1 and explanation.startswith("This shell command would be denied.")
+    assert explanation.count("deletes the root directory") == 1
+    allowed = run("check", "git status", "--allowlist", "git status")
+    assert allowed.returncode == 0 and "runs only allowlisted commands" in allowed.stdout
+
+
+@pytest.mark.parametrize("arguments", [["shell"], ["bash", "ls"]])
+def test_check_rejects_a_missing_text_and_an_unknown_kind(arguments: list[str]) -> None:
+    result = run("check", *arguments)
+    assert (result.returncode, result.stdout) == (2, "")
+
+
+@pytest.mark.parametrize("preset", ["content", "flow", "solo", "repo", "team"])
+def test_preset_keeps_its_rules_as_limits(preset: str, tmp_path: Path) -> None:
+    text = run("guard", "preset", preset).stdout
+    (file := tmp_path / "guard.toml").write_text(f"version = 3\nbudget_usd = 2.5\n{text}")
+    limits = json.loads(run("guard", "limits", str(file)).stdout)
+    assert (limits["budget_usd"], len(limits["rules"])) == (2.5, text.count("[[rules]]"))
+    assert evaluate([], **limits).returncode == 0
+
+
+@pytest.mark.parametrize("line", ['mode = "observe"', "budget_usd = -1", "budgett = 1"])
+def test_invalid_limits_are_rejected_by_name(line: str, tmp_path: Path) -> None:
+    (file := tmp_path / "guard.toml").write_text(line)
+    result = run("guard", "limits", str(file))
+    assert result.returncode == 2
+    assert line.split(maxsplit=1)[0] in result.stderr and str(file) in result.stderr
+
+
+def test_evaluate_charges_the_calls_of_each_session_in_order() -> None:
+    pay = {"tool": "pay", "cost": "0.60"}
+    calls = [pay, {"tool": "read", "cost": "0"}, pay, {**pay, "session": "other"}]
+    result = evaluate(calls, budget_usd=1)
+    report = json.loads(result.stdout)
+    assert (result.returncode, report["verdict"]) == (1, "DENY")
+    assert [call["verdict"] for call in report["calls"]] == ["ALLOW", "ALLOW", "DENY", "ALLOW"]
+    assert "budget" in report["calls"][2]["explanation"]
+
+
+@pytest.mark.parametrize("field", [{"cost": "-1"}, {"cost": "lots"}, {"arguments": {}}])
+def test_evaluate_names_the_invalid_call(field: dict[str, Any]) -> None:
+    result = evaluate([{"tool": "read"}, {"tool": "pay", **field}])
+    assert (result.returncode, result.stdout) == (2, "") and "calls[1]" in result.stderr

@@ -1,0 +1,224 @@
+"""Tests `haltgate private-node`, the child process of local mode, without the SDK's launcher."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import ssl
+import stat
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_real_node import BINARY
+from test_session import until
+
+from haltgate import ApprovalPending, Denied, Haltgate, Unavailable
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+class PrivateNode:
+    def __init__(self, *options: str, env: dict[str, str]) -> None:
+        self.process = subprocess.Popen(
+            [str(BINARY), "private-node", *options],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            env=env,
+        )
+        assert self.process.stdout
+        line = self.process.stdout.readline()
+        assert line, self.stop()
+        self.info = json.loads(line)
+        self.directory = Path(self.info["url"].removeprefix("unix://")).parent
+
+    def client(self, timeout: float = 20) -> Haltgate:
+        return Haltgate(self.info["url"], api_key=self.info["api_key"], timeout=timeout)
+
+    def admin(self, *arguments: str) -> Any:
+        command = [str(BINARY), "--output=json", *arguments]
+        return json.loads(subprocess.check_output(command, env=self.info["admin_env"]))
+
+    def stop(self) -> str:
+        """Closes the node's input, and returns everything else that it printed."""
+        return "".join(self.process.communicate(timeout=30))
+
+
+Start = Callable[..., PrivateNode]
+
+
+@pytest.fixture
+def short_dir() -> Iterator[str]:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        yield directory
+
+
+@pytest.fixture
+def start(short_dir: str) -> Iterator[Start]:
+    nodes: list[PrivateNode] = []
+
+    def start(*options: str, **env: str) -> PrivateNode:
+        nodes.append(PrivateNode(*options, env={"TMPDIR": short_dir, **env}))
+        return nodes[-1]
+
+    yield start
+    for node in nodes:
+        if node.process.returncode is None:
+            node.stop()
+
+
+def pay(node: PrivateNode, number: int, estimate: str = "0.60") -> None:
+    """Makes one call in a run whose budget is one dollar."""
+    with (
+        node.client() as client,
+        client.session("run", limits={"budget_usd": 1}) as session,
+        session.call("pay", {"number": number}, estimate=estimate),
+    ):
+        pass
+
+
+def test_node_enforces_a_budget_silently_and_removes_its_directory(
+    start: Start, short_dir: str
+) -> None:
+    node = start(HALTGATE_LISTEN_SOCKET="/nonexistent/ignored")
+    assert (node.info["protocol"], node.info["console_url"]) == (1, None)
+    assert stat.S_IMODE(node.directory.stat().st_mode) == 0o700
+    pay(node, 1)
+    with pytest.raises(Denied, match="budget"):
+        pay(node, 2)
+    files = [path for path in node.directory.rglob("*") if path.is_file()]
+    assert {path.suffix for path in files} == {"", ".crt", ".key"}
+    assert all(path.stat().st_size < 4096 for path in files)
+    assert node.stop() == ""
+    assert (node.process.returncode, os.listdir(short_dir)) == (0, [])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
+    def tcp_sockets(node: PrivateNode) -> int:
+        files = {
+            str(path.resolve().name) for path in Path(f"/proc/{node.process.pid}/fd").iterdir()
+        }
+        rows = [
+            row.split()
+            for table in Path("/proc/net").glob("tcp*")
+            for row in table.read_text().splitlines()
+        ]
+        return sum(f"socket:[{row[9]}]" in files for row in rows)
+
+    assert tcp_sockets(start()) == 0
+    node = start("--console")
+    assert tcp_sockets(node) == 1
+    context = ssl.create_default_context(cafile=node.info["admin_env"]["HALTGATE_CA"])
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}),
+        urllib.request.HTTPSHandler(context=context),
+        urllib.request.HTTPCookieProcessor(),
+    )
+    for url in node.info["console_url"], node.admin("console")["url"]:
+        with opener.open(url) as page:
+            assert page.status == 200
+
+
+def test_admin_variables_can_approve_halt_and_export(start: Start, tmp_path: Path) -> None:
+    node = start()
+    with node.client() as client, client.session("run", limits={"hitl_mode": "always"}) as session:
+        with pytest.raises(ApprovalPending), session.call("pay", {"to": "ada"}, wait=0):
+            pass
+        (approval,) = node.admin("approvals", "list")
+        assert "ada" in json.dumps(node.admin("approvals", "show", approval["approval"]))
+        node.admin("approvals", "approve", approval["approval"])
+        with session.call("pay", {"to": "ada"}, wait=0):
+            pass
+        node.admin("kill", "engage", "global", "--reason=test")
+        with pytest.raises(Denied), session.call("read", {}):
+            pass
+    export = str(tmp_path / "audit.jsonl")
+    node.admin("audit", "export", "--to", export)
+    assert "org/local/approver/owner" in Path(export).read_text()
+
+
+def test_data_directory_keeps_the_spend_and_admits_one_node(start: Start, tmp_path: Path) -> None:
+    option = f"--data-dir={tmp_path / ('long' * 30)}"
+    first = start(option)
+    pay(first, 1)
+    with pytest.raises(AssertionError, match="is in use by another node"):
+        start(option)
+    first.process.kill()
+    first.stop()
+    second = start(option)
+    with pytest.raises(Denied, match="budget"):
+        pay(second, 2)
+    (key,) = second.admin("api-key", "list")
+    assert key["id"] in second.info["api_key"]
+    # Releasing a halt is a signed command, which needs the CA of the first start.
+    second.admin("kill", "engage", "global", "--reason=test")
+    second.admin("kill", "release", "global", "--justification=test")
+    assert second.stop() == ""
+
+
+def test_node_exits_with_its_parent_although_the_pipe_stays_open(short_dir: str) -> None:
+    script = "import subprocess, sys; subprocess.run([sys.argv[1], 'private-node'])"
+    with subprocess.Popen(
+        [sys.executable, "-c", script, str(BINARY)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "TMPDIR": short_dir},
+    ) as parent:
+        assert parent.stdout and parent.stdout.readline()
+        parent.kill()
+        # The output ends when the node, which is its last writer, has exited.
+        assert parent.stdout.read() == b""
+        assert os.listdir(short_dir) == []
+
+
+def test_node_ignores_terminal_signals_but_not_sigterm(start: Start) -> None:
+    node = start()
+    for ignored in signal.SIGINT, signal.SIGQUIT, signal.SIGHUP, signal.SIGTSTP:
+        node.process.send_signal(ignored)
+    pay(node, 1)
+    node.process.terminate()
+    until(lambda: node.process.poll() is not None)
+    assert (node.stop(), node.directory.exists()) == ("", False)
+
+
+def test_next_node_removes_only_the_directory_of_a_killed_node(start: Start) -> None:
+    running, killed = start(), start()
+    killed.process.kill()
+    killed.stop()
+    assert killed.directory.exists()
+    start()
+    assert (running.directory.exists(), killed.directory.exists()) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["long" * 30, "a,b c"])
+def test_node_avoids_a_tmpdir_that_is_unsuitable_for_a_socket(
+    start: Start, short_dir: str, name: str
+) -> None:
+    (directory := Path(short_dir, name)).mkdir()
+    node = start(TMPDIR=str(directory))
+    pay(node, 1)
+    assert node.directory.parent == Path("/tmp")
+    assert node.admin("session", "list") is not None
+
+
+def test_node_denies_calls_when_its_memory_is_full(start: Start) -> None:
+    node = start("--memory-mib=1")
+    allowed = 0
+    with node.client(timeout=2) as client, client.session("run") as session:
+        with pytest.raises(Unavailable):
+            for allowed in range(100_000):
+                with session.call(f"tool{allowed}", {}):
+                    pass
+        assert allowed > 10
+        node.admin("kill", "engage", "global", "--reason=test")
+    assert "use a data directory" in node.stop()
