@@ -179,7 +179,7 @@ class _Question:
             stack.callback(fcntl.flock, lock, fcntl.LOCK_UN)
             terminal = os.open(self._approver.terminal, os.O_RDWR | os.O_NOCTTY)
             screen = stack.enter_context(open(terminal, "w", errors="backslashreplace"))
-            # What was typed before the question appeared is not an answer to it.
+            # Input that was typed before the question appeared is not an answer to it.
             termios.tcflush(terminal, termios.TCIFLUSH)
             print(_describe(request), end="", file=screen, flush=True)
             while not select.select([terminal], [], [], _POLL_INTERVAL)[0]:

@@ -193,17 +193,22 @@ class HttpProtocol:
         request.send_count += 1
         if request.is_abandoned:
             raise RetryableError("the request was canceled")
-        headers = [*self._headers, ("content-length", str(len(request.body)))]
+        headers = [("content-length", str(len(request.body)))]
         if request.id:
             headers.append(("idempotency-key", request.id))
         if parent := traceparent():
             headers.append(("traceparent", parent))
+        self._sent_at = monotonic()
+        return self._encode(request, headers)
+
+    def _encode(self, request: Request, headers: list[tuple[str, str]]) -> bytes:
         parts = (
-            h11.Request(method=request.method, target=request.path, headers=headers),
+            h11.Request(
+                method=request.method, target=request.path, headers=self._headers + headers
+            ),
             h11.Data(data=request.body),
             h11.EndOfMessage(),
         )
-        self._sent_at = monotonic()
         return b"".join(self._h11.send(part) or b"" for part in parts)
 
     def receive(self, data: bytes) -> bool:
@@ -254,6 +259,45 @@ class HttpProtocol:
             return False
         self._h11.start_next_cycle()
         return True
+
+
+class PrivateNodeProtocol(HttpProtocol):
+    """The subset of HTTP/1.1 that a private node uses, except for event streams.
+
+    `h11` takes a third of the client's time for a call, because it validates everything that a
+    network or a proxy could send. A private node is this program's own child, and each of its
+    responses has a `content-length`. Any other response is an error.
+    """
+
+    def __init__(self, endpoint: Endpoint, headers: list[tuple[str, str]]) -> None:
+        super().__init__(endpoint, headers)
+        self._fixed_headers = "".join(f"{name}: {value}\r\n" for name, value in self._headers)
+        self._length: int | None = None
+
+    def _encode(self, request: Request, headers: list[tuple[str, str]]) -> bytes:
+        # Paths are percent-encoded and IDs are validated, so neither can contain a line break.
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
+        head = f"{request.method} {request.path} HTTP/1.1\r\n{self._fixed_headers}{lines}\r\n"
+        self._length = None
+        return head.encode() + request.body
+
+    def receive(self, data: bytes) -> bool:
+        if not data:
+            raise RetryableError("the connection closed before the response was complete")
+        self.body += data
+        if self._length is None and (end := self.body.find(b"\r\n\r\n")) >= 0:
+            status, *lines = self.body[:end].decode("latin-1").split("\r\n")
+            headers = dict(line.split(": ", 1) for line in lines)
+            self.status, self._length = int(status.split()[1]), int(headers["content-length"])
+            self.content_type = headers.get("content-type", "")
+            del self.body[: end + 4]
+        if len(self.body) > (_MAX_BODY_BYTES if self._length is None else self._length):
+            raise RetryableError("the response is longer than expected")
+        return len(self.body) == self._length
+
+    def try_reuse(self) -> bool:
+        # The node may close the connection after an error.
+        return self.status == 200
 
 
 class Connection:

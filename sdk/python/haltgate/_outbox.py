@@ -74,8 +74,10 @@ class Outbox:
     until the session's outcomes have been delivered.
     """
 
-    def __init__(self, send: Callable[[Request], object], journal: StrPath | None) -> None:
-        self._send = send
+    def __init__(
+        self, send: Callable[[Request], object], journal: StrPath | None, idle_time: float = 0.0
+    ) -> None:
+        self._send, self._idle_time = send, idle_time
         # A heap of reports, ordered by the time of their next attempt and then by arrival.
         self._queue: list[tuple[float, int, Report]] = []
         self._arrivals = itertools.count()
@@ -198,10 +200,14 @@ class Outbox:
         while True:
             with self._condition:
                 while not (report := self._take_due()):
+                    if self._queue:
+                        self._condition.wait(self._queue[0][0] - time.monotonic())
+                        continue
+                    if self._workers == 1 and self._idle_time:
+                        self._condition.wait(self._idle_time)
                     if not self._queue:
                         self._workers -= 1
                         return
-                    self._condition.wait(self._queue[0][0] - time.monotonic())
             self._deliver(report)
 
     def _deliver(self, report: Report) -> None:

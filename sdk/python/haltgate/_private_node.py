@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from haltgate._client_logic import Attempt, unavailable
-from haltgate._http import Request, Response, StrPath
+from haltgate._http import Connection, PrivateNodeProtocol, Request, Response, StrPath
 from haltgate.client import Haltgate
 from haltgate.verdict import Unavailable
 
@@ -33,7 +33,7 @@ _INSTALL_HINT = 'install it with `pip install "haltgate[local]"`'
 
 @dataclass(frozen=True)
 class NodeAddress:
-    """What a process needs to use a private node. It must stay out of the environment."""
+    """The address and credentials of a private node. They must stay out of the environment."""
 
     url: str
     api_key: str = field(repr=False)
@@ -108,10 +108,18 @@ class PrivateNode:
 class LocalClient(Haltgate):
     """The client of a private node. It does not retry after the node has exited."""
 
+    # Starting a thread for each report would be a large part of the time of a local call.
+    _worker_idle_time = 1.0
+
     def __init__(self, node: NodeAddress) -> None:
         super().__init__(node.url, api_key=node.api_key, timeout=_REQUEST_TIMEOUT)
         self.node = node
         self._has_exited = False
+
+    def _new_connection(self, attempt: Attempt) -> Connection:
+        connection = super()._new_connection(attempt)
+        connection.http = PrivateNodeProtocol(attempt.endpoint, self._credentials.headers)
+        return connection
 
     def _exchange(self, attempt: Attempt) -> Response:
         try:

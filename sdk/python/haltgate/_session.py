@@ -72,6 +72,7 @@ _RETRY_WINDOW = 10.0
 # The IDs of the sessions that any client in this process ended recently. End requests are sent in
 # the background, so the cluster may still consider these sessions open.
 _recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
+_IMMUTABLE = frozenset((str, int, float, bool, type(None)))
 
 T = TypeVar("T")
 CallType = TypeVar("CallType", bound="BaseCall")
@@ -531,7 +532,9 @@ class BaseCall:
         self._edit_note = ""
         copied = _deep_copy(params) if copy_params else None
         # Whether other code can change the objects in `params` while this call waits.
-        self._has_shared_params = copied is None
+        self._has_shared_params = copied is None and not _IMMUTABLE.issuperset(
+            map(type, params.values())
+        )
         self.params = dict(params) if copied is None else copied
         """The authorized parameters, including an approver's edits. Run the tool with these."""
         self.verdict: Verdict | None = None

@@ -36,6 +36,9 @@ _EXIT_IDLE_TIMEOUT = 4.0
 class Transport:
     """Executes `Steps` over pooled blocking connections. It is thread-safe and fork-safe."""
 
+    # The number of seconds for which the last worker of the outbox waits for another report.
+    _worker_idle_time = 0.0
+
     def __init__(self, cluster: Cluster, credentials: Credentials, journal: StrPath | None) -> None:
         self._cluster = cluster
         self._credentials = credentials
@@ -75,7 +78,7 @@ class Transport:
     def _outbox(self) -> Outbox:
         with self._outbox_lock:
             if self._lazy_outbox is None:
-                self._lazy_outbox = Outbox(self._send, self._journal)
+                self._lazy_outbox = Outbox(self._send, self._journal, self._worker_idle_time)
                 # A multiprocessing child exits without running atexit handlers.
                 multiprocessing: Any = sys.modules.get("multiprocessing")
                 if multiprocessing and multiprocessing.parent_process():
@@ -127,9 +130,7 @@ class Transport:
     def _exchange(self, attempt: Attempt) -> Response:
         """Performs one attempt on a pooled connection. Test doubles override this method."""
         endpoint, route = attempt.endpoint, self._cluster.routes[attempt.endpoint]
-        connection = self._take_idle(endpoint) or Connection(
-            endpoint, route, self._credentials, attempt.time_to_connect()
-        )
+        connection = self._take_idle(endpoint) or self._new_connection(attempt)
         try:
             response = connection.exchange(attempt.request, attempt.time_to_respond())
         except BaseException:
@@ -142,6 +143,10 @@ class Transport:
         else:
             connection.close()
         return response
+
+    def _new_connection(self, attempt: Attempt) -> Connection:
+        route = self._cluster.routes[attempt.endpoint]
+        return Connection(attempt.endpoint, route, self._credentials, attempt.time_to_connect())
 
     def _take_idle(self, endpoint: Endpoint) -> Connection | None:
         """Returns a pooled connection that uses the current certificates, if there is one."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from fake_node import FakeNode
 
-from haltgate import client, testing
+from haltgate import client, shutdown, testing
 from haltgate._client_logic import Cluster
 
 SDK = Path(__file__).parents[1]
@@ -62,6 +62,8 @@ def test_snippet_runs(
         if str(missing.name).startswith("haltgate"):
             raise
         pytest.skip(f"needs {missing.name}")
+    finally:
+        shutdown()
 
 
 def test_quick_start_agent_prints_a_denial_if_the_node_is_down() -> None:

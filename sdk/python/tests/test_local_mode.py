@@ -243,13 +243,13 @@ def test_budget_without_prices_warns_once(monkeypatch: pytest.MonkeyPatch) -> No
     haltgate.init(budget_usd=1, meter_models=False)
     with pytest.warns(UserWarning, match="nothing has a price") as caught:
         pay(1)
-        with haltgate.run():
-            pay(2)
     assert [warning.filename for warning in caught] == [__file__]
-    haltgate.guard(estimate="1")
-    haltgate.init(budget_usd=1, meter_models=False)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
+        with haltgate.run():
+            pay(2)
+        haltgate.guard(estimate="1")
+        haltgate.init(budget_usd=1, meter_models=False)
         pay(1)
 
 
@@ -302,6 +302,19 @@ def test_async_callback_runs_on_the_loop_of_the_caller() -> None:
     haltgate.init(limits=ASK, approvals=decide)
     assert [asyncio.run(pay_async())] == loops
     assert pay(1) == "ran"
+
+
+def test_console_approval_logs_a_link_and_waits(caplog: pytest.LogCaptureFixture) -> None:
+    haltgate.init(limits=ASK, approvals="console")
+    assert _runtime._node
+    node = _runtime._node.address
+    with ThreadPoolExecutor(1) as pool:
+        payment = pool.submit(pay, 1)
+        while not (pending := node.command("approvals", "list")):
+            assert not payment.done()
+        node.command("approvals", "approve", pending[0]["approval"])
+        assert payment.result() == "ran"
+    assert "open https://" in caplog.text
 
 
 def test_check_detects_the_kind_and_explains() -> None:
