@@ -9,11 +9,15 @@ import { isLangChainTool } from "@langchain/core/tools";
 import { convertToOpenAITool } from "@langchain/core/utils/function_calling";
 import type { ModelRequest } from "langchain";
 
-import { type Authorizer, Meter } from "../adapter.js";
+import { type Authorizer, Meter, checkRun } from "../adapter.js";
+import { meteredSession } from "../local/metering.js";
 import type { Usage } from "../models/usage.js";
 
 // Chat models have no common interface for their settings.
 type Model = Record<string, any>;
+
+// The providers whose integrations send their requests with the global `fetch`.
+const FETCH_PROVIDERS = ["openai", "anthropic"];
 
 // Whether the middleware is metering the model call that runs in this context.
 const isMetered = new AsyncLocalStorage<true>();
@@ -134,6 +138,9 @@ export class ModelCallback extends BaseCallbackHandler {
 
   private async begin(runId: string, input: unknown[], extra: Model = {}, metadata: Model = {}) {
     if (isMetered.getStore()) return;
+    // A callback cannot tell the global `fetch` of `init` that a request is already metered.
+    const usesFetch = FETCH_PROVIDERS.includes(metadata["ls_provider"]);
+    if (usesFetch && meteredSession() === this.authorizer.session) return checkRun(this.authorizer);
     const meter = await Meter.begin(this.authorizer, {
       model: metadata["ls_model_name"] ?? extra["invocation_params"]?.model,
       prompt: [input, extra["invocation_params"]?.tools],

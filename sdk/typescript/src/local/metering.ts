@@ -4,8 +4,8 @@
  * The clients of OpenAI and Anthropic store the `fetch` function when they are created, which is
  * often before `init`. The replacement is therefore installed when this package is loaded, and
  * passes every request on unchanged until `init` is called. A client that is older still, or has a
- * `fetch` of its own, cannot be reached. Node announces its requests on a diagnostics channel, which
- * is used to warn about it.
+ * `fetch` of its own, cannot be reached. Node announces its requests on a diagnostics channel,
+ * which is used to warn about it.
  */
 
 import { subscribe } from "node:diagnostics_channel";

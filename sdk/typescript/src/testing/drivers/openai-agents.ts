@@ -2,7 +2,7 @@
 
 import { Agent, Runner, Usage, tool, toolNamespace } from "@openai/agents";
 import type { AgentOutputItem, Model, ModelRequest, StreamEvent } from "@openai/agents";
-import type { ZodObject } from "zod";
+import { type ZodObject, type ZodType, toJSONSchema } from "zod";
 
 import { guard } from "../../openai-agents.js";
 import { CACHED_TOKENS, INPUT_TOKENS, MODEL, OUTPUT_TOKENS } from "../driver.js";
@@ -43,7 +43,7 @@ function buildAgent(scenario: Scenario, model: Model): Agent {
     tool({
       name,
       description,
-      parameters: schema as ZodObject,
+      parameters: parametersOf(schema),
       needsApproval: Boolean(scenario.onQuestion),
       execute: (args, _, details) => execute(args, details?.signal),
       errorFunction: (_, error) =>
@@ -56,6 +56,16 @@ function buildAgent(scenario: Scenario, model: Model): Agent {
     model: scenario.variant === "model object" ? Object.assign(model, { model: MODEL }) : MODEL,
     tools: namespace ? [...toolNamespace({ name: namespace, description: "Pays.", tools })] : tools,
   });
+}
+
+/** The SDK accepts a schema with transforms only as a Standard Schema, and not as a Zod object. */
+function parametersOf(schema: ZodType): ZodObject {
+  try {
+    toJSONSchema(schema);
+    return schema as ZodObject;
+  } catch {
+    return { "~standard": schema["~standard"] } as ZodObject;
+  }
 }
 
 function scriptedModel(scenario: Scenario): Model {
