@@ -17,11 +17,11 @@ export interface DispatcherOptions<A extends unknown[] = never[]> extends Omit<
   GuardOptions<A>,
   "estimate"
 > {
-  /** The expected cost, the cost of each tool, or a function that computes it from the arguments. */
+  /** The expected cost, the cost of each tool, or a function of the arguments. */
   estimate?: GuardOptions<A>["estimate"] | Readonly<Record<string, Money>>;
   /**
-   * Whether the function is a dispatcher. By default, it is one if it has a name such as `callTool`,
-   * `executeTool` or `dispatch`.
+   * Whether the function is a dispatcher. By default, it is one if it has a name such as
+   * `callTool`, `executeTool` or `dispatch`.
    */
   dispatcher?: boolean | undefined;
 }

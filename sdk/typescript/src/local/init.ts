@@ -68,8 +68,8 @@ if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([
  * Starts Haltgate for this program, and sets the limits of the calls outside any `run`.
  *
  * If `HALTGATE_URL` is set, the program uses that cluster, where the limits can only tighten the
- * operator's guards. While the cluster is unreachable, every call is denied. Otherwise this function
- * starts a private node, which exits with the program and is never restarted.
+ * operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
+ * function starts a private node, which exits with the program and is never restarted.
  *
  * Unless you pass `guardFile`, or `limits` with `rules`, the default rules also apply. They deny
  * destructive shell commands in parameters named `command` or `cmd`, and destructive statements in

@@ -83,8 +83,8 @@ export interface AuditResult {
 /**
  * Inspects a shell command, SQL statement, path, URL or email address without executing it.
  *
- * This function needs no `init`. It starts a process, so use `guard` to check every call. It rejects
- * if an option or the guard file is invalid, or if the executable is not installed.
+ * This function needs no `init`. It starts a process, so use `guard` to check every call. It
+ * rejects if an option or the guard file is invalid, or if the executable is not installed.
  */
 export async function check(
   text: string,

@@ -62,7 +62,7 @@ export const DEFAULT_RULES = {
   })),
 };
 
-/** Returns the sets of limits except for the guard file, or throws an error that names an option. */
+/** Returns the sets of limits except for the guard file. An error names the invalid option. */
 export function collectLimits(options: LimitOptions): Limits[] {
   const named: Record<string, unknown> = {};
   const add = <T>(key: string, value: T | undefined, convert: (value: T) => unknown) => {

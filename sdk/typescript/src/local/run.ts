@@ -1,9 +1,11 @@
 /** The session behind `init` and `run`, which has several sets of limits and a local approver. */
 
+import { isDeepStrictEqual } from "node:util";
+
 import { newId } from "../channel.js";
 import { Denied, Unavailable, unavailable, warn } from "../errors.js";
 import type { PendingApproval, Session } from "../session.js";
-import type { Limits } from "./limits.js";
+import { DEFAULT_RULES, type Limits } from "./limits.js";
 import type { Runtime } from "./runtime.js";
 
 // An approval request expires long before this, which also ends the wait.
@@ -67,7 +69,10 @@ export class Run {
     const sets = await this.ready.catch((error: Error) => {
       throw unavailable("not_initialized", `Haltgate did not start: ${error.message}`);
     });
-    for (const limits of sets) {
+    // The default rules come last, because their catalog lists every tool and would otherwise
+    // disable a later rule for `tool.unlisted`.
+    const rank = (limits: Limits) => Number(isDeepStrictEqual(limits, DEFAULT_RULES));
+    for (const limits of sets.toSorted((a, b) => rank(a) - rank(b))) {
       const body = JSON.stringify({ session_key: this.key, limits });
       try {
         await this.runtime.transport.send({ method: "POST", path: "/v1/sessions", body }, () => {});

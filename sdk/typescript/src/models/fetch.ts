@@ -27,13 +27,15 @@ export interface MeteredFetchOptions {
   subagent?: string | undefined;
   /**
    * Whether the function also sends the program's other requests, as the global `fetch` does. It
-   * then meters the requests to the five model APIs, and passes on all others unchanged.
+   * then handles only requests to the five model APIs and those of the providers' SDKs, and passes
+   * on all others unchanged.
    */
   isShared?: boolean | undefined;
 }
 
 // The providers' SDKs identify themselves with these headers.
 export const SDK_HEADERS = ["x-stainless-lang", "x-goog-api-client"];
+const SDK_USER_AGENT = /(OpenAI|Anthropic)\w*\/JS |google-genai-sdk\//;
 // After these errors, the provider has not received the request.
 const UNSENT_SYSCALLS = ["connect", "getaddrinfo"];
 const UNSENT_CODES = /^(UND_ERR_CONNECT_TIMEOUT|UND_ERR_INVALID_ARG|UNABLE_TO_.*|.*CERT.*)$/;
@@ -206,6 +208,7 @@ class HttpRequest {
 
   /** Returns whether this is a request to a model, and not to another API with a similar path. */
   async isForModel(): Promise<boolean> {
+    if (SDK_USER_AGENT.test(this.headers.get("user-agent") ?? "")) return true;
     const api = findApi(this.method, this.url.pathname);
     if (!api || api === "gemini") return api === "gemini";
     // A stream can be read only once, so it could not be passed on unchanged.
@@ -243,7 +246,10 @@ function withBody(response: Response, body: ReadableStream | ArrayBuffer | null)
 }
 
 /** Works like `AbortSignal.any`, whose result Node 20 can garbage collect while it is in use. */
-export function anySignal(signals: (AbortSignal | undefined)[]) {
+export function anySignal(signals: (AbortSignal | undefined)[]): {
+  signal: AbortSignal;
+  release: () => void;
+} {
   const controller = new AbortController();
   const abort = () => controller.abort(signals.find((signal) => signal?.aborted)?.reason);
   for (const signal of signals) signal?.addEventListener("abort", abort);

@@ -1,0 +1,284 @@
+/** `init`, `run`, `guard` and the inspection functions, with the executable in `HALTGATE_BIN`. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, afterEach, test, type TestContext } from "node:test";
+
+import OpenAI from "openai";
+import { fetch as undiciFetch } from "undici";
+
+import * as haltgate from "../src/index.js";
+import { Cluster } from "../src/testing/cluster.js";
+
+const directory = mkdtempSync(join(tmpdir(), "haltgate-local-"));
+const environment = { ...process.env };
+const ASK = { rules: [{ id: "payments", tools: ["pay"], effect: "ask" }] };
+const NOT_ALLOWED = { reason: "escalation:tool_not_allowed" };
+
+// These are created before `init`, as in a module that defines tools.
+const search = haltgate.guard("search", (params: { query: string }) => params.query);
+const pay = haltgate.guard("pay", (params: { amount: number }) => params.amount);
+let purchases = 0;
+const buyItem = haltgate.guard("buy", (_: { item: number }) => true, { estimate: "1" });
+const buy = () => buyItem({ item: purchases++ });
+
+afterEach(async () => {
+  await haltgate.shutdown();
+  for (const name of Object.keys(process.env)) delete process.env[name];
+  Object.assign(process.env, environment);
+});
+after(() => rmSync(directory, { recursive: true }));
+
+/** Returns the number of calls costing 1 USD that are allowed before the first denial. */
+async function affordable(): Promise<number> {
+  for (let count = 0; ; count++) {
+    const result = await buy().catch((error: haltgate.Denied) => error);
+    if (result === true) continue;
+    assert.match(String(result), /budget_/);
+    return count;
+  }
+}
+
+function write(name: string, text: string): string {
+  writeFileSync(join(directory, name), text);
+  return join(directory, name);
+}
+
+function warnings(t: TestContext): () => string {
+  const { mock } = t.mock.method(console, "warn", () => {});
+  return () => mock.calls.map((call) => call.arguments.join(" ")).join("\n");
+}
+
+test("calls are denied before init and after shutdown", async () => {
+  await assert.rejects(search({ query: "a" }), { reason: "not_initialized" });
+  await haltgate.init();
+  assert.equal(await search({ query: "a" }), "a");
+  await haltgate.shutdown();
+  await assert.rejects(search({ query: "a" }), { reason: "not_initialized" });
+});
+
+test("the limits apply even if init is not awaited", async () => {
+  void haltgate.init({ budgetUsd: "2", allowedTools: ["buy"] });
+  const inRun = haltgate.run(() => assert.rejects(search({ query: "a" }), NOT_ALLOWED));
+  const direct = haltgate.currentSession().call("buy", {}, () => "ran");
+  assert.equal(await direct, "ran");
+  assert.equal(await affordable(), 2);
+  await inRun;
+});
+
+test("a second init replaces the first, even on the same data directory", async () => {
+  const dataDir = join(directory, "twice");
+  await Promise.all([
+    haltgate.init({ dataDir, key: "first", allowedTools: ["pay"] }),
+    haltgate.init({ dataDir, key: "second", allowedTools: ["search"] }),
+  ]);
+  assert.equal(await search({ query: "a" }), "a");
+  await assert.rejects(pay({ amount: 1 }), NOT_ALLOWED);
+});
+
+test("a data directory keeps the spending", async () => {
+  const options = { dataDir: join(directory, "data"), budgetUsd: "3" };
+  await haltgate.init(options);
+  await buy();
+  await haltgate.init(options);
+  assert.equal(await affordable(), 2);
+});
+
+test("a loop and a destructive command are stopped", async () => {
+  await haltgate.init({ maxRepeats: 2 });
+  const shell = haltgate.guard("shell", (_: { command: string }) => "ran");
+  assert.equal(await shell({ command: "ls" }), "ran");
+  const destructive = haltgate.run(() => shell({ command: "rm -rf /" }));
+  await assert.rejects(destructive, { reason: "policy:shell.delete_root" });
+  await search({ query: "a" });
+  await search({ query: "a" });
+  await assert.rejects(search({ query: "a" }), { reason: "max_repeat_exceeded" });
+});
+
+test("concurrent and nested runs are isolated and can only tighten the limits", async () => {
+  await haltgate.init({ budgetUsd: "3" });
+  const counts = await Promise.all([
+    haltgate.run({ budgetUsd: "1" }, affordable),
+    haltgate.run({ budgetUsd: "9" }, affordable),
+    haltgate.run({ budgetUsd: 2_000_000_000n }, () => haltgate.run(affordable)),
+    affordable(),
+  ]);
+  assert.deepEqual(counts, [1, 3, 2, 3]);
+});
+
+test("the default rules do not disable a run's rule for unlisted tools", async () => {
+  await haltgate.init();
+  const limits = { rules: [{ id: "unlisted", effect: "deny", signals: ["tool.unlisted"] }] };
+  const call = haltgate.run({ limits }, () => search({ query: "a" }));
+  await assert.rejects(call, { reason: "policy:unlisted" });
+});
+
+test("bad input rejects init with the name of the field", async () => {
+  const cases: [object, RegExp][] = [
+    [{ budget: "5" }, /no option budget;/],
+    [{ budgetUsd: "-1" }, /budgetUsd/],
+    [{ budgetUsd: 5 }, /budgetUsd must be a string/],
+    [{ budgetUsd: "0" }, /budgetUsd/],
+    [{ allowedTools: "search" }, /allowedTools/],
+    [{ maxCalls: 0 }, /maxCalls/],
+    [{ timeout: 30 }, /timeout/],
+    [{ approvals: "slack" }, /approvals/],
+    [{ limits: { max_call_usd: NaN } }, /max_call_usd/],
+    [{ limits: { max_cals: 1 } }, /max_cals/],
+    [{ limits: { max_total_calls: "many" } }, /max_total_calls/],
+    [{ guardFile: write("bad.toml", "max_cals = 1") }, /guardFile.*max_cals/s],
+    [{ guardFile: write("loose.toml", 'mode = "observe"') }, /guardFile.*mode/s],
+    [{ guardFile: join(directory, "missing.toml") }, /guardFile.*missing\.toml/s],
+  ];
+  for (const [options, message] of cases) {
+    await assert.rejects(haltgate.init(options), message);
+    await assert.rejects(search({ query: "a" }), haltgate.Unavailable);
+  }
+});
+
+test("a missing executable gives the install command", async () => {
+  delete process.env.HALTGATE_BIN;
+  process.env.PATH = directory;
+  await assert.rejects(haltgate.init(), /npm install haltgate-server-/);
+  await assert.rejects(haltgate.check("ls"), /npm install haltgate-server-/);
+});
+
+test("a required or unreachable cluster never selects local mode", async (t) => {
+  const logged = warnings(t);
+  process.env.HALTGATE_REQUIRE_CLUSTER = "1";
+  await assert.rejects(haltgate.init(), /HALTGATE_URL is not set/);
+  process.env.HALTGATE_URL = `unix://${directory}/missing.sock`;
+  process.env.HALTGATE_API_KEY = "key";
+  await haltgate.init();
+  assert.match(logged(), /every call is denied/);
+  await assert.rejects(search({ query: "a" }), { reason: "daemon_unavailable" });
+});
+
+test("on a cluster, the limits apply and the callback decides nothing", async (t) => {
+  const logged = warnings(t);
+  const cluster = await Cluster.start(process.env.HALTGATE_BIN ?? "haltgate");
+  t.after(() => cluster.stop());
+  process.env.HALTGATE_URL = `unix://${cluster.socket}`;
+  process.env.HALTGATE_API_KEY = cluster.apiKey;
+  const approvals = t.mock.fn(() => true);
+  await haltgate.init({ allowedTools: ["pay"], limits: ASK, approvals });
+  const impatient = haltgate.guard("pay", () => "paid", { wait: "2s" });
+  await assert.rejects(impatient(), haltgate.ApprovalPending);
+  assert.match(logged(), /waiting for approval/);
+  assert.equal(approvals.mock.callCount(), 0);
+  await assert.rejects(search({ query: "a" }), NOT_ALLOWED);
+  await haltgate.shutdown();
+});
+
+test("a dispatcher is evaluated under the name of the tool that it is given", async () => {
+  await haltgate.init({ allowedTools: ["search", "shell", "buy"], budgetUsd: "1" });
+  const callTool = (name: string, args?: unknown, context?: unknown) => [name, args, context];
+  const guarded = haltgate.guard(callTool, { estimate: { buy: "2" } });
+  const context = new AbortController();
+  assert.deepEqual(await guarded("search", { q: 1 }, context), ["search", { q: 1 }, context]);
+  assert.deepEqual(await guarded("search", '{"q": 2}'), ["search", '{"q": 2}', undefined]);
+  assert.deepEqual(await guarded("search"), ["search", undefined, undefined]);
+  const denials: [string, unknown, string | RegExp][] = [
+    ["pay", {}, NOT_ALLOWED.reason],
+    ["buy", {}, /^budget_/],
+    ["shell", '{"command": "rm -rf /"}', "policy:shell.delete_root"],
+    ["shell", '{"command": "ls", "command": "rm -rf /"}', "INVALID_REQUEST"],
+  ];
+  for (const [name, args, reason] of denials) {
+    await haltgate.run(() => assert.rejects(guarded(name, args), { reason }));
+  }
+  const createUser = (name: string, _: object) => name;
+  await assert.rejects(haltgate.guard(createUser)("search", {}), NOT_ALLOWED);
+});
+
+test("only a callback that returns true approves a call", async (t) => {
+  warnings(t);
+  const answers = [() => true, () => false, () => "yes", () => assert.fail("broken")];
+  const requests: haltgate.ApprovalRequest[] = [];
+  const approvals = async (request: haltgate.ApprovalRequest) => {
+    requests.push(request);
+    return answers[request.params.amount as number]!() as boolean;
+  };
+  await haltgate.init({ limits: ASK, approvals });
+  assert.equal(await pay({ amount: 0 }), 0);
+  for (const amount of [1, 2, 3]) {
+    await haltgate.run(() => assert.rejects(pay({ amount }), { name: "Denied", reason: /reject/ }));
+  }
+  assert.deepEqual([requests[0]?.tool, requests[0]?.reason], ["pay", "policy:payments"]);
+});
+
+test("a pending call prints a link to the console", async (t) => {
+  await haltgate.init({ limits: ASK, approvals: "console" });
+  const logged = new Promise<string>((resolve) => t.mock.method(console, "warn", resolve));
+  const controller = new AbortController();
+  const call = haltgate.currentSession().begin("pay", {}, { signal: controller.signal });
+  assert.match(await logged, /open https:\/\/\S+ within a minute/);
+  controller.abort();
+  await assert.rejects(call, { name: "AbortError" });
+});
+
+test("model clients are metered, and one that cannot be causes a warning", async (t) => {
+  const logged = warnings(t);
+  let received = 0;
+  const server = createServer((_, response) => {
+    received++;
+    const usage = { prompt_tokens: 1_000_000, completion_tokens: 1 };
+    response.setHeader("content-type", "application/json");
+    response.end(JSON.stringify({ model: "gpt-4o", choices: [], usage }));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  const baseURL = `http://127.0.0.1:${(server.address() as AddressInfo).port}/v1`;
+  const ask = (client: OpenAI) => client.chat.completions.create({ model: "gpt-4o", messages: [] });
+  const early = new OpenAI({ baseURL, apiKey: "key" });
+
+  await haltgate.init({ budgetUsd: "1" });
+  await ask(early);
+  await assert.rejects(ask(early), haltgate.RunStopped);
+  assert.equal(received, 1);
+  const custom = new OpenAI({ baseURL, apiKey: "key", fetch: undiciFetch as never });
+  await haltgate.run((session) => ask(session.wrap(custom)));
+  assert.equal(logged(), "");
+  await ask(custom);
+  assert.match(logged(), /NOT metered/);
+
+  await haltgate.init({ allowedModels: [], meterModels: false });
+  await ask(early);
+});
+
+test("check detects the kind of its input and explains the verdict", async () => {
+  const result = await haltgate.check("rm -rf /");
+  assert.deepEqual([result.kind, result.verdict, result.allowed], ["shell", "DENY", false]);
+  assert.notEqual(result.explanation, "");
+  assert.equal((await haltgate.check("DROP TABLE users")).kind, "sql");
+  assert((await haltgate.check("git status", { kind: "shell", allowlist: ["git *"] })).allowed);
+});
+
+test("evaluate returns the verdict of each call", async () => {
+  const calls = ["ls", ["search", { q: 1 }], { tool: "buy", cost: "2" }] as const;
+  const result = await haltgate.evaluate(calls, { budgetUsd: "1" });
+  assert.deepEqual(
+    result.calls.map((call) => call.verdict),
+    ["ALLOW", "ALLOW", "DENY"],
+  );
+  assert.match(result.reason, /^budget_/);
+  assert.equal((await haltgate.evaluate(["rm -rf /"])).reason, "policy:shell.delete_root");
+});
+
+test("an exported audit log verifies only with its keys and without changes", async () => {
+  await haltgate.init({ guardFile: write("guard.toml", 'allowed_tools = ["search"]') });
+  await search({ query: "a" });
+  await assert.rejects(pay({ amount: 1 }), NOT_ALLOWED);
+  const file = join(directory, "audit.jsonl");
+  const keys = await haltgate.exportAudit(file);
+  assert.equal((await haltgate.verifyAudit(file, { keys, replay: true })).ok, true);
+  assert.match((await haltgate.verifyAudit(file)).error, /pass keys or checkpoint/);
+  const lines = readFileSync(file, "utf8").split("\n");
+  const shortened = write("shortened.jsonl", lines.toSpliced(lines.length >> 1, 1).join("\n"));
+  assert.equal((await haltgate.verifyAudit(shortened, { keys })).ok, false);
+});
