@@ -3,10 +3,13 @@
 import asyncio
 import math
 import pickle
+import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
+
+import haltgate
 
 pytest.importorskip("langchain")
 
@@ -460,3 +463,18 @@ def test_tool_with_defaults_that_are_not_json_runs(session: Any, client: Any) ->
     run(session, [search], ("search", {"text": "a"}))
     assert received == [(math.inf, connection)]
     assert client.requests[0]["params"].keys() == {"text", "limit", "__types__"}
+
+
+def test_callback_and_init_count_a_request_once() -> None:
+    chat = pytest.importorskip("langchain_openai").ChatOpenAI
+    sys.path.insert(0, str(Path(__file__).parents[1]))
+    from model_server import ModelServer
+
+    haltgate.init()
+    try:
+        with ModelServer() as server:
+            model = chat(model="gpt-4o", base_url=server.openai_url, api_key="k")
+            model.invoke("go", {"callbacks": [HaltgateMiddleware().callback]})
+        assert haltgate.current_session().state().calls == 1
+    finally:
+        haltgate.shutdown()

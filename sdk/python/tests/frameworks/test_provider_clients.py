@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+import haltgate
 from haltgate import RunStopped
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -226,3 +227,17 @@ def test_no_request_follows_a_halt(run: Run, stream: bool, session: Any, cluster
     with ModelServer(script) as server, pytest.raises(RunStopped, match="run_halted"):
         run(session, server, stream)
     assert len(server.requests) == 1
+
+
+def test_adapter_without_a_session_counts_once_in_the_current_run(run: Run, stream: bool) -> None:
+    def script(request: Any) -> Reply:
+        return Reply("Done.") if request.tool_results else searching(request)
+
+    haltgate.init()
+    try:
+        with ModelServer(script) as server, haltgate.run() as session:
+            run(None, server, stream)
+        # The agent made two model calls and one tool call.
+        assert (session.state().calls, haltgate.current_session().state().calls) == (3, 0)
+    finally:
+        haltgate.shutdown()
