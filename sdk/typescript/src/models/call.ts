@@ -71,7 +71,7 @@ export interface Hold {
   settle(outcome: Json): Promise<void>;
 }
 
-/** Reports a call that the application has dropped, whose hold would otherwise be renewed forever. */
+/** Reports calls that the application has dropped, so that their holds are not renewed forever. */
 const dropped = new FinalizationRegistry<[Hold, Json]>(([hold, outcome]) => hold.settle(outcome));
 
 /**

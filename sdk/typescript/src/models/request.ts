@@ -65,7 +65,7 @@ const USEFUL_OUTPUT_WITH_REASONING = 1024;
 // Anthropic requires a thinking budget of at least this, and below the output limit.
 const MIN_THINKING_BUDGET = 1024;
 const MIN_GEMINI_THINKING_BUDGET = 512;
-// The following are allowances for what a request does not show.
+// These allowances cover costs that the body of a request does not show.
 const STORED_INPUT_TOKENS = 64_000;
 const TOOL_TOKENS = 1_500;
 const DEFAULT_SEARCHES = 5;
@@ -139,7 +139,7 @@ export class ModelRequest {
       const unit = BILLED_TOOLS.get(name);
       if (unit) details[unit] = uses;
     }
-    // The cluster applies the price of a modality to all output, whatever the count is.
+    // The cluster applies the price of a modality to all output, regardless of the count.
     for (const modality of this.#outputModalities()) details[`output_${modality}_tokens`] = 1;
     return {
       inputTokens: this.inputTokens,

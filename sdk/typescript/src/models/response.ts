@@ -6,7 +6,7 @@ import { type Api, BILLED_TOOLS, type ModelRequest, priceContext } from "./reque
 import { estimateTextTokens, type Usage } from "./usage.js";
 
 const GENERATED_FIELDS = /^(content|text|delta|arguments|partial_json|thinking|reasoning\w*)$/;
-// The following are allowances for what an interrupted response does not show.
+// These allowances cover output that an interrupted response does not show.
 const HIDDEN_REASONING_TOKENS = 8192;
 const UNDELIVERED_TOKENS = 128;
 // The estimate for streamed text can be this many times the real count.

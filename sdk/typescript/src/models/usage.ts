@@ -36,8 +36,8 @@ const FILE_TOKENS = 20_000;
 const FILE_BYTES_PER_TOKEN = 20;
 const IMAGE_TYPES = /^(image|image_url|input_image|computer_screenshot|image_generation_call)$/;
 const FILE_TYPES = /^((input_)?(file|audio|video)|document|audio_url|video_url)$/;
-// The fields that lead to the parts of a message. Elsewhere, such as in a schema or in the arguments
-// of a tool call, the model reads an object as text even if it looks like an image.
+// The fields that lead to the parts of a message. Elsewhere, such as in a schema or in the
+// arguments of a tool call, the model reads an object as text even if it looks like an image.
 const CONTENT_FIELDS = new Set([
   ...["messages", "contents", "content", "parts", "items", "output", "source", "citations"],
   ...["system", "systemInstruction", "system_instruction", "functionResponse", "function_response"],

@@ -1,8 +1,8 @@
 /**
  * Copies of the providers' clients that send their requests through a metered `fetch`.
  *
- * A copy is an ordinary instance of the client's own class, so type checks and frameworks accept it.
- * This package does not import the SDKs, so it recognizes their clients by their members.
+ * A copy is an ordinary instance of the client's own class, so type checks and frameworks accept
+ * it. This package does not import the SDKs, so it recognizes their clients by their members.
  */
 
 import { Denied } from "../errors.js";
@@ -74,7 +74,7 @@ function meterCopy(client: Client, meter: Meter): Client {
   return client;
 }
 
-/** Makes the emitters that the method at `path` returns fail with a denial, and not with a wrapper. */
+/** Makes the emitters that the method at `path` returns fail with a denial unchanged. */
 function emitDenials(client: object, path: string): void {
   const names = path.split(".");
   const name = names.pop()!;
@@ -109,7 +109,7 @@ function wrapGoogle(client: Json, meter: Meter): Json {
   const recreate = (module: unknown, ...args: unknown[]) =>
     Reflect.construct(object(module).constructor, args);
   for (const [name, value] of Object.entries(client)) {
-    // These members are caches, which the copy fills with modules of its own.
+    // These members are caches, which the copy fills with new modules.
     if (name.startsWith("_")) continue;
     const isModule = object(value).apiClient === original && name !== "live";
     copy[name] = isModule ? recreate(value, api) : value;

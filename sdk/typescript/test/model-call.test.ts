@@ -1,0 +1,138 @@
+/** Tests `Session.modelCall` against a real node, and the estimate of input tokens. */
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { describe, test } from "node:test";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
+
+import { estimateInputTokens, RunStopped } from "../src/index.js";
+import { toNanos } from "../src/units.js";
+import { Fixture, SONNET, until, used } from "./model-fixture.js";
+
+// With these options, a call holds 0.003 USD for its input and 0.06 USD for its output.
+const OPTIONS = { inputTokens: 1000, maxOutputTokens: 4000 };
+const HOLD = toNanos("0.063");
+
+describe("modelCall", () => {
+  const fixture = new Fixture();
+
+  test("replaces the hold with the reported cost, and only once", async () => {
+    const session = fixture.session();
+    const call = await session.modelCall(SONNET, OPTIONS);
+    assert.equal(await used(session), HOLD);
+    await call.done({ inputTokens: 1000, outputTokens: 100 });
+    await call.interrupted();
+    assert.equal(await used(session), toNanos("0.0045"));
+    assert.equal(fixture.reports.length, 1);
+  });
+
+  test("charges nothing if the request did not start", async () => {
+    const session = fixture.session();
+    await (await session.modelCall(SONNET, OPTIONS)).notStarted();
+    assert.equal(await used(session), 0n);
+  });
+
+  test("charges the whole hold if the usage is unknown", async () => {
+    const session = fixture.session();
+    await (await session.modelCall(SONNET, OPTIONS)).interrupted(new TypeError("secret prompt"));
+    await (await session.modelCall(SONNET, OPTIONS)).done(undefined as never);
+    {
+      await using _call = await session.modelCall(SONNET, OPTIONS);
+    }
+    assert.equal(await used(session), 3n * HOLD);
+    const estimates = fixture.reports.map((report) => [report.usage_estimated, report.error]);
+    assert.deepEqual(estimates, [
+      [true, "TypeError"],
+      [true, undefined],
+      [true, undefined],
+    ]);
+  });
+
+  test("reports a call that the application has dropped", async () => {
+    setFlagsFromString("--expose-gc");
+    const collectGarbage = runInNewContext("gc");
+    await fixture
+      .session()
+      .modelCall(SONNET, OPTIONS)
+      .then(() => {});
+    await until(() => (collectGarbage(), fixture.reports.length > 0));
+    assert.equal(fixture.reports[0]!.tokens_out, 4000);
+  });
+
+  test("lowers the output limit only if the caller accepts that", async () => {
+    const lowered = { ...OPTIONS, minOutputTokens: 100 };
+    const call = await fixture.session({ budget: "0.018" }).modelCall(SONNET, lowered);
+    assert.equal(call.maxOutputTokens, 1000);
+    await call.notStarted();
+    await assert.rejects(
+      fixture.session({ budget: "0.018" }).modelCall(SONNET, OPTIONS),
+      RunStopped,
+    );
+  });
+
+  test("waits while another call holds the budget, unless it is canceled", async () => {
+    const session = fixture.session({ budget: "0.10" });
+    const first = await session.modelCall(SONNET, OPTIONS);
+    const controller = new AbortController();
+    const canceled = session.modelCall(SONNET, { ...OPTIONS, signal: controller.signal });
+    const second = session.modelCall(SONNET, OPTIONS);
+    await until(() => fixture.errors.filter((text) => text.includes("BUDGET_HELD")).length > 2);
+    controller.abort();
+    await assert.rejects(canceled, { name: "AbortError" });
+    await first.done({ inputTokens: 10, outputTokens: 10 });
+    assert.equal((await second).maxOutputTokens, 4000);
+    await (await second).notStarted();
+  });
+
+  test("renews its hold", async () => {
+    await fixture.putGuard("short-holds", "hold_ttl_seconds = 8");
+    const session = fixture.session({ guard: "short-holds" });
+    const call = await session.modelCall(SONNET, OPTIONS);
+    // This later hold is not renewed, so it expires. The first must outlast it.
+    assert((await session.ask("tool", {}, { estimate: "1" })).allowed);
+    await until(async () => (await fixture.held()) < toNanos("1"));
+    assert.equal(await fixture.held(), HOLD);
+    await call.notStarted();
+  });
+
+  test("aborts its signal on a halt", async () => {
+    const session = fixture.session();
+    const call = await session.modelCall(SONNET, OPTIONS);
+    await Promise.all([once(call.signal, "abort"), fixture.cluster.halt(session.id)]);
+    assert(call.signal.reason instanceof RunStopped);
+    await call.notStarted();
+  });
+
+  test("rejects options that would drop a limit", async () => {
+    const session = fixture.session();
+    await assert.rejects(session.modelCall(SONNET, {} as never), /inputTokens must be/);
+    await assert.rejects(session.modelCall(SONNET, { inputTokens: NaN }), /inputTokens must be/);
+    const misspelled = { inputTokens: 1, maxTokens: 5 };
+    await assert.rejects(session.modelCall(SONNET, misspelled), /no option maxTokens/);
+  });
+});
+
+describe("estimateInputTokens", () => {
+  const base64 = "A".repeat(600_000);
+  const image = { type: "image", source: { type: "base64", data: base64 } };
+
+  test("counts dense text more than prose", () => {
+    const tokens = (text: string) => estimateInputTokens(text) - estimateInputTokens("");
+    assert.deepEqual(
+      ["one two three", "1,2,3", "f".repeat(40), "é語😀"].map(tokens),
+      [5, 5, 40, 6],
+    );
+  });
+
+  test("counts an image by its type, but only in a message", () => {
+    assert(estimateInputTokens({ messages: [{ content: [image] }] }) < 6000);
+    assert(estimateInputTokens({ tools: [{ schema: image }] }) > base64.length);
+  });
+
+  test("accepts bytes and cycles", () => {
+    const value: Record<string, unknown> = { file: new Uint8Array(1_000_000) };
+    value.self = value;
+    assert.equal(Math.round(estimateInputTokens(value) / 1000), 50);
+  });
+});

@@ -1,0 +1,169 @@
+/** A real node, the scripted model server of the Python tests, and the providers' real clients. */
+
+import assert from "node:assert/strict";
+import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { after, afterEach, before } from "node:test";
+import { setTimeout } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+
+import Anthropic from "@anthropic-ai/sdk";
+import { GoogleGenAI } from "@google/genai";
+import OpenAI from "openai";
+import { fetch as undiciFetch } from "undici";
+
+import { Haltgate, type Session, type SessionOptions } from "../src/index.js";
+import { Cluster } from "../src/testing/cluster.js";
+import { toNanos } from "../src/units.js";
+
+const BINARY = process.env.HALTGATE_BIN ?? "haltgate";
+const SERVER = fileURLToPath(new URL("../../python/tests/model_server.py", import.meta.url));
+// Each request states its own reply in a header. A reply with `above` rejects higher output limits.
+const SCRIPT = `
+import json
+def script(request):
+    reply = json.loads(request.headers.get("x-reply", "{}"))
+    if (request.max_output_tokens or 0) > reply.pop("above", 10**9):
+        return Reply("max_tokens is too large", status=400)
+    return Reply(**{"text": "A good name.", **reply})
+`;
+
+/** A model that costs 3 USD for a million input tokens and 15 USD for a million output tokens. */
+export const SONNET = "claude-sonnet-4-5";
+export const MESSAGES = [{ role: "user" as const, content: "Suggest a name." }];
+
+/** Starts the servers for the tests of the calling file. */
+export class Fixture {
+  cluster!: Cluster;
+  url = "";
+  /** The reports that the current test has sent, and the error codes that it has received. */
+  reports: Record<string, any>[] = [];
+  errors: string[] = [];
+  #haltgate!: Haltgate;
+  #server?: ChildProcess;
+  directory = "";
+  #sessions: Session[] = [];
+
+  constructor() {
+    before(() => this.#start());
+    afterEach(async () => {
+      await Promise.all(this.#sessions.splice(0).map((session) => session.end()));
+      [this.reports, this.errors] = [[], []];
+    });
+    after(async () => {
+      this.#server?.kill();
+      await this.#haltgate?.close();
+      await this.cluster?.stop();
+      await rm(this.directory, { recursive: true, force: true });
+    });
+  }
+
+  /** Returns a session, by default with a budget of 10 USD. */
+  session(options: SessionOptions = {}): Session {
+    const session = this.#haltgate.session({ budget: "10", ...options });
+    this.#sessions.push(session);
+    return session;
+  }
+
+  /** Returns the three clients. `reply` has the fields of `Reply` in model_server.py. */
+  clients(reply: object = {}, url = this.url) {
+    const headers = { "x-reply": JSON.stringify(reply) };
+    const options = { apiKey: "key", defaultHeaders: headers };
+    const retryOptions = { attempts: 3, initialDelay: 0.001 };
+    return {
+      openai: new OpenAI({ ...options, baseURL: `${url}/v1` }),
+      anthropic: new Anthropic({ ...options, baseURL: url }),
+      google: new GoogleGenAI({
+        apiKey: "key",
+        httpOptions: { baseUrl: url, headers, retryOptions },
+      }),
+    };
+  }
+
+  /** Returns the three clients, wrapped for `session`. */
+  wrapped(session: Session, reply: object = {}, url = this.url) {
+    const { openai, anthropic, google } = this.clients(reply, url);
+    return {
+      openai: session.wrap(openai),
+      anthropic: session.wrap(anthropic),
+      google: session.wrap(google),
+    };
+  }
+
+  /** Stores a named guard, which a session can select with its option `guard`. */
+  async putGuard(name: string, text: string): Promise<void> {
+    const file = join(this.directory, `${name}.toml`);
+    await writeFile(file, `agents = ["*"]\n${text}`);
+    await this.#cli("guard", "put", `org/acme/guard/${name}`, file);
+  }
+
+  /** Returns the amount that the organization has on hold, in nano-USD. */
+  async held(): Promise<bigint> {
+    const accounts: { scope: string; held: string }[] = await this.#cli("budget", "show");
+    return toNanos(accounts.find(({ scope }) => scope === "org/acme")!.held);
+  }
+
+  async stats(): Promise<{ received: number; open_streams: number }> {
+    return (await fetch(`${this.url}/_stats`)).json() as any;
+  }
+
+  /** Returns the requests that the model server has received, oldest first. */
+  async requests(): Promise<{ path: string; body: any; headers: Record<string, string> }[]> {
+    return (await fetch(`${this.url}/_requests`)).json() as any;
+  }
+
+  /** Runs a command as the administrator, and returns its JSON output. */
+  async #cli(...args: string[]): Promise<any> {
+    const script = ['. "$0/env" && "$@" --output json', this.cluster["directory"], BINARY, ...args];
+    return JSON.parse((await promisify(execFile)("sh", ["-c", ...script])).stdout);
+  }
+
+  async #start(): Promise<void> {
+    this.directory = await mkdtemp(join(tmpdir(), "haltgate-models-"));
+    const script = join(this.directory, "script.py");
+    await writeFile(script, SCRIPT);
+    // The option -I keeps the tests' directory, which has modules of its own, off the import path.
+    this.#server = spawn("python3", ["-I", SERVER, "--script", script], {
+      stdio: ["ignore", "pipe", "inherit"],
+    });
+    const line = await createInterface(this.#server.stdout!)[Symbol.asyncIterator]().next();
+    this.url = JSON.parse(line.value).url;
+    this.cluster = await Cluster.start(BINARY);
+    const spy = async (url: any, init: any) => {
+      if (String(url).endsWith("/outcome")) this.reports.push(JSON.parse(init.body));
+      const response = await undiciFetch(url, init);
+      if (!response.ok) this.errors.push(await response.clone().text());
+      return response;
+    };
+    this.#haltgate = new Haltgate({
+      endpoints: `unix://${this.cluster.socket}`,
+      apiKey: this.cluster.apiKey,
+      timeoutMs: 60_000,
+      fetch: spy as unknown as typeof fetch,
+    });
+  }
+}
+
+/** Returns what a session with a budget of 10 USD has spent or has on hold, in nano-USD. */
+export async function used(session: Session): Promise<bigint> {
+  const verdict = await session.ask("probe", {}, { dryRun: true });
+  return toNanos("10") - toNanos(verdict.budgetRemaining!);
+}
+
+export async function until(condition: () => unknown): Promise<void> {
+  const deadline = performance.now() + 60_000;
+  while (!(await condition())) {
+    assert(performance.now() < deadline, "the condition was not met within a minute");
+    await setTimeout(20);
+  }
+}
+
+export async function collect<T>(stream: PromiseLike<AsyncIterable<T>>): Promise<T[]> {
+  const items = [];
+  for await (const item of await stream) items.push(item);
+  return items;
+}

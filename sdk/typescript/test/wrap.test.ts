@@ -1,0 +1,337 @@
+/** Tests `Session.wrap` with the providers' real SDKs, a scripted model server and a real node. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { readFile, writeFile } from "node:fs/promises";
+import { createRequire } from "node:module";
+import { join } from "node:path";
+import { describe, test } from "node:test";
+import { pathToFileURL } from "node:url";
+import { promisify } from "node:util";
+
+import OpenAI, { AzureOpenAI } from "openai";
+
+import { Denied, Haltgate, RunStopped, Unavailable } from "../src/index.js";
+import { alreadyMetered, meteredFetch } from "../src/models/fetch.js";
+import { toNanos } from "../src/units.js";
+import { collect, Fixture, MESSAGES, SONNET, until, used } from "./model-fixture.js";
+
+type Clients = ReturnType<Fixture["clients"]>;
+
+const CHAT = { model: "gpt-5", messages: MESSAGES };
+const RESPONSE = { model: "gpt-5", input: "x" };
+const CLAUDE = { model: SONNET, messages: MESSAGES, max_tokens: 4000 };
+const GEMINI = { model: "gemini-2.5-pro", contents: "x" };
+const USAGE = { input_tokens: 10_000, output_tokens: 1000, cache_read_tokens: 4000 };
+// For OpenAI and Google, a million tokens cost 1.25 USD as input, 0.125 as cache reads and 10 as
+// output. For Anthropic, they cost 3, 0.30 and 15 USD.
+const costOf = (name: string) => toNanos(name.includes("messages") ? "0.0342" : "0.018");
+
+const STREAMS: Record<string, (clients: Clients) => PromiseLike<AsyncIterable<unknown>>> = {
+  "chat stream": (c) => c.openai.chat.completions.create({ ...CHAT, stream: true }),
+  "chat helper": async (c) => c.openai.chat.completions.stream(CHAT),
+  "responses stream": (c) => c.openai.responses.create({ ...RESPONSE, stream: true }),
+  "responses helper": async (c) => c.openai.responses.stream(RESPONSE),
+  "messages stream": (c) => c.anthropic.messages.create({ ...CLAUDE, stream: true }),
+  "messages helper": async (c) => c.anthropic.messages.stream(CLAUDE),
+  "beta messages helper": async (c) => c.anthropic.beta.messages.stream(CLAUDE),
+  "gemini stream": (c) => c.google.models.generateContentStream(GEMINI),
+};
+const REQUESTS: Record<string, (clients: Clients) => PromiseLike<unknown>> = {
+  chat: (c) => c.openai.chat.completions.create(CHAT),
+  "chat copy": (c) => c.openai.withOptions({ fetch }).chat.completions.parse(CHAT),
+  responses: (c) => c.openai.responses.create(RESPONSE).asResponse(),
+  messages: (c) => c.anthropic.messages.create(CLAUDE).withResponse(),
+  "messages copy": (c) => c.anthropic.withOptions({ maxRetries: 1 }).messages.create(CLAUDE),
+  gemini: (c) => c.google.models.generateContent({ ...GEMINI, config: { httpOptions: { fetch } } }),
+  "gemini chat": (c) => c.google.chats.create(GEMINI).sendMessage({ message: "x" }),
+};
+for (const [name, open] of Object.entries(STREAMS)) REQUESTS[name] = (c) => collect(open(c));
+
+describe("a wrapped client", () => {
+  const fixture = new Fixture();
+  const received = async () => (await fixture.stats()).received;
+  const streamsClosed = () => until(async () => (await fixture.stats()).open_streams === 0);
+
+  for (const [name, send] of Object.entries(REQUESTS)) {
+    test(`${name}: is charged the list price`, async () => {
+      const session = fixture.session();
+      await send(fixture.wrapped(session, { ...USAGE, reasoning_tokens: 600, compress: true }));
+      assert.deepEqual(
+        fixture.reports.map((report) => report.usage_estimated),
+        [undefined],
+      );
+      assert.equal(await used(session), costOf(name));
+    });
+
+    test(`${name}: throws a denial unchanged, without a request or a retry`, async (t) => {
+      const session = fixture.session({ budget: "0.0001" });
+      const modelCall = t.mock.method(session, "modelCall");
+      const before = await received();
+      await assert.rejects(async () => send(fixture.wrapped(session)), RunStopped);
+      assert.equal(modelCall.mock.callCount(), 1);
+      assert.equal(await received(), before);
+    });
+  }
+
+  for (const [name, open] of Object.entries(STREAMS)) {
+    test(`${name}: yields the same events as the original client`, async () => {
+      const count = async (clients: Clients) => (await collect(open(clients))).length;
+      assert.equal(await count(fixture.wrapped(fixture.session())), await count(fixture.clients()));
+    });
+
+    test(`${name}: is cut by a halt and charged an estimate`, async () => {
+      const session = fixture.session();
+      let halt;
+      await assert.rejects(async () => {
+        for await (const _ of await open(fixture.wrapped(session, { fault: "stall" }))) {
+          halt ??= fixture.cluster.halt(session.id);
+        }
+      }, RunStopped);
+      await halt;
+      await streamsClosed();
+      await until(() => fixture.reports.length > 0);
+      assert.equal(fixture.reports.length, 1);
+      assert(fixture.reports[0]!.usage_estimated && fixture.reports[0]!.tokens_out > 0);
+    });
+  }
+
+  test("leaves the original client unmetered, and is metered once if wrapped twice", async () => {
+    const [first, second] = [fixture.session(), fixture.session()];
+    const original = fixture.clients(USAGE);
+    const openai = second.wrap(first.wrap(original.openai));
+    const google = second.wrap(first.wrap(original.google));
+    assert(openai instanceof OpenAI);
+    for (const clients of [original, { ...original, openai, google }]) {
+      await REQUESTS.chat!(clients);
+      await REQUESTS.gemini!(clients);
+    }
+    assert.deepEqual([await used(first), await used(second)], [0n, toNanos("0.036")]);
+  });
+
+  test("meters embeddings and Azure OpenAI", async () => {
+    const session = fixture.session();
+    const { openai } = fixture.wrapped(session, { input_tokens: 10_000 });
+    await openai.embeddings.create({ model: "text-embedding-3-small", input: "x" });
+    assert.equal(await used(session), toNanos("0.0002"));
+    const azure = new AzureOpenAI({ apiKey: "key", apiVersion: "1", endpoint: fixture.url });
+    await session.wrap(azure).chat.completions.create(CHAT);
+    assert.equal(fixture.reports.length, 2);
+  });
+
+  test("lowers the output limit and the thinking budget to what the budget pays for", async () => {
+    const { anthropic } = fixture.wrapped(fixture.session({ budget: "0.045" }));
+    const thinking = { type: "enabled", budget_tokens: 3500 } as const;
+    await anthropic.messages.create({ ...CLAUDE, thinking });
+    const { body } = (await fixture.requests()).at(-1)!;
+    assert(body.max_tokens > 2900 && body.max_tokens < 3000, `${body.max_tokens}`);
+    assert.equal(body.thinking.budget_tokens, body.max_tokens - 1024);
+  });
+
+  test("adds an output limit, and a lower one if the model rejects it", async () => {
+    await REQUESTS.chat!(fixture.wrapped(fixture.session(), { above: 5000 }));
+    const limits = (await fixture.requests()).slice(-2).map((r) => r.body.max_completion_tokens);
+    assert.deepEqual(limits, [16_384, 4096]);
+    assert.deepEqual(
+      fixture.reports.map((report) => report.execution),
+      ["not_started", undefined],
+    );
+  });
+
+  test("keeps concurrent requests within the budget", async () => {
+    const reply = { input_tokens: 10, output_tokens: 4000 };
+    const { anthropic } = fixture.wrapped(fixture.session({ budget: "0.20" }), reply);
+    const requests = Array.from({ length: 8 }, () => anthropic.messages.create(CLAUDE));
+    let cost = 0;
+    for (const result of await Promise.allSettled(requests)) {
+      if (result.status === "fulfilled") cost += 10 * 3 + result.value.usage.output_tokens * 15;
+      else assert(result.reason instanceof RunStopped, result.reason);
+    }
+    assert(cost > 180_000 && cost <= 200_000, `the requests cost ${cost} millionths of a dollar`);
+  });
+
+  test("charges nothing for rejected or unsent requests, and meters each retry", async () => {
+    const session = fixture.session();
+    const rejected = fixture.wrapped(session, { status: 500, headers: { "retry-after-ms": "1" } });
+    await assert.rejects(async () => REQUESTS.chat!(rejected), OpenAI.InternalServerError);
+    const { openai } = fixture.wrapped(session, {}, "http://127.0.0.1:2");
+    await assert.rejects(
+      openai.responses.create(RESPONSE, { maxRetries: 0 }),
+      OpenAI.APIConnectionError,
+    );
+    assert.equal(fixture.reports.length, 4);
+    assert.equal(await used(session), 0n);
+  });
+
+  for (const fault of ["disconnect", "truncate", "error_event", "malformed", "no_usage"]) {
+    test(`charges an estimate for a stream with the fault ${fault}`, async () => {
+      const clients = fixture.wrapped(fixture.session(), { fault });
+      const names = ["chat stream", "responses stream", "messages stream", "gemini stream"];
+      await Promise.allSettled(names.map((name) => REQUESTS[name]!(clients)));
+      await until(() => fixture.reports.length >= names.length);
+      for (const report of fixture.reports) {
+        assert(report.usage_estimated && report.tokens_in > 0 && report.tokens_out > 0);
+      }
+    });
+  }
+
+  test("charges the whole limit if a response that is not streamed is lost", async () => {
+    const { anthropic } = fixture.wrapped(fixture.session(), { fault: "disconnect" });
+    await assert.rejects(anthropic.messages.create(CLAUDE, { maxRetries: 0 }));
+    assert.deepEqual(
+      fixture.reports.map((report) => report.tokens_out),
+      [4000],
+    );
+  });
+
+  test("closes and reports a stream that the application leaves", async () => {
+    const clients = fixture.wrapped(fixture.session(), { fault: "stall" });
+    for await (const _ of await STREAMS["messages stream"]!(clients)) break;
+    await streamsClosed();
+    await until(() => fixture.reports.length > 0);
+    const { usage_estimated, tokens_out, ok } = fixture.reports[0]!;
+    assert(ok && usage_estimated && tokens_out > 0 && tokens_out < 4000);
+  });
+
+  test("reports the usage of a stream that is dropped without being canceled", async () => {
+    const clients = fixture.wrapped(fixture.session(), { ...USAGE, chunk_delay: 0.01 });
+    for await (const _ of await STREAMS["gemini stream"]!(clients)) break;
+    await until(() => fixture.reports.length > 0);
+    assert.equal(fixture.reports[0]!.tokens_out, 1000);
+  });
+
+  test("cuts and reports a stream when the session ends", async () => {
+    const session = fixture.session();
+    const stream = STREAMS["chat stream"]!(fixture.wrapped(session, { fault: "stall" }));
+    await stream;
+    await session.end();
+    await assert.rejects(collect(stream), { name: "RunStopped", reason: "session_terminated" });
+    await until(() => fixture.reports.length > 0);
+    await streamsClosed();
+  });
+
+  test("refuses what it cannot meter, and passes on free requests", async () => {
+    const { openai, anthropic, google } = fixture.wrapped(fixture.session());
+    const before = (await fixture.requests()).length;
+    for (const send of [
+      () => openai.images.generate({ prompt: "x" }),
+      () => openai.responses.create({ ...RESPONSE, background: true }),
+      () => openai.responses.create({ ...RESPONSE, tools: [{ type: "image_generation" }] }),
+      () => openai.chat.completions.create({ ...CHAT, max_tokens: -1 }),
+      () => anthropic.messages.batches.create({ requests: [] }),
+      () => google.models.embedContent(GEMINI),
+      () => google.caches.create(GEMINI),
+      () => google.interactions.create({ model: GEMINI.model, input: "x" }),
+      () => google.live.connect({ ...GEMINI, callbacks: { onmessage() {} } }),
+    ]) {
+      await assert.rejects(send, { name: "Denied", reason: "not_metered" }, `${send}`);
+    }
+    assert.equal((await fixture.requests()).length, before);
+    await openai.models.list();
+    await anthropic.messages.countTokens({ model: SONNET, messages: MESSAGES });
+    await google.models.countTokens(GEMINI);
+    assert.deepEqual(fixture.reports, []);
+    assert.throws(() => fixture.session().wrap(new Map()), /cannot wrap an object of type Map/);
+  });
+
+  test("applies allowed_models, and allowed_tools to hosted tools", async () => {
+    const limits = { allowed_models: ["gpt-5"], allowed_tools: ["search"] };
+    const { openai, anthropic } = fixture.wrapped(fixture.session({ limits }));
+    await assert.rejects(anthropic.messages.create(CLAUDE), {
+      reason: "escalation:model_not_allowed",
+    });
+    const search = openai.responses.create({ ...RESPONSE, tools: [{ type: "web_search" }] });
+    await assert.rejects(search, { reason: "escalation:tool_not_allowed" });
+    await openai.responses.create(RESPONSE);
+  });
+
+  test("sends nothing if the cluster is unreachable", async () => {
+    const options = { endpoints: "unix:///nonexistent/socket", apiKey: fixture.cluster.apiKey };
+    const clients = fixture.wrapped(new Haltgate({ ...options, timeoutMs: 50 }).session());
+    const before = await received();
+    await assert.rejects(async () => REQUESTS.chat!(clients), Unavailable);
+    assert.equal(await received(), before);
+  });
+
+  test("does not count a request to the proxy, but follows halts", async (t) => {
+    process.env.HALTGATE_PROXY_URL = fixture.url;
+    t.after(() => delete process.env.HALTGATE_PROXY_URL);
+    const session = await fixture.session().open();
+    await REQUESTS.chat!(fixture.wrapped(session));
+    assert.equal(await used(session), 0n);
+    await fixture.cluster.halt(session.id);
+    await until(() => session.halted);
+    await assert.rejects(async () => REQUESTS.chat!(fixture.wrapped(session)), RunStopped);
+  });
+
+  test("does not count a request that an adapter meters for the same session", async () => {
+    const [session, other] = [fixture.session(), fixture.session()];
+    const send = () => REQUESTS.chat!(fixture.wrapped(session, USAGE));
+    await alreadyMetered(session, send);
+    assert.equal(await used(session), 0n);
+    await alreadyMetered(other, send);
+    assert.equal(await used(session), costOf("chat"));
+    // A tool that starts in the context of a finished request is metered.
+    const release = new AbortController();
+    const released = new Promise((resolve) => release.signal.addEventListener("abort", resolve));
+    const { later } = await alreadyMetered(session, () => ({ later: released.then(send) }));
+    release.abort();
+    await later;
+    assert.equal(await used(session), 2n * costOf("chat"));
+  });
+
+  test("runs the examples of the guide", async () => {
+    const guide = new URL(
+      "../../../docs/how-to/meter-model-calls-in-typescript.md",
+      import.meta.url,
+    );
+    const env = {
+      HALTGATE_URL: `unix://${fixture.cluster.socket}`,
+      HALTGATE_API_KEY: fixture.cluster.apiKey,
+      OPENAI_API_KEY: "key",
+      OPENAI_BASE_URL: `${fixture.url}/v1`,
+      OPENAI_CUSTOM_HEADERS: `x-reply: ${JSON.stringify({ output_tokens: 16_000 })}`,
+    };
+    const outputs = [];
+    for (const [, code] of (await readFile(guide, "utf8")).matchAll(/```ts\n(.*?)```/gs)) {
+      const source = code!
+        .replace('"haltgate"', `"${new URL("../src/index.ts", import.meta.url)}"`)
+        .replace('"openai"', `"${pathToFileURL(createRequire(import.meta.url).resolve("openai"))}"`)
+        // A loaded test machine can need more than the default time for a verdict.
+        .replace("fromEnv()", "fromEnv({ timeoutMs: 60_000 })");
+      const file = join(fixture.directory, "example.mts");
+      await writeFile(file, source);
+      const run = promisify(execFile)(process.execPath, ["--import", "tsx", file], { env });
+      outputs.push((await run).stdout);
+    }
+    assert.match(outputs.join(""), /^(A.*\n)+stopped: budget_\w+\nHalcyon\n$/);
+  });
+
+  test("as the global fetch, meters only model requests, and each one once", async (t) => {
+    let session = fixture.session();
+    const shared = meteredFetch(fetch, () => session, { isShared: true });
+    t.mock.method(globalThis, "fetch", shared);
+    const post = (path: string, body: object) =>
+      fetch(new Request(fixture.url + path, { method: "POST", body: JSON.stringify(body) }));
+    assert.equal((await post("/orders", { model: "T" })).status, 404);
+    await post("/surveys/responses", { answer: 1 });
+    assert.equal(fixture.reports.length, 0);
+    await post("/v1/chat/completions", CHAT);
+    await REQUESTS.messages!(fixture.clients());
+    await REQUESTS.chat!(fixture.wrapped(session));
+    assert.equal(fixture.reports.length, 3);
+    const { openai, anthropic, google } = fixture.clients();
+    const refusal = { reason: "not_metered" };
+    await assert.rejects(openai.images.generate({ prompt: "x" }), refusal);
+    await assert.rejects(anthropic.messages.batches.create({ requests: [] }), refusal);
+    await assert.rejects(google.models.embedContent(GEMINI), refusal);
+    session = fixture.session({ limits: { allowed_models: [] } });
+    const modelCall = t.mock.method(session, "modelCall");
+    await assert.rejects(post("/v1/chat/completions", CHAT), Denied);
+    const names = ["chat", "chat stream", "messages", "messages stream", "gemini", "gemini stream"];
+    for (const name of names) {
+      await assert.rejects(async () => REQUESTS[name]!(fixture.clients()), Denied, name);
+    }
+    assert.equal(modelCall.mock.callCount(), 1 + names.length);
+  });
+});
