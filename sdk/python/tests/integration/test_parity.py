@@ -69,7 +69,7 @@ def replay(session: Session, call: Call, decide: Callable[[str, str], None] | No
 
     def ask(wait: float) -> Verdict:
         return session.ask(
-            call["tool"], call["params"], id=call["id"], estimate=call.get("estimate"), wait=wait
+            call["tool"], call["params"], id=call["id"], estimate=call["estimate"], wait=wait
         )
 
     record = {name: value for name, value in call.items() if not name.startswith("expected")}
