@@ -7,6 +7,7 @@ import { isRecord, type JsonObject, parseJson } from "./json.js";
 
 // The largest legitimate response contains edited parameters, which are limited to 1 MiB.
 const MAX_BODY_BYTES = 2 << 20;
+const TIMED_OUT = "no response arrived in time";
 const CERTIFICATE_HINT =
   "; check that HALTGATE_CA (or the option ca) is the path of this cluster's CA certificate";
 
@@ -59,8 +60,8 @@ export class Transport {
     let deadline = performance.now() + this.timeoutMs + (request.longPollMs ?? 0);
     let backoff = 5;
     let isExtended = false;
-    // A hint or a rate limit is kept across attempts, because the last one may simply time out.
-    let hint = "";
+    // A specific problem is kept across attempts, because the last one may simply time out.
+    let detail = "";
     let rateLimit: Retryable | undefined;
     for (;;) {
       signal?.throwIfAborted();
@@ -83,7 +84,10 @@ export class Transport {
       if (this.isPrivate && /ECONNREFUSED|ENOENT/.test(problem)) {
         throw unavailable("daemon_unavailable", "the private node has exited; restart the program");
       }
-      if (/certificate/.test(problem)) hint = CERTIFICATE_HINT;
+      if (!detail || problem !== TIMED_OUT) {
+        const hint = problem.includes("certificate") ? CERTIFICATE_HINT : "";
+        detail = `the request to ${endpoint.url} failed: ${problem}${hint}`;
+      }
       // An attempt that outlasts its timer shows that the event loop was blocked. The node is not
       // at fault, so the request gets its time again, but only once.
       if (!isExtended && performance.now() - clock.expiresAt > this.timeoutMs / 10) {
@@ -96,7 +100,6 @@ export class Transport {
       backoff = Math.max(retryAfter, backoff * (1 + 2 * Math.random()));
       if (performance.now() + backoff >= deadline) {
         if (rateLimit) throw unavailable("RATE_LIMITED", rateLimit.message);
-        const detail = `the request to ${endpoint.url} failed: ${problem}${hint}`;
         throw unavailable("daemon_unavailable", detail);
       }
       await sleep(backoff, request);
@@ -112,7 +115,7 @@ export class Transport {
     clock: { expiresAt: number },
   ): Promise<JsonObject> {
     const controller = new AbortController();
-    const abort = () => controller.abort(new Error("the request timed out"));
+    const abort = () => controller.abort(new Error(TIMED_OUT));
     const aborted = new Promise<never>((_, reject) => {
       controller.signal.addEventListener("abort", () => reject(controller.signal.reason));
     });
@@ -137,7 +140,7 @@ export class Transport {
     try {
       const [response, text] = await Promise.race([exchange(), aborted]);
       // A timer cannot fire while the process is suspended or busy, but the response still ages.
-      if (performance.now() > clock.expiresAt) throw new Error("the response arrived too late");
+      if (performance.now() > clock.expiresAt) throw new Error(TIMED_OUT);
       return parseResponse(response, text);
     } finally {
       clearTimeout(timer);
