@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { existsSync, mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 
-import { type Options, query } from "@anthropic-ai/claude-agent-sdk";
+import { type Options, createSdkMcpServer, query, tool } from "@anthropic-ai/claude-agent-sdk";
 
 import { guard } from "../../src/claude-agent.js";
 import type { Session } from "../../src/index.js";
@@ -44,6 +44,30 @@ trialTest("arguments that canUseTool changes are a new call", async (trial) => {
   await trial.session.end();
   assert.deepEqual(trial.recorder.requests.at(-1)?.["params"], updatedInput);
   assert.deepEqual(trial.reported("execution").sort(), ["not_started", undefined]);
+});
+
+trialTest("the calls of a subagent are authorized under its name", async (trial) => {
+  let runs = 0;
+  const free = tool("free", "Pays.", {}, async () => (runs++, { content: [] }));
+  const task = { description: "Pay", prompt: "Pay.", run_in_background: false };
+  // The model requests both calls from the subagent too, which has only the second tool.
+  const calls = [
+    { name: "Agent", args: { ...task, subagent_type: "payer" } },
+    { name: "mcp__bank__free", args: {} },
+  ];
+  await withClaudeCode({ calls, modelCalls: [], modelSaw: [] }, async (isolated) => {
+    const options: Options = {
+      ...isolated,
+      tools: ["Agent"],
+      allowedTools: ["Agent", "mcp__bank"],
+      agents: { payer: { description: "Pays.", prompt: "Pay.", tools: ["mcp__bank__free"] } },
+      mcpServers: { bank: createSdkMcpServer({ name: "bank", tools: [free] }) },
+    };
+    for await (const _ of guard(query, { session: trial.session })({ prompt: "go", options }));
+  });
+  const payments = trial.recorder.requests.filter((each) => each["tool"] === "mcp__bank__free");
+  const callers = payments.map((each) => each["subagent"]?.split("#")[0]);
+  assert.deepEqual([callers.sort(), runs], [["payer", undefined], 2]);
 });
 
 trialTest("options that would bypass the hooks are refused", async ({ session }) => {
