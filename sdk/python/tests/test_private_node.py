@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import ssl
 import stat
 import subprocess
@@ -12,6 +13,8 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +22,7 @@ import pytest
 from test_real_node import BINARY
 from test_session import until
 
-from haltgate import ApprovalPending, Denied, Haltgate, Unavailable
+from haltgate import ApprovalPending, Denied, Haltgate
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
@@ -40,8 +43,8 @@ class PrivateNode:
         self.info = json.loads(line)
         self.directory = Path(self.info["url"].removeprefix("unix://")).parent
 
-    def client(self, timeout: float = 20) -> Haltgate:
-        return Haltgate(self.info["url"], api_key=self.info["api_key"], timeout=timeout)
+    def client(self) -> Haltgate:
+        return Haltgate(self.info["url"], api_key=self.info["api_key"], timeout=20)
 
     def admin(self, *arguments: str) -> Any:
         command = [str(BINARY), "--output=json", *arguments]
@@ -129,19 +132,20 @@ def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
             assert page.status == 200
 
 
-def test_admin_variables_can_approve_halt_and_export(start: Start, tmp_path: Path) -> None:
+def test_admin_variables_can_approve_halt_back_up_and_export(start: Start, tmp_path: Path) -> None:
     node = start()
     with node.client() as client, client.session("run", limits={"hitl_mode": "always"}) as session:
-        with pytest.raises(ApprovalPending), session.call("pay", {"to": "ada"}, wait=0):
+        with pytest.raises(ApprovalPending), session.call("pay", {"to": "ada"}, id="pay-1", wait=0):
             pass
         (approval,) = node.admin("approvals", "list")
         assert "ada" in json.dumps(node.admin("approvals", "show", approval["approval"]))
         node.admin("approvals", "approve", approval["approval"])
-        with session.call("pay", {"to": "ada"}, wait=0):
+        with session.call("pay", {"to": "ada"}, id="pay-1", wait=0):
             pass
         node.admin("kill", "engage", "global", "--reason=test")
         with pytest.raises(Denied), session.call("read", {}):
             pass
+    node.admin("backup", str(tmp_path / "backup"))
     export = str(tmp_path / "audit.jsonl")
     node.admin("audit", "export", "--to", export)
     assert "org/local/approver/owner" in Path(export).read_text()
@@ -211,14 +215,25 @@ def test_node_avoids_a_tmpdir_that_is_unsuitable_for_a_socket(
     assert node.admin("session", "list") is not None
 
 
-def test_node_denies_calls_when_its_memory_is_full(start: Start) -> None:
+def test_node_refuses_calls_when_its_memory_is_full(start: Start) -> None:
     node = start("--memory-mib=1")
-    allowed = 0
-    with node.client(timeout=2) as client, client.session("run") as session:
-        with pytest.raises(Unavailable):
-            for allowed in range(100_000):
-                with session.call(f"tool{allowed}", {}):
-                    pass
-        assert allowed > 10
-        node.admin("kill", "engage", "global", "--reason=test")
+    # The SDK would retry the refused call until its timeout.
+    with closing(HTTPConnection("localhost")) as connection:
+        connection.sock = socket.socket(socket.AF_UNIX)
+        connection.sock.connect(node.info["url"].removeprefix("unix://"))
+
+        def status(number: int) -> int:
+            headers = {
+                "Authorization": f"Bearer {node.info['api_key']}",
+                "Idempotency-Key": f"call-{number}",
+            }
+            body = json.dumps({"session_key": f"run-{number}", "tool": "read", "params": {}})
+            connection.request("POST", "/v1/calls", body, headers)
+            with connection.getresponse() as response:
+                response.read()
+                return response.status
+
+        answered = next(number for number in range(10_000) if status(number) != 200)
+        assert answered > 10 and status(answered + 1) == 503
+    node.admin("kill", "engage", "global", "--reason=test")
     assert "use a data directory" in node.stop()

@@ -437,6 +437,12 @@ def test_each_signal_reaches_the_command_once(user: User) -> None:
     assert process.returncode == 0
 
 
+def test_command_inherits_only_the_signals_that_were_ignored(user: User) -> None:
+    report = "print([n.name for n in (signal.SIGHUP, signal.SIGTERM) if signal.getsignal(n)])"
+    command = ["nohup", str(BINARY), "run", "--", *python(report)]
+    assert subprocess.check_output(command, env=user.env, timeout=TIMEOUT) == b"['SIGHUP']\n"
+
+
 def test_terminal_interrupts_suspends_and_resumes_the_command(user: User) -> None:
     code = """
 signal.signal(signal.SIGINT, lambda *_: os.write(1, b"interrupted %d" % ask()[0]))

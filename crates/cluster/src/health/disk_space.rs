@@ -55,6 +55,9 @@ pub enum DiskSpaceError {
         .0.free_bytes >> 20, .0.total_bytes >> 20, .0.min_free_bytes >> 20
     )]
     Local(DiskSpace),
+    /// This node keeps its data in memory, and has reached its limit.
+    #[error("the node has reached its limit for data in memory; use a data directory")]
+    Memory,
     /// No majority of the voters has enough space.
     #[error(
         "disk space is low on so many nodes that the others cannot form a quorum; free up space on the affected nodes"
@@ -106,7 +109,10 @@ impl DiskAdmission {
     pub fn check(&self, class: WriteClass) -> Result<(), DiskSpaceError> {
         let space = self.local.space();
         if !class.is_allowed_at(space.disk_pressure) {
-            return Err(DiskSpaceError::Local(space));
+            return Err(match self.local.is_memory() {
+                true => DiskSpaceError::Memory,
+                false => DiskSpaceError::Local(space),
+            });
         }
         match *self.quorum.lock() {
             Some(pressure) if !class.is_allowed_at(pressure) => Err(DiskSpaceError::Quorum),

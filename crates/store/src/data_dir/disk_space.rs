@@ -110,7 +110,8 @@ impl DiskMonitor {
         self.0.databases.lock().push(Arc::downgrade(db));
     }
 
-    pub(crate) fn is_memory(&self) -> bool {
+    /// Returns whether the store is in memory instead of on a disk.
+    pub fn is_memory(&self) -> bool {
         self.0.memory_bytes.is_some()
     }
 

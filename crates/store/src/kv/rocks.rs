@@ -261,6 +261,10 @@ impl KvStore for RocksStore {
     }
 
     fn flush(&self) -> Result<(), DiskError> {
+        // A database in memory has no WAL, and its file system does not support syncing one.
+        if self.disk_monitor.is_memory() {
+            return Ok(());
+        }
         self.retry_while_full(|| Ok(self.db.flush_wal(true)))
     }
 
