@@ -237,7 +237,9 @@ def test_adapter_without_a_session_counts_once_in_the_current_run(run: Run, stre
     try:
         with ModelServer(script) as server, haltgate.run() as session:
             run(None, server, stream)
-        # The agent made two model calls and one tool call.
-        assert (session.state().calls, haltgate.current_session().state().calls) == (3, 0)
+        # The agent made two model calls and one tool call. A `FallbackModel` has a name of its
+        # own, so each of its calls is released and replaced by that of the provider's client.
+        calls = 5 if run is pydantic_ai else 3
+        assert (session.state().calls, haltgate.current_session().state().calls) == (calls, 0)
     finally:
         haltgate.shutdown()
