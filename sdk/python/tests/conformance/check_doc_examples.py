@@ -22,7 +22,8 @@ PAGES = Path(__file__).parents[4] / "docs/integrations"
 
 
 def snippet(adapter: str) -> str:
-    (page,) = PAGES.glob(f"{adapter}*.md")
+    # The TypeScript adapters have pages with similar names.
+    (page,) = (page for page in PAGES.glob(f"{adapter}*.md") if "```python" in page.read_text())
     (code,) = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
     return str(code)
 
