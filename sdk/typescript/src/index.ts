@@ -6,7 +6,12 @@ export type { Json, JsonObject } from "./json.js";
 export { ModelCall, type ModelCallOptions } from "./models/call.js";
 export { estimateInputTokens, type Usage } from "./models/usage.js";
 export type { Outcome } from "./outcome.js";
-export { type PendingApproval, Session, type SessionOptions } from "./session.js";
+export {
+  type PendingApproval,
+  Session,
+  type SessionOptions,
+  type SessionState,
+} from "./session.js";
 export type { Money, Wait } from "./units.js";
 export type { Approval, Successor, Verdict } from "./verdict.js";
 export { currentSession } from "./current.js";

@@ -10,6 +10,7 @@ import { beginModelCall } from "./models/holds.js";
 import { wrapClient } from "./models/wrap.js";
 import { buildOutcome, type Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
+import { sessionPath } from "./transport.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
 import type { Approval, Verdict } from "./verdict.js";
 
@@ -59,6 +60,16 @@ export interface PendingApproval extends Approval {
   readonly signal: AbortSignal;
 }
 
+/** The counters of a session, from `Session.state`. */
+export interface SessionState {
+  /** The number of calls that were allowed. */
+  calls: number;
+  /** The remaining budget in US dollars, if the session has a budget. */
+  budgetRemaining: string | undefined;
+  /** The reason why the circuit breaker stopped the session, if it has. */
+  stoppedBy: string | undefined;
+}
+
 /**
  * One run of an agent. Create it with `Haltgate.session`.
  *
@@ -101,6 +112,21 @@ export class Session {
   async open(): Promise<this> {
     await this.channel.open();
     return this;
+  }
+
+  /**
+   * Returns the session's counters. It can also be called after the session has ended.
+   *
+   * @throws {Unavailable} The node did not respond, or the session was never opened.
+   */
+  async state(): Promise<SessionState> {
+    const { outbox, transport } = this.channel;
+    await outbox.flush(transport.timeoutMs, this.id);
+    return transport.send({ method: "GET", path: sessionPath(this.id) }, (body) => ({
+      calls: Number(body.total_calls),
+      budgetRemaining: typeof body.budget === "string" ? body.budget : undefined,
+      stoppedBy: typeof body.circuit === "string" ? body.circuit : undefined,
+    }));
   }
 
   /**
