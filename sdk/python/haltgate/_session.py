@@ -82,6 +82,8 @@ class BaseSession(Generic[CallType]):
     """The state and methods that `Session` and `AsyncSession` share."""
 
     _call_type: type[CallType]
+    # Whether the session has a budget, but nothing with a price is known yet.
+    _may_have_unused_budget = False
 
     def __init__(self, transport: Transport, key: str | None, options: Mapping[str, Any]) -> None:
         self.id = ""
@@ -255,6 +257,7 @@ class BaseSession(Generic[CallType]):
             Unavailable: No valid verdict arrived in time, the request was invalid, or other calls
                 still held the budget after a minute (`BUDGET_HELD`).
         """
+        self._may_have_unused_budget = False
         limit = DEFAULT_OUTPUT_TOKENS if max_output_tokens is None else max_output_tokens
         optional = {
             "min_output_tokens": min(token_count(min_output_tokens), token_count(limit)),
