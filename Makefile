@@ -168,6 +168,12 @@ bench: release setup-bench ## Compare with Redis and etcd, or with the binary th
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench
 
+.PHONY: bench-local
+bench-local: release setup-test ## Measure the startup, call latency and memory of local mode.
+	@scripts/test-typescript-sdk build
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate UV_PYTHON_DOWNLOADS=never \
+	  uv run --quiet --no-project --with ./sdk/python python -B scripts/bench-local
+
 # The remaining targets are steps of the targets above.
 
 setup-%:
