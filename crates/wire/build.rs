@@ -62,7 +62,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out.join("descriptors.binpb"),
         protox::prost::Message::encode_to_vec(&descriptors),
     )?;
-    let mut builder = tonic_prost_build::configure().bytes(".haltgate.peer");
+    let mut builder = prost_build::Config::new();
+    builder.bytes([".haltgate.peer"]);
+    #[cfg(feature = "grpc")]
+    builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     for (name, missing_keys) in GUARD_MESSAGES {
         let options = match missing_keys {
@@ -72,11 +75,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         };
         let derived = format!("#[derive(serde::Serialize, serde::Deserialize)]\n#[serde({options})]");
         let path = format!("shackle.v1.{name}");
-        builder = builder.type_attribute(format!(".{path}"), derived);
+        builder.type_attribute(format!(".{path}"), derived);
         let message = pool.get_message_by_name(&path).ok_or(path)?;
         for field in message.fields() {
             if let Some(attribute) = attribute(&field, &missing_keys) {
-                builder = builder.field_attribute(format!(".{}", field.full_name()), attribute);
+                builder.field_attribute(format!(".{}", field.full_name()), attribute);
             }
         }
     }

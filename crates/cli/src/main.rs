@@ -6,7 +6,6 @@
 
 mod args;
 mod atomic_file;
-mod audit_export_format;
 mod command;
 mod connection;
 mod error;

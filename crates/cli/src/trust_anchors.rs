@@ -9,9 +9,9 @@ use std::path::Path;
 
 use audit::{Checkpoint, KeyRing, WitnessKey};
 
-use crate::audit_export_format::{KeyLine, unhex_array};
 use crate::error::{CliError, file_error};
 use crate::{input_file, output};
+use wire::audit_export::{KeyLine, unhex_array};
 
 /// Reads the output of `audit key list --output json`.
 pub fn keys(path: &Path) -> Result<KeyRing, CliError> {

@@ -4,19 +4,18 @@
 //! verdict (ALLOW, DENY or approval required) with `pre_exec`, and afterward it reports the outcome
 //! with `post_exec`. A guard is a set of limits and policy rules that applies to the session.
 
-use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use decision::NanoUsd;
+use session::{Registration, attempt_token, request_id};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as sp;
 use wire::rpc::{ServerStreaming, Unary};
 
 use crate::connection_pool::Pool;
-use crate::id_generation::{attempt_token, request_id};
 use crate::tls::{Credentials, OpenError};
 use crate::transport::Transport;
 
@@ -41,29 +40,6 @@ pub struct Client {
     deadline: Duration,
     /// The timeout of all other RPCs.
     pub(crate) rpc_timeout: Duration,
-}
-
-/// The parameters for opening a session.
-#[derive(Debug, Clone, Default)]
-pub struct Registration {
-    /// The agent's organization, which must match the credential. It may be empty.
-    pub organization: String,
-    /// The agent's ID. It may be empty if the credential names exactly one agent.
-    pub agent: String,
-    /// A named guard to run under. The guard must list this agent.
-    pub guard: Option<String>,
-    /// The ID of an existing session to resume.
-    pub resume: Option<String>,
-    /// A name for the run, with 1 to 128 visible ASCII characters. Registering again with the same
-    /// key returns the same session. It cannot be combined with `resume`.
-    pub session_key: Option<String>,
-    /// Whether the session represents many runs that the caller cannot distinguish, so that repeats
-    /// and loops are not detected. A guard or the API key must permit this.
-    pub shared_session: bool,
-    /// The idempotency key of the registration. By default, it is a new random ID.
-    pub request_id: Option<String>,
-    /// Key-value metadata to attach to the session.
-    pub metadata: HashMap<String, String>,
 }
 
 /// The cluster's response to the report of a call's outcome.
@@ -161,22 +137,8 @@ impl Client {
 
     /// Opens or resumes a session.
     pub async fn register(&self, registration: &Registration) -> Result<sp::RegisterResponse, Status> {
-        self.register_request(sp::RegisterRequest {
-            agent_id: registration.agent.clone(),
-            organization_id: registration.organization.clone(),
-            session_id: registration.resume.clone().unwrap_or_default(),
-            metadata: registration.metadata.clone(),
-            framework: "haltgate-client".to_owned(),
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            runtime: "rust".to_owned(),
-            protocol_version: "1.0.0".to_owned(),
-            request_id: registration.request_id.clone().unwrap_or_default(),
-            session_key: registration.session_key.clone().unwrap_or_default(),
-            shared_session: registration.shared_session,
-            guard_id: registration.guard.clone().unwrap_or_default(),
-            ..sp::RegisterRequest::default()
-        })
-        .await
+        self.register_request(registration.to_request("haltgate-client"))
+            .await
     }
 
     /// Opens or resumes a session with a complete request. If it has no request ID, one is generated

@@ -58,7 +58,7 @@
 //!         Err(RunError::Aborted { reason }) => eprintln!("stopped while running: {reason}"),
 //!         Err(RunError::Tool(error)) => eprintln!("the tool failed: {error}"),
 //!     }
-//!     session.client().end_session(session.session()).await?;
+//!     session.end().await?;
 //!     Ok(())
 //! }
 //! ```
@@ -67,19 +67,22 @@
 
 mod client;
 mod connection_pool;
-mod id_generation;
-mod outcome_report;
-mod session;
+mod session_backend;
 mod tls;
 mod transport;
 mod watch_streams;
 
-pub use client::{Client, Registration, Settlement};
+pub use client::{Client, Settlement};
 pub use connection_pool::{Pool, error_detail};
-pub use id_generation::{attempt_token, nonce, request_id};
-pub use session::{ALREADY_ALLOWED, Call, GuardedSession, RunError, ToolOutput, UNAVAILABLE};
+pub use decision::NanoUsd;
+pub use session::{
+    ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE, attempt_token,
+    nonce, request_id,
+};
 pub use tls::{Credentials, OpenError};
+pub use wire::RpcError;
 pub use wire::agent::ticket::{Ticket, origin as ticket_origin};
+pub use wire::proto::shackle::v1::{GuardConfig, ToolList};
 
 /// Compiles the example in the user guide as a doctest.
 #[cfg(doctest)]

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
+use session::Stop;
 use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
 use wire::proto::shackle::v1 as sp;
@@ -78,23 +79,15 @@ fn is_transient(status: &Status) -> bool {
     )
 }
 
-/// A halt or another event that cancels a session's running tools.
-#[derive(Debug, Clone)]
-pub(crate) struct Stop {
-    pub reason: String,
-    /// The position in the cluster's log at which the stop was in effect.
-    pub log_index: u64,
-}
-
 /// Publishes to `stop` why the session's running tools must stop, or `None` while they may
-/// continue. Runs until the task is aborted.
-pub(crate) async fn run_watch_loop(client: Client, session: String, stop: watch::Sender<Option<Stop>>) {
+/// continue. It never returns.
+pub(crate) async fn run_watch_loop(client: &Client, session: String, stop: &watch::Sender<Option<Stop>>) {
     let request = sp::WatchControlRequest {
         session_ids: vec![session],
     };
     loop {
         if let Ok(stream) = client.watch_control(request.clone()).await {
-            publish_stops(stream, &stop).await;
+            publish_stops(stream, stop).await;
         }
         tokio::time::sleep(RECONNECT_INTERVAL).await;
     }

@@ -9,9 +9,9 @@ pub(crate) mod audit_quota;
 pub(crate) mod cluster_access;
 pub mod emergency_stop;
 pub(crate) mod health;
+pub(crate) mod proposal_target;
 pub(crate) mod rate_limits;
 mod tightening;
-pub(crate) mod typed_proposal;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -23,6 +23,7 @@ use cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use decision::SessionId;
 use machine::row::{Read as _, Session};
 use machine::{Command, Overlay, Refusal, Reply};
+use pipeline::proposal::{parse_reply, simulate};
 use store::StateView;
 use tokio::sync::watch;
 use wire::RpcError;
@@ -41,8 +42,8 @@ use crate::state::audit_quota::{Allowance, AuditQuota};
 use crate::state::cluster_access::{ClusterAccess, log_index, storage_error};
 use crate::state::emergency_stop::EmergencyStop;
 use crate::state::health::Health;
+use crate::state::proposal_target::TargetedProposal;
 use crate::state::rate_limits::RateLimits;
-use crate::state::typed_proposal::{Proposal, parse_reply, simulate};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 
@@ -166,7 +167,7 @@ impl ServerState {
 
     /// Checks the caller's access to the command's target, the rate limits and the audit quota, and
     /// then commits the command through Raft and returns its result.
-    pub async fn propose<P: Proposal>(
+    pub async fn propose<P: TargetedProposal>(
         &self,
         ctx: &RequestContext,
         proposal: P,

@@ -21,6 +21,7 @@ pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
 pub mod run;
+#[cfg(feature = "grpc")]
 pub mod signed_command;
 
 use std::str::FromStr;

@@ -7,11 +7,14 @@
 use machine::Refusal;
 use machine::refusal::AccessError;
 use prost::Message as _;
-use tonic::metadata::MetadataValue;
-use tonic::{Code as Grpc, Status};
 
 use crate::proto::haltgate::error::v1 as proto;
 use crate::validate::ValidationError;
+
+#[cfg(feature = "grpc")]
+mod status;
+#[cfg(feature = "grpc")]
+pub use status::code_from_grpc;
 
 /// The current Raft leader, according to the node that returned an error.
 pub type Leader = proto::LeaderHint;
@@ -72,42 +75,23 @@ impl Code {
         Self::Internal,
     ];
 
-    /// Returns the stable name and the gRPC status code.
-    const fn name_and_status(self) -> (&'static str, Grpc) {
-        match self {
-            Self::ProtocolVersionMismatch => ("PROTOCOL_VERSION_MISMATCH", Grpc::FailedPrecondition),
-            Self::SessionNotFound => ("SESSION_NOT_FOUND", Grpc::NotFound),
-            Self::Unauthenticated => ("AUTHENTICATION_FAILED", Grpc::Unauthenticated),
-            Self::PermissionDenied => ("AUTHENTICATION_FAILED", Grpc::PermissionDenied),
-            Self::RateLimited => ("RATE_LIMITED", Grpc::ResourceExhausted),
-            Self::BudgetHeld => ("BUDGET_HELD", Grpc::ResourceExhausted),
-            Self::MessageTooLarge => ("MESSAGE_TOO_LARGE", Grpc::ResourceExhausted),
-            Self::DaemonUnavailable => ("DAEMON_UNAVAILABLE", Grpc::Unavailable),
-            Self::RequestConflict => ("REQUEST_CONFLICT", Grpc::AlreadyExists),
-            Self::InvalidRequest => ("INVALID_REQUEST", Grpc::InvalidArgument),
-            Self::NotFound => ("NOT_FOUND", Grpc::NotFound),
-            Self::FailedPrecondition => ("FAILED_PRECONDITION", Grpc::FailedPrecondition),
-            Self::Internal => ("INTERNAL", Grpc::Internal),
-        }
-    }
-
     /// Returns the stable name that is sent to clients, such as `RATE_LIMITED`.
     pub const fn as_str(self) -> &'static str {
-        self.name_and_status().0
-    }
-
-    /// Returns the corresponding gRPC status code.
-    pub const fn grpc(self) -> Grpc {
-        self.name_and_status().1
-    }
-
-    /// Finds a code by its name. The gRPC status distinguishes the two codes that share a name.
-    fn from_parts(name: &str, grpc: Grpc) -> Option<Self> {
-        let has_name = |code: &Self| code.as_str() == name;
-        Self::ALL
-            .into_iter()
-            .find(|code| has_name(code) && code.grpc() == grpc)
-            .or_else(|| Self::ALL.into_iter().find(has_name))
+        match self {
+            Self::ProtocolVersionMismatch => "PROTOCOL_VERSION_MISMATCH",
+            Self::SessionNotFound => "SESSION_NOT_FOUND",
+            Self::Unauthenticated => "AUTHENTICATION_FAILED",
+            Self::PermissionDenied => "AUTHENTICATION_FAILED",
+            Self::RateLimited => "RATE_LIMITED",
+            Self::BudgetHeld => "BUDGET_HELD",
+            Self::MessageTooLarge => "MESSAGE_TOO_LARGE",
+            Self::DaemonUnavailable => "DAEMON_UNAVAILABLE",
+            Self::RequestConflict => "REQUEST_CONFLICT",
+            Self::InvalidRequest => "INVALID_REQUEST",
+            Self::NotFound => "NOT_FOUND",
+            Self::FailedPrecondition => "FAILED_PRECONDITION",
+            Self::Internal => "INTERNAL",
+        }
     }
 }
 
@@ -163,15 +147,6 @@ impl RpcError {
         self
     }
 
-    /// Converts the error to a gRPC status that has the details in its metadata.
-    pub fn to_status(&self) -> Status {
-        let mut status = Status::new(self.code.grpc(), self.message.as_str());
-        status
-            .metadata_mut()
-            .insert_bin(METADATA_KEY, MetadataValue::from_bytes(&self.to_detail()));
-        status
-    }
-
     /// Encodes the error as a `haltgate.error.v1.Error`.
     pub fn to_detail(&self) -> Vec<u8> {
         proto::Error {
@@ -182,50 +157,6 @@ impl RpcError {
             field: self.field.clone(),
         }
         .encode_to_vec()
-    }
-
-    /// Decodes the error from a status that a client received. A status from a proxy or a broken
-    /// connection has no details, so its gRPC code is used instead.
-    pub fn from_status(status: &Status) -> Self {
-        let detail = status
-            .metadata()
-            .get_bin(METADATA_KEY)
-            .and_then(|value| value.to_bytes().ok())
-            .and_then(|bytes| proto::Error::decode(bytes).ok());
-        let Some(detail) = detail else {
-            return Self::new(code_from_grpc(status.code()), status.message());
-        };
-        Self {
-            code: Code::from_parts(&detail.code, status.code()).unwrap_or(code_from_grpc(status.code())),
-            message: detail.message,
-            field: detail.field,
-            leader: detail.leader,
-            retry_after_ms: detail.retry_after_ms,
-        }
-    }
-}
-
-/// Returns the error code for a status that has no Haltgate details. Such a status comes from the
-/// gRPC library, a proxy or a broken connection.
-pub fn code_from_grpc(grpc: Grpc) -> Code {
-    match grpc {
-        // These codes do not show that a node rejected the request. The client may have given up,
-        // or the connection or a proxy may have failed.
-        Grpc::Ok
-        | Grpc::Cancelled
-        | Grpc::Unknown
-        | Grpc::DeadlineExceeded
-        | Grpc::Aborted
-        | Grpc::Unavailable => Code::DaemonUnavailable,
-        Grpc::InvalidArgument | Grpc::Unimplemented => Code::InvalidRequest,
-        Grpc::NotFound => Code::NotFound,
-        Grpc::AlreadyExists => Code::RequestConflict,
-        Grpc::PermissionDenied => Code::PermissionDenied,
-        Grpc::Unauthenticated => Code::Unauthenticated,
-        Grpc::ResourceExhausted => Code::RateLimited,
-        Grpc::OutOfRange => Code::MessageTooLarge,
-        Grpc::FailedPrecondition => Code::FailedPrecondition,
-        Grpc::Internal | Grpc::DataLoss => Code::Internal,
     }
 }
 
@@ -268,13 +199,7 @@ impl From<Refusal> for RpcError {
     }
 }
 
-impl From<RpcError> for Status {
-    fn from(failure: RpcError) -> Self {
-        failure.to_status()
-    }
-}
-
-#[cfg(test)]
+#[cfg(all(test, feature = "grpc"))]
 mod tests {
     use machine::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError};
     use machine::{Refusal, Scope};

@@ -13,6 +13,9 @@
 //! | `haltgate.audit.v1` | [`mod@audit`] | Audit entries, seals, keys and checkpoints |
 //! | `haltgate.error.v1` | [`error`] | Error details in a gRPC status |
 //!
+//! [`audit_export`] defines the file format of an exported audit log. Without the default feature
+//! `grpc`, the crate has only messages, and does not depend on tonic.
+//!
 //! By convention, a function that takes a message validates and parses it, and a function that
 //! returns a message builds it from domain types.
 //!
@@ -27,6 +30,7 @@
 pub mod admin;
 pub mod agent;
 pub mod audit;
+pub mod audit_export;
 pub mod cert_chain_limit;
 pub mod enum_map;
 pub mod error;

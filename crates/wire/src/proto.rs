@@ -12,7 +12,7 @@
 pub mod shackle {
     /// The API that agents call.
     pub mod v1 {
-        tonic::include_proto!("shackle.v1");
+        include!(concat!(env!("OUT_DIR"), "/shackle.v1.rs"));
         /// The Rust type that represents `google.protobuf.Empty` in the generated code.
         pub type Empty = ();
     }
@@ -24,7 +24,7 @@ pub mod haltgate {
     pub mod admin {
         /// Version 1 of the admin API.
         pub mod v1 {
-            tonic::include_proto!("haltgate.admin.v1");
+            include!(concat!(env!("OUT_DIR"), "/haltgate.admin.v1.rs"));
         }
     }
 
@@ -32,7 +32,7 @@ pub mod haltgate {
     pub mod audit {
         /// Version 1 of the audit API.
         pub mod v1 {
-            tonic::include_proto!("haltgate.audit.v1");
+            include!(concat!(env!("OUT_DIR"), "/haltgate.audit.v1.rs"));
         }
     }
 
@@ -40,7 +40,7 @@ pub mod haltgate {
     pub mod error {
         /// Version 1 of the error details.
         pub mod v1 {
-            tonic::include_proto!("haltgate.error.v1");
+            include!(concat!(env!("OUT_DIR"), "/haltgate.error.v1.rs"));
         }
     }
 
@@ -48,7 +48,7 @@ pub mod haltgate {
     pub mod peer {
         /// Version 1 of the peer protocol.
         pub mod v1 {
-            tonic::include_proto!("haltgate.peer.v1");
+            include!(concat!(env!("OUT_DIR"), "/haltgate.peer.v1.rs"));
         }
     }
 }

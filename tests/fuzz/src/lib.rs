@@ -8,10 +8,6 @@
 )]
 
 mod call_parameters;
-// The export parser belongs to a binary crate, so it is included by path.
-#[cfg(feature = "node")]
-#[path = "../../../crates/cli/src/audit_export_format.rs"]
-pub mod audit_export_format;
 #[cfg(feature = "node")]
 mod node_inputs;
 mod reference_rules;

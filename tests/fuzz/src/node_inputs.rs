@@ -25,7 +25,7 @@ use prost::Message as _;
 use store::{Chunk, MemoryNode, Options, SnapshotInfo, Store};
 use wire::proto::shackle::v1::PreExecRequest;
 
-use crate::audit_export_format::{Line, unhex_array};
+use wire::audit_export::{Line, unhex_array};
 
 /// Asserts that a value is unchanged after encoding and decoding. If it changed, a node would
 /// diverge from its peers after a restart.

@@ -19,10 +19,10 @@ use wire::proto::shackle::v1::AuditEntry;
 
 use crate::args::{Audit, Output, TailAudit};
 use crate::atomic_file::AtomicFile;
-use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::output;
+use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 mod checkpoint;
 pub mod explain;

@@ -20,6 +20,7 @@ use decision::{
 use machine::command::{EndSession, Engage, PreExec, Principal, Register, Release};
 use machine::row::{CALL_WINDOW, Fault, HaltMode, Read as _, Rows};
 use machine::{Command, Overlay, Reply, Scope};
+use pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict, new_session};
 use wire::agent::RuleInput;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
@@ -27,7 +28,6 @@ use wire::{Code, RpcError};
 use crate::auth::admission::RequestContext;
 use crate::state::ServerState;
 use crate::state::cluster_access::node_id;
-use crate::verdict_pipeline::evaluate::{apply_speculatively, evaluate_call, expect_verdict, new_session};
 
 const AGENT: &str = "drill";
 const REASON: &str = "drill";

@@ -14,12 +14,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cluster::Unavailable;
+use decision::inspect::Inspectors;
 use decision::{SessionId, Verdict};
-use machine::command::PreExec;
+use machine::command::{PreExec, RuleFacts};
 use machine::query;
 use machine::reply::VerdictReply;
-use machine::row::Read as _;
-use store::ParamsKind;
+use machine::row::{Fault, Read as _, Rows};
+use pipeline::evaluate::{self, evaluate_call};
+use store::{ParamsKind, StateView};
 use wire::RpcError;
 use wire::admin::approval::marked_params;
 use wire::agent::ParsedPreExec;
@@ -29,10 +31,9 @@ use wire::rpc::Rpc;
 use crate::auth::admission::RequestContext;
 use crate::limits::load_shed::InFlightGuard;
 use crate::state::ServerState;
-use crate::state::cluster_access::ClusterAccess;
+use crate::state::cluster_access::{ClusterAccess, log_index};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
-use crate::verdict_pipeline::evaluate;
 
 /// How many times a call is evaluated again because its policy rules changed concurrently. Guards
 /// change rarely, so a few attempts are enough.
@@ -46,20 +47,22 @@ pub async fn pre_exec(
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
     state.emergency.check()?;
+    // Check the size first, so that an oversized request reserves no memory.
     wire::agent::check_params_size(&message.params_json)?;
     let _memory = state
         .limits
         .reserve_params_memory(ctx, message.params_json.len())?;
     // The parameters stay on this node. The parsed command contains only data that may be written
     // to the log.
-    let mut request = wire::agent::pre_exec(&message, ctx.principal())?;
-    if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
-        parsed.quote = state.prices.quote(&message.model, model_call);
-    }
+    let request = pipeline::request::parse_call(&message, ctx.principal(), &state.prices)?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {
-        evaluate::dry_run(state, ctx, &request).await?
+        let dry_run = |view: &StateView<'_>| {
+            let rules = evaluate_rules(&state.metrics, view, &request)?;
+            evaluate::dry_run(view, log_index(view), &request.call, rules)
+        };
+        state.cluster.read(ctx, dry_run).await??
     } else {
         let in_flight = shed(state, ctx)?;
         let reply = decide(state, ctx, &request).await?;
@@ -107,7 +110,7 @@ async fn decide(
     let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
         // This cached read is not a consistent snapshot. That is safe, because the state machine
         // rejects results that do not match the current rules.
-        evaluate::evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
+        evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
     } else {
         None
     };
@@ -128,11 +131,24 @@ async fn decide(
         }
         rules = state
             .cluster
-            .read_local(|view| evaluate::evaluate_rules(&state.metrics, view, request))?;
+            .read_local(|view| evaluate_rules(&state.metrics, view, request))?;
     }
     let reason =
         "the policy rules of this session kept changing while the call was evaluated; retry the call";
     Err(RpcError::unavailable(reason))
+}
+
+/// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
+/// panics, this counts the panic in the metrics.
+fn evaluate_rules<R: Rows>(
+    metrics: &Metrics,
+    rows: &R,
+    request: &ParsedPreExec<'_>,
+) -> Result<Option<RuleFacts>, Fault> {
+    let mut inspectors = Inspectors::default();
+    let facts = evaluate_call(rows, &request.call, &request.rule_input, &mut inspectors);
+    metrics.inspector_faults_total.inc_by(inspectors.panics.into());
+    facts
 }
 
 /// Withholds an ALLOW if a halt was engaged after it was committed.

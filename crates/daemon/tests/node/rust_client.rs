@@ -24,8 +24,8 @@ use crate::outcome_reports::{CENT, spent_and_held};
 /// The time after which a test gives up. Nothing is expected to take this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Opens a session, or resumes one as a restarted process would.
-async fn open(node: &TestNode, resume: Option<&str>) -> GuardedSession {
+/// Creates a client with a new certificate.
+fn client_with_certificate(node: &TestNode) -> Client {
     let certificate = node.authority.issue("org/acme/agent/bot-1").unwrap();
     let credentials = Credentials {
         ca: node.dir.join("ca.pem"),
@@ -35,11 +35,19 @@ async fn open(node: &TestNode, resume: Option<&str>) -> GuardedSession {
     std::fs::write(&credentials.cert, certificate.cert).unwrap();
     std::fs::write(&credentials.key, certificate.key).unwrap();
     let client = Client::open(&[format!("localhost:{}", node.port())], &credentials).unwrap();
+    client.timeout(TIMEOUT)
+}
+
+/// Opens a session, or resumes one as a restarted process would.
+async fn open(node: &TestNode, resume: Option<&str>) -> GuardedSession {
     let registration = Registration {
         resume: resume.map(str::to_owned),
         ..Registration::default()
     };
-    client.timeout(TIMEOUT).guarded(&registration).await.unwrap()
+    client_with_certificate(node)
+        .guarded(&registration)
+        .await
+        .unwrap()
 }
 
 fn https_port(node: &TestNode) -> u16 {
@@ -131,7 +139,7 @@ async fn api_keys_on_one_connection_are_authenticated_separately() {
     let client = anonymous.with_api_key(&key.key);
     assert!(!format!("{client:?}").contains(&key.key));
     let registration = Registration::default();
-    let session = client.clone().guarded(&registration).await.unwrap();
+    let session = client.guarded(&registration).await.unwrap();
     session.run(call(1), succeed).await.unwrap();
     assert_eq!(spent_and_held(&root).await, (CENT, 0));
 
@@ -142,7 +150,7 @@ async fn api_keys_on_one_connection_are_authenticated_separately() {
 
     let wrong_secret = format!("hg_{}_{}", key.key_id, "0".repeat(43));
     // The gRPC port would ignore the key and accept the certificate.
-    let with_certificate = open(&node, None).await.client().with_api_key(&wrong_secret);
+    let with_certificate = client_with_certificate(&node).with_api_key(&wrong_secret);
     let invalid = ["", "sk-1", "line\nbreak", &wrong_secret].map(|key| anonymous.with_api_key(key));
     for rejected in invalid.iter().chain([&anonymous, &with_certificate]) {
         let error = rejected.register(&registration).await.unwrap_err();
@@ -209,7 +217,7 @@ async fn tags_and_labels_reach_the_rules_of_a_run_with_a_session_key() {
         ..Registration::default()
     };
     let client = connect(&node).with_api_key(&key.key);
-    let first = client.clone().guarded(&registration).await.unwrap();
+    let first = client.guarded(&registration).await.unwrap();
     let denied = first.run(call(1).tag("env", "prod"), succeed).await.unwrap_err();
     assert_eq!(denied.reason(), Some("policy:prod"));
     let read = async |_| Ok::<_, io::Error>(ToolOutput::new(()).label("untrusted").hash_result("page"));

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use decision::breaker::session_limits::has_error_signal;
 use decision::{AttemptToken, Digest, Keyword, NanoUsd, RequestId};
 use machine::command::{Execution, PostExec, Principal, Usage};
+#[cfg(feature = "grpc")]
 use tonic::metadata::MetadataMap;
 
 use super::{LABEL_BYTES_MAX, above_zero, session_id};
@@ -26,8 +27,10 @@ pub const ERROR_MESSAGE_BYTES_MAX: usize = 4_096;
 pub const REPORT_LABELS_MAX: usize = 256;
 /// The key of the response metadata that contains the warnings, because SP/1.0 defines the response
 /// message of PostExec as empty.
+#[cfg(feature = "grpc")]
 const WARNING_KEY: &str = "haltgate-warning";
 /// The key of the response metadata that contains the total charge for the call, in nano-USD.
+#[cfg(feature = "grpc")]
 const CHARGED_KEY: &str = "haltgate-charged-nanos";
 /// The maximum number of `usage_details` that are taken from one report.
 const USAGE_DETAILS_MAX: usize = 32;
@@ -135,6 +138,7 @@ pub fn parse(
 }
 
 /// Builds the response to a report.
+#[cfg(feature = "grpc")]
 pub fn response(charged: NanoUsd, warnings: impl IntoIterator<Item = String>) -> tonic::Response<()> {
     let mut response = tonic::Response::new(());
     response
@@ -147,12 +151,14 @@ pub fn response(charged: NanoUsd, warnings: impl IntoIterator<Item = String>) ->
 }
 
 /// Reads the total charge for the call from the metadata of the response to a report.
+#[cfg(feature = "grpc")]
 pub fn charged(metadata: &MetadataMap) -> Option<NanoUsd> {
     let nanos = metadata.get(CHARGED_KEY)?.to_str().ok()?.parse().ok()?;
     Some(NanoUsd::new(nanos))
 }
 
 /// Reads the warnings from the metadata of the response to a report.
+#[cfg(feature = "grpc")]
 pub fn warnings(metadata: &MetadataMap) -> Vec<String> {
     let values = metadata.get_all(WARNING_KEY).iter();
     values

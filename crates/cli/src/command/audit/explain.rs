@@ -21,10 +21,10 @@ use wire::proto::haltgate::admin::v1::GuardsListRequest;
 use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
 
 use crate::args::{Explain, Output};
-use crate::audit_export_format::Line;
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
 use crate::output::{self, Style};
+use wire::audit_export::Line;
 
 const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \
      explanation findings matched_rules all_reasons detail policy_digest";

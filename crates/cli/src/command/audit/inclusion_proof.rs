@@ -14,10 +14,10 @@ use audit::{Entry, canonical_encoding};
 use serde_json::json;
 
 use crate::args::{Output, ProveEntry, VerifyProof};
-use crate::audit_export_format::{EntryLine, Line};
 use crate::command::audit::{HEADER, columns, row};
 use crate::error::{CliError, file_error};
 use crate::{input_file, output, trust_anchors};
+use wire::audit_export::{EntryLine, Line};
 
 /// Builds the proof for one entry from an export of the audit log, and prints it.
 pub fn prove(args: &ProveEntry, output: Output) -> Result<(), CliError> {

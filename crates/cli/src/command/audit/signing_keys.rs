@@ -13,9 +13,9 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1 as proto;
 
 use crate::args::{AuditKey, Output, RetireKey, RotateKey};
-use crate::audit_export_format::KeyLine;
 use crate::connection::Remote;
 use crate::error::CliError;
+use wire::audit_export::KeyLine;
 
 /// How long to wait for a node to generate a new key. It checks once per second whether it needs
 /// one.

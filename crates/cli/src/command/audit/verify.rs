@@ -22,10 +22,10 @@ use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
-use crate::audit_export_format::{KeyLine, Line, unhex_array};
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::output;
 use crate::trust_anchors::{self, Cosignature};
+use wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
 

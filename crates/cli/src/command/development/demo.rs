@@ -270,7 +270,8 @@ impl Demo {
             agent: agent.to_owned(),
             ..Registration::default()
         };
-        Ok(self.client(credentials)?.guarded(&registration).await?)
+        let session = self.client(credentials)?.guarded(&registration).await;
+        Ok(session.map_err(tonic::Status::from)?)
     }
 
     fn client(&self, credentials: &str) -> Result<Client, CliError> {

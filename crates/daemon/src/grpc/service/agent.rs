@@ -13,6 +13,7 @@ use machine::command::{PostExec, Register, RenewHolds};
 use machine::reply::Registered;
 use machine::row::{HaltMode, Read as _};
 use machine::{Refusal, query};
+use pipeline::request::{self, ReportedModel};
 use store::StateView;
 use wire::RpcError;
 use wire::agent::report::{self, ParsedReport, PriceDetails};
@@ -104,37 +105,22 @@ pub async fn post_exec(
     ))
 }
 
-/// Adds the list price to a report that has usage but no cost. If the price table does not list the
-/// model of the response, the model that the call requested is looked up instead.
+/// Adds the list price to a report that has usage but no cost.
 async fn add_quote(
     state: &ServerState,
     ctx: &RequestContext,
     report: &mut PostExec,
     details: &PriceDetails,
 ) -> Result<(), RpcError> {
-    let tokens = report.tokens();
-    let has_usage = (tokens.input, tokens.output) != (0, 0) || !details.units.is_empty();
-    let Some(model) = report
-        .model
-        .as_ref()
-        .filter(|_| has_usage && report.actual.is_none())
-    else {
-        return Ok(());
-    };
-    let mut quote = state.prices.price_usage(model, tokens, details);
-    if quote.listed.is_none() {
+    if request::quote_report(report, details, &state.prices) == ReportedModel::Unlisted {
         let read = |view: &StateView<'_>| query::reported_hold(view, report);
         // A call that was just allowed through another node may not be applied here yet.
         let hold = match state.cluster.read_local(read)? {
             Some(hold) => Some(hold),
             None => state.cluster.read(ctx, read).await?,
         };
-        if let Some(requested) = hold.and_then(|hold| hold.model) {
-            quote = state.prices.price_usage(&requested, tokens, details);
-            quote.requested_model = Some(requested);
-        }
+        request::quote_requested_model(report, details, &state.prices, hold);
     }
-    report.usage.get_or_insert_default().quote = Some(Box::new(quote));
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use crate::auth::admission::RequestContext;
 use crate::auth::rbac;
 use crate::state::ServerState;
 use crate::state::cluster_access::ClusterAccess;
-use crate::state::typed_proposal::Proposal;
+use crate::state::proposal_target::TargetedProposal;
 
 /// Sets or removes a meter if the message describes one, and otherwise sets the account's limit.
 pub async fn set(
@@ -144,7 +144,7 @@ async fn change(
     state: &ServerState,
     ctx: &RequestContext,
     id: AccountId,
-    command: impl Proposal<Output = (Account, CommitPosition)>,
+    command: impl TargetedProposal<Output = (Account, CommitPosition)>,
 ) -> Result<(Option<proto::Account>, u64), RpcError> {
     let (account, position) = state.propose(ctx, command).await?;
     updated_account(&state.cluster, ctx, &id, &account, position).await

@@ -11,6 +11,7 @@ use machine::command::{PreExec, Principal, Register};
 use machine::guard::evaluate::RuleEvaluation;
 use machine::row::{Read as _, Rows};
 use machine::{Guard, GuardPath, GuardScope, Overlay, Refusal, lint_warnings, query};
+use pipeline::evaluate;
 use store::StateView;
 use wire::admin::dry_run::{self, CheckResult, Subject};
 use wire::admin::{self, effective_guard, guard_bundle};
@@ -23,7 +24,6 @@ use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::rbac::{self, Target};
 use crate::state::ServerState;
 use crate::state::cluster_access::{log_index, storage_error};
-use crate::verdict_pipeline::evaluate;
 
 pub async fn put(
     state: &Arc<ServerState>,

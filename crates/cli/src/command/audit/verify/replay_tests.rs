@@ -34,8 +34,8 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
 
 use super::{ExportChecker, TrustedInputs};
-use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
 use crate::error::CliError;
+use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 fn signer() -> Signer {
     Signer::from_seed(&[9; 32])

@@ -15,8 +15,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::LINE_MAX;
-use crate::audit_export_format::Line;
 use crate::error::{CliError, file_error};
+use wire::audit_export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
 pub struct Restores {

@@ -9,7 +9,7 @@ use decision::{NanoUsd, Timestamp, Verdict};
 use serde_json::{Value, json};
 
 use super::{ExportChecker, TrustedInputs, not_authenticated};
-use crate::audit_export_format::{EntryLine, KeyLine, Line, SealLine};
+use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 const ENTRIES: u64 = 300;
 /// The number of entries per seal.

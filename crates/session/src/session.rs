@@ -4,20 +4,20 @@
 //! in the loop), which means that an approver must decide. A guard is a set of limits and policy
 //! rules, and a halt is an engaged kill switch, which also cancels running tools.
 
-use std::collections::HashMap;
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use decision::{Digest, NanoUsd};
+use decision::NanoUsd;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use wire::proto::shackle::v1 as sp;
+use wire::{Code, RpcError};
 
-use crate::client::{Client, Registration};
+use crate::backend::{Backend, Stop};
+use crate::call::{Call, RunError, ToolOutput};
 use crate::id_generation::{attempt_token, request_id};
-use crate::outcome_report::{Outcome, OutcomeReport};
-use crate::watch_streams::{Stop, run_watch_loop};
+use crate::outcome_report::OutcomeReport;
 
 /// The reason for a local denial when no node could provide a verdict.
 pub const UNAVAILABLE: &str = "daemon_unavailable";
@@ -25,241 +25,26 @@ pub const UNAVAILABLE: &str = "daemon_unavailable";
 /// call ID, so that the tool may already have run.
 pub const ALREADY_ALLOWED: &str = "already_allowed";
 
-/// The heartbeat interval, which keeps an idle session from becoming stale. It comes from section
-/// 4.5 of SP/1.0, the published protocol that Haltgate implements.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
-
-/// A session that requests a verdict before each tool call. Create one with [`Client::guarded`].
+/// A session that requests a verdict before each tool call. Create one with the `guarded` method of
+/// the cluster client or of the embedded library.
 ///
-/// It sends heartbeats and watches for halts in background tasks until it is dropped. Dropping it
-/// does not end the session in the cluster; use [`Client::end_session`] for that.
+/// It is kept alive and watches for halts until it is dropped. Dropping it does not end the
+/// session; use [`GuardedSession::end`] for that.
 #[derive(Debug)]
 pub struct GuardedSession {
-    client: Client,
+    backend: Arc<dyn Backend>,
     session_id: String,
-    heartbeat_task: JoinHandle<()>,
-    watch_task: JoinHandle<()>,
     /// The reason why running tools must stop, if there is one.
     stop: watch::Receiver<Option<Stop>>,
 }
 
-impl Drop for GuardedSession {
-    fn drop(&mut self) {
-        self.heartbeat_task.abort();
-        self.watch_task.abort();
-    }
-}
-
-async fn run_heartbeat_loop(client: Client, session_id: String) {
-    loop {
-        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        let heartbeat = sp::Heartbeat {
-            session_id: session_id.clone(),
-            ..sp::Heartbeat::default()
-        };
-        // A failure is harmless, because a session becomes stale only after three missed
-        // heartbeats.
-        let _ = client.heartbeat(&heartbeat).await;
-    }
-}
-
-/// A tool call to pass to [`GuardedSession::run`].
-#[derive(Debug, Clone)]
-pub struct Call {
-    id: Option<String>,
-    tool: String,
-    params: Value,
-    secret_params: Vec<String>,
-    estimate: Option<NanoUsd>,
-    approval_timeout: Option<Duration>,
-    subagent: String,
-    model: String,
-    tags: HashMap<String, String>,
-}
-
-impl Call {
-    /// Creates a call to `tool`. The parameters must be a JSON object.
-    pub fn new(tool: impl Into<String>, params: Value) -> Self {
-        Self {
-            id: None,
-            tool: tool.into(),
-            params,
-            secret_params: Vec::new(),
-            estimate: None,
-            approval_timeout: None,
-            subagent: String::new(),
-            model: String::new(),
-            tags: HashMap::new(),
-        }
-    }
-
-    /// Marks a parameter as secret, so that approvers and notifications see it masked. `pointer` is
-    /// its JSON Pointer, such as `/auth/token`.
-    #[must_use]
-    pub fn secret(mut self, pointer: impl Into<String>) -> Self {
-        self.secret_params.push(pointer.into());
-        self
-    }
-
-    /// Sets the ID of the call, which has 1 to 64 visible ASCII characters. Calls with the same ID
-    /// in one session are one call, whose tool runs at most once, even in different processes. By
-    /// default, each call has a new random ID.
-    #[must_use]
-    pub fn id(self, id: impl Into<String>) -> Self {
-        Self {
-            id: Some(id.into()),
-            ..self
-        }
-    }
-
-    /// Waits up to `timeout` for an approver if the verdict is HITL. By default, such a call
-    /// returns [`RunError::Hitl`] immediately.
-    #[must_use]
-    pub fn wait_for_approval(self, timeout: Duration) -> Self {
-        Self {
-            approval_timeout: Some(timeout),
-            ..self
-        }
-    }
-
-    /// Names the subagent that makes the call. Repeats and loops are detected separately for each
-    /// subagent, and an approval is valid only for the subagent that requested it.
-    #[must_use]
-    pub fn subagent(self, name: impl Into<String>) -> Self {
-        Self {
-            subagent: name.into(),
-            ..self
-        }
-    }
-
-    /// Adds an attribute that policy rules can test. A call can have up to 32 tags.
-    #[must_use]
-    pub fn tag(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
-        self.tags.insert(key.into(), value.into());
-        self
-    }
-
-    /// Names the model that the tool uses, which policy rules and meters can match.
-    #[must_use]
-    pub fn model(self, model: impl Into<String>) -> Self {
-        Self {
-            model: model.into(),
-            ..self
-        }
-    }
-
-    /// Sets the estimated cost. It cannot lower a price that a guard lists for the tool.
-    #[must_use]
-    pub fn estimated(self, cost: NanoUsd) -> Self {
-        Self {
-            estimate: Some(cost),
-            ..self
-        }
-    }
-}
-
-/// The reason why [`GuardedSession::run`] did not return the tool's output.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the comment on each variant describes its fields")]
-pub enum RunError<E> {
-    /// The tool did not run. `reason` is the cluster's denial reason, [`UNAVAILABLE`] if no node
-    /// responded, [`ALREADY_ALLOWED`] if another attempt received the ALLOW, or the lowercase error
-    /// code if a node rejected the request. `message` explains the denial, and includes the
-    /// `message` of the policy rule that caused it.
-    #[error("denied: {reason}")]
-    Denied { reason: String, message: String },
-    /// The tool did not run because the call requires approval for the given `reason`. The approval
-    /// request `approval_id` is pending; retry the call later with the same [ID](Call::id).
-    #[error("approval required: {reason}")]
-    Hitl { reason: String, approval_id: String },
-    /// The tool started, but was canceled for the given `reason`, such as a halt. The call was
-    /// reported as failed.
-    #[error("the tool was canceled while it was running: {reason}")]
-    Aborted { reason: String },
-    /// The tool ran and returned this error.
-    #[error(transparent)]
-    Tool(E),
-}
-
-impl<E> RunError<E> {
-    /// Returns the reason string, or `None` if the error came from the tool itself.
-    pub fn reason(&self) -> Option<&str> {
-        match self {
-            Self::Denied { reason, .. } | Self::Hitl { reason, .. } | Self::Aborted { reason } => {
-                Some(reason)
-            }
-            Self::Tool(_) => None,
-        }
-    }
-}
-
-/// The result of a tool, with its actual cost if that is known.
-#[derive(Debug, Clone)]
-pub struct ToolOutput<T> {
-    value: T,
-    outcome: Outcome,
-}
-
-impl<T> ToolOutput<T> {
-    /// Wraps a value whose cost is unknown. The call is charged at its estimate.
-    pub fn new(value: T) -> Self {
-        Self {
-            value,
-            outcome: Outcome::default(),
-        }
-    }
-
-    /// Sets the actual cost of the call.
-    #[must_use]
-    pub fn cost(mut self, cost: NanoUsd) -> Self {
-        self.outcome.cost = Some(cost);
-        self
-    }
-
-    /// Reports the input and output tokens that the tool used with `model`. Unless a
-    /// [cost](Self::cost) is set, the cluster computes it from the model's price.
-    #[must_use]
-    pub fn tokens(mut self, model: impl Into<String>, input: u64, output: u64) -> Self {
-        self.outcome.model = model.into();
-        (self.outcome.tokens_in, self.outcome.tokens_out) = (input, output);
-        self
-    }
-
-    /// Adds a label to the session, such as `untrusted`, which policy rules can test in later
-    /// calls. A label that none of the session's guards names is ignored.
-    #[must_use]
-    pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.outcome.labels.push(label.into());
-        self
-    }
-
-    /// Reports the SHA-256 digest of `result`, which itself is not sent. A call whose result has
-    /// changed does not count as a repeat.
-    #[must_use]
-    pub fn hash_result(mut self, result: impl AsRef<[u8]>) -> Self {
-        self.outcome.result_hash = Some(Digest::sha256(result.as_ref()));
-        self
-    }
-}
-
-impl Client {
-    /// Registers a session and starts its background tasks.
-    pub async fn guarded(self, registration: &Registration) -> Result<GuardedSession, tonic::Status> {
-        let response = self.register(registration).await?;
-        Ok(GuardedSession::new(self, response.session_id))
-    }
-}
-
 impl GuardedSession {
-    pub(crate) fn new(client: Client, session_id: String) -> Self {
-        let heartbeat_task = tokio::spawn(run_heartbeat_loop(client.clone(), session_id.clone()));
-        let (stop_sender, stop) = watch::channel(None);
-        let watch_task = tokio::spawn(run_watch_loop(client.clone(), session_id.clone(), stop_sender));
+    /// Wraps a session that `backend` has registered. The backend must keep the session alive, and
+    /// publish its stops, for as long as `stop` has receivers.
+    pub fn new(backend: Arc<dyn Backend>, session_id: String, stop: watch::Receiver<Option<Stop>>) -> Self {
         Self {
-            client,
+            backend,
             session_id,
-            heartbeat_task,
-            watch_task,
             stop,
         }
     }
@@ -269,9 +54,15 @@ impl GuardedSession {
         &self.session_id
     }
 
-    /// Returns the underlying client.
-    pub fn client(&self) -> &Client {
-        &self.client
+    /// Reads the session's state, which includes its spend and its remaining budget.
+    pub async fn state(&self) -> Result<sp::SessionState, RpcError> {
+        self.backend.session_state(&self.session_id).await
+    }
+
+    /// Ends the session, so that its later calls are denied. Budget that is still reserved for
+    /// unreported calls is charged or released, according to the guard's `unsettled_policy`.
+    pub async fn end(&self) -> Result<(), RpcError> {
+        self.backend.end_session(&self.session_id).await
     }
 
     /// Requests a verdict, runs the tool if the verdict is ALLOW, and reports the outcome.
@@ -312,7 +103,7 @@ impl GuardedSession {
         };
         let (mut report, log_index) = self.authorize(&mut prepared, approval_timeout).await?;
         let mut stop = self.stop.clone();
-        if let Some(reason) = stop_before_start(&mut stop, log_index, self.client.rpc_timeout).await {
+        if let Some(reason) = stop_before_start(&mut stop, log_index, self.backend.stop_delay_max()).await {
             let message = "The session was stopped before the tool started.".to_owned();
             return Err(RunError::Denied { reason, message });
         }
@@ -336,13 +127,13 @@ impl GuardedSession {
         approval_timeout: Option<Duration>,
     ) -> Result<(OutcomeReport, u64), RunError<E>> {
         loop {
-            let report = OutcomeReport::new(&self.client, &prepared.request);
-            let response = match self.client.pre_exec(prepared.request.clone()).await {
+            let report = OutcomeReport::new(&self.backend, &prepared.request);
+            let response = match self.backend.pre_exec(prepared.request.clone()).await {
                 Ok(response) if response.verdict() == sp::Verdict::Allow && !response.replayed => {
                     return Ok((report, response.log_index));
                 }
                 Ok(response) => response,
-                Err(status) => return Err(deny(report, local_reason(&status), status.message())),
+                Err(error) => return Err(deny(report, local_reason(&error), &error.message)),
             };
             let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
             match verdict {
@@ -364,7 +155,7 @@ impl GuardedSession {
                 session_id: self.session_id.clone(),
                 approval_id: approval_id.clone(),
             };
-            let Ok(decision) = self.client.wait_approval(approval, timeout).await else {
+            let Ok(decision) = self.backend.wait_approval(approval, timeout).await else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
             prepared.request.approval_id = approval_id;
@@ -443,10 +234,10 @@ async fn stopped(stop: &mut watch::Receiver<Option<Stop>>) -> String {
 
 /// Maps an RPC error to a denial reason. A rejected request keeps its error code, and every kind of
 /// outage becomes [`UNAVAILABLE`].
-fn local_reason(status: &tonic::Status) -> String {
-    match crate::connection_pool::error_detail(status) {
-        Some(error) if error.code != "DAEMON_UNAVAILABLE" => error.code.to_lowercase(),
-        Some(_) | None => UNAVAILABLE.to_owned(),
+fn local_reason(error: &RpcError) -> String {
+    match error.code {
+        Code::DaemonUnavailable => UNAVAILABLE.to_owned(),
+        code => code.as_str().to_lowercase(),
     }
 }
 

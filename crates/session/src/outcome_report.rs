@@ -4,16 +4,17 @@
 //! be dropped at any await point, including while its request is in flight. The report is therefore
 //! owned by a value that sends it from a separate task when it is dropped.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use decision::{Digest, NanoUsd};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use wire::Code;
 use wire::proto::shackle::v1 as sp;
-use wire::{Code, RpcError};
 
-use crate::client::Client;
+use crate::backend::Backend;
 use crate::id_generation::request_id;
 
 /// How long a report is retried while the cluster is unavailable or has not received the call yet.
@@ -34,7 +35,7 @@ pub(crate) struct Outcome {
 /// The report for a call that may hold budget. Until [`start`](Self::start) is called, it says that
 /// the tool never started.
 pub(crate) struct OutcomeReport {
-    client: Client,
+    backend: Arc<dyn Backend>,
     /// The report to send, or `None` if it has been sent or discarded.
     report: Option<sp::PostExecNotification>,
     /// Whether the request resubmits a call that was waiting for approval, and has no verdict yet.
@@ -43,7 +44,7 @@ pub(crate) struct OutcomeReport {
 
 impl OutcomeReport {
     /// Prepares the report for a request that is about to be sent.
-    pub fn new(client: &Client, request: &sp::PreExecRequest) -> Self {
+    pub fn new(backend: &Arc<dyn Backend>, request: &sp::PreExecRequest) -> Self {
         let report = sp::PostExecNotification {
             session_id: request.session_id.clone(),
             call_request_id: request.request_id.clone(),
@@ -53,7 +54,7 @@ impl OutcomeReport {
             ..sp::PostExecNotification::default()
         };
         Self {
-            client: client.clone(),
+            backend: Arc::clone(backend),
             report: Some(report),
             is_resubmitting: !request.approval_id.is_empty(),
         }
@@ -98,16 +99,16 @@ impl OutcomeReport {
     }
 
     fn send(&mut self) -> Option<JoinHandle<()>> {
-        let (client, report) = (self.client.clone(), self.report.take()?);
+        let (backend, report) = (Arc::clone(&self.backend), self.report.take()?);
         // Without a runtime, the program is exiting, and the reservation is left to expire.
         let (runtime, is_resubmitting) = (Handle::try_current().ok()?, self.is_resubmitting);
         Some(runtime.spawn(async move {
-            deliver(&client, &report).await;
+            deliver(&*backend, &report).await;
             // If the report overtook the request, it found the call still pending and had no effect.
             if is_resubmitting {
                 tokio::time::sleep(RETRY_PERIOD).await;
                 let request_id = request_id();
-                deliver(&client, &sp::PostExecNotification { request_id, ..report }).await;
+                deliver(&*backend, &sp::PostExecNotification { request_id, ..report }).await;
             }
         }))
     }
@@ -119,12 +120,14 @@ impl Drop for OutcomeReport {
     }
 }
 
-async fn deliver(client: &Client, report: &sp::PostExecNotification) {
+async fn deliver(backend: &dyn Backend, report: &sp::PostExecNotification) {
     let started = Instant::now();
-    while let Err(status) = client.post_exec(report).await {
+    while let Err(error) = backend.post_exec(report).await {
         // NOT_FOUND means that the report arrived before the call's PreExec request.
-        let code = RpcError::from_status(&status).code;
-        let may_succeed = matches!(code, Code::NotFound | Code::DaemonUnavailable | Code::RateLimited);
+        let may_succeed = matches!(
+            error.code,
+            Code::NotFound | Code::DaemonUnavailable | Code::RateLimited
+        );
         if !may_succeed || started.elapsed() >= RETRY_PERIOD {
             return;
         }

@@ -4,10 +4,13 @@
 //! the signatures of a range of consecutive entries. Bytes are encoded as lowercase hexadecimal,
 //! and amounts are in nano-USD.
 
+#![expect(missing_docs, reason = "the types in the `audit` crate describe the fields")]
+
 use audit::{Entry, Kind, PublicKey, Seal};
 use decision::{DenyReason, NanoUsd, Timestamp, Verdict, hex, unhex};
 use serde::{Deserialize, Deserializer, Serialize};
-use wire::enum_map::{deny_reason, read_deny_reason};
+
+use crate::enum_map::{deny_reason, read_deny_reason};
 
 /// One line of an export.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

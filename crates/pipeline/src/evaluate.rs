@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{Entropy as _, SystemEntropy};
 use decision::inspect::Inspectors;
 use decision::{AgentId, OrganizationId, Reason, Verdict};
 use machine::command::{PreExec, Principal, Register, RuleFacts};
@@ -17,44 +16,45 @@ use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
 use machine::{GuardPath, Overlay};
 use wire::RpcError;
-use wire::agent::{ParsedPreExec, RuleInput};
+use wire::agent::RuleInput;
 
-use crate::auth::admission::RequestContext;
-use crate::state::ServerState;
-use crate::state::cluster_access::log_index;
-use crate::state::typed_proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
-use crate::telemetry::metrics::Metrics;
+use crate::proposal::{PreExecOutcome, Proposal, parse_reply, simulate};
 
 /// Decides a call against the current state without changing it.
 ///
 /// The verdict is always DENY, so that a dry run can never authorize a call. The reason is
 /// `Reason::DryRun`, which wraps the reason that a real call would get.
-pub async fn dry_run(
-    state: &ServerState,
-    ctx: &RequestContext,
-    request: &ParsedPreExec<'_>,
-) -> Result<VerdictReply, RpcError> {
-    let outcome = state.cluster.read(ctx, |view| {
-        let next = |session: Session| session.highest_call.saturating_add(1);
-        let original = &request.call;
-        let call = PreExec {
-            // A dry run must not return the stored reply of an earlier request.
-            request: None,
-            // A dry run may omit the call number and the nonce, which are then 0.
-            call_number: match original.call_number {
-                0 => view.session(&original.session)?.map_or(1, next),
-                given => given,
-            },
-            nonce: match original.nonce {
-                0 => random_nonce(),
-                given => given,
-            },
-            rules: evaluate_rules(&state.metrics, view, request)?,
-            ..original.clone()
-        };
-        apply_speculatively(&mut Overlay::over(view), log_index(view), call)
-    });
-    let mut reply = expect_verdict(outcome.await??)?;
+///
+/// `index` is the last log entry that was applied to `rows`, and `rules` is the result of
+/// [`evaluate_call`] on them. The errors are those of [`apply_speculatively`].
+pub fn dry_run<R: Rows>(
+    rows: &R,
+    index: u64,
+    original: &PreExec,
+    rules: Option<RuleFacts>,
+) -> Result<Result<VerdictReply, RpcError>, Fault> {
+    let next = |session: Session| session.highest_call.saturating_add(1);
+    let call = PreExec {
+        // A dry run must not return the stored reply of an earlier request.
+        request: None,
+        // A dry run may omit the call number and the nonce, which are then 0.
+        call_number: match original.call_number {
+            0 => rows.session(&original.session)?.map_or(1, next),
+            given => given,
+        },
+        nonce: match original.nonce {
+            0 => random_nonce(),
+            given => given,
+        },
+        rules,
+        ..original.clone()
+    };
+    let outcome = apply_speculatively(&mut Overlay::over(rows), index, call)?;
+    Ok(outcome.and_then(expect_verdict).map(without_authority))
+}
+
+/// Removes everything from a verdict that could authorize the call.
+fn without_authority(mut reply: VerdictReply) -> VerdictReply {
     reply.verdict = Verdict::Deny;
     reply.reason = Reason::DryRun(Box::new(reply.reason));
     reply.approval_id = None;
@@ -63,7 +63,7 @@ pub async fn dry_run(
     reply.max_output_tokens = None;
     // No audit entry was written.
     reply.position.sequence = 0;
-    Ok(reply)
+    reply
 }
 
 /// Returns the verdict of a call that was evaluated and applied against the same state, so that its
@@ -74,19 +74,6 @@ pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError>
             "internal error: the policy rules changed while a simulated call was being evaluated",
         )
     })
-}
-
-/// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
-/// panics, this counts the panic in the metrics.
-pub fn evaluate_rules<R: Rows>(
-    metrics: &Metrics,
-    rows: &R,
-    request: &ParsedPreExec<'_>,
-) -> Result<Option<RuleFacts>, Fault> {
-    let mut inspectors = Inspectors::default();
-    let facts = evaluate_call(rows, &request.call, &request.rule_input, &mut inspectors);
-    metrics.inspector_faults_total.inc_by(inspectors.panics.into());
-    facts
 }
 
 /// Evaluates the policy rules of all guards that apply to the session against the call's
@@ -126,7 +113,7 @@ pub fn new_session(organization: &OrganizationId, agent: &AgentId) -> Register {
 
 /// Returns a random nonzero nonce.
 pub fn random_nonce() -> u64 {
-    SystemEntropy.number().max(1)
+    u64::from_le_bytes(crate::random_bytes()).max(1)
 }
 
 /// Applies a command to an overlay as if it were the Raft log entry at `index`. Dropping the

@@ -1,0 +1,186 @@
+//! Tests limits, timers, the kill switch, and the relationship with the cluster client.
+
+use std::future::pending;
+use std::io;
+use std::process::Command;
+
+use haltgate_embedded::{
+    ALREADY_ALLOWED, Call, GuardConfig, GuardedSession, Haltgate, Registration, RpcError, RunError,
+    ToolOutput,
+};
+use serde_json::json;
+
+use crate::fixture::{TestClock, call, run, start};
+
+#[tokio::test]
+async fn sessions_share_the_budget() {
+    let (haltgate, first) = start(Haltgate::builder().budget("1".parse().unwrap())).await;
+    run(&first, call(1, "0.60")).await.unwrap();
+    first.end().await.unwrap();
+    assert_eq!(run(&first, call(2, "0")).await.unwrap_err(), "session_terminated");
+    let mut registration = Registration {
+        agent: "other".to_owned(),
+        ..Registration::default()
+    };
+    let second = haltgate.guarded(&registration).await.unwrap();
+    assert_eq!(run(&second, call(3, "0.60")).await.unwrap_err(), "budget_overrun");
+    // Another organization would have no budget.
+    registration.organization = "other".to_owned();
+    assert_eq!(
+        haltgate.guarded(&registration).await.unwrap_err().field,
+        "organization_id"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn concurrent_calls_cannot_overspend() {
+    let haltgate = Haltgate::builder().budget("1".parse().unwrap()).build().unwrap();
+    let mut tasks = tokio::task::JoinSet::new();
+    for number in 0..40 {
+        let session = haltgate.guarded(&Registration::default()).await.unwrap();
+        tasks.spawn(async move { run(&session, call(number, "0.10")).await });
+    }
+    assert_eq!(tasks.join_all().await.iter().flatten().count(), 10);
+}
+
+#[tokio::test]
+async fn call_with_the_same_id_runs_once() {
+    let (_haltgate, session) = start(Haltgate::builder()).await;
+    run(&session, call(1, "0").id("order-17")).await.unwrap();
+    assert_eq!(
+        run(&session, call(1, "0").id("order-17")).await.unwrap_err(),
+        ALREADY_ALLOWED
+    );
+}
+
+#[tokio::test]
+async fn reported_tokens_are_charged_at_the_list_price() {
+    let (_haltgate, session) = start(Haltgate::builder().guard_toml("budget_usd = 10")).await;
+    let tool = |_| async { io::Result::Ok(ToolOutput::new(()).tokens("gpt-4o", 100_000, 0)) };
+    session.run(call(1, "1"), tool).await.unwrap();
+    assert_eq!(session.state().await.unwrap().budget_spent_usd, 0.25);
+}
+
+#[tokio::test]
+async fn kill_switch_cancels_running_tools_until_it_is_released() {
+    let (haltgate, session) = start(Haltgate::builder()).await;
+    let running = session.run(call(1, "0"), |_| async {
+        haltgate.engage_kill_switch("").unwrap();
+        pending::<io::Result<ToolOutput<()>>>().await
+    });
+    assert!(matches!(running.await, Err(RunError::Aborted { reason }) if reason == "run_halted:global"));
+    assert_eq!(
+        run(&session, call(2, "0")).await.unwrap_err(),
+        "run_halted:global"
+    );
+    haltgate.engage_kill_switch(&"é".repeat(10_000)).unwrap();
+    haltgate.release_kill_switch("resolved").unwrap();
+    run(&session, call(3, "0")).await.unwrap();
+}
+
+#[tokio::test]
+async fn holds_expire_and_sessions_time_out() {
+    let clock = TestClock::default();
+    let guard = "budget_usd = 1\nhold_ttl_seconds = 10\nunsettled_policy = 'release'\ntimeout_seconds = 20";
+    let (_haltgate, session) = start(clock.builder().guard_toml(guard)).await;
+    let held = async || session.state().await.unwrap().budget_held_nanos;
+    let running = session.run(call(1, "0.50"), |_| async {
+        assert_eq!(held().await, 500_000_000);
+        clock.advance(11);
+        assert_eq!(held().await, 0);
+        io::Result::Ok(ToolOutput::new(()))
+    });
+    running.await.unwrap();
+    clock.advance(10);
+    assert_eq!(run(&session, call(2, "0")).await.unwrap_err(), "timeout");
+}
+
+#[tokio::test]
+async fn idle_session_stays_open() {
+    let clock = TestClock::default();
+    let (_haltgate, session) = start(clock.builder()).await;
+    for number in 0..3 {
+        clock.advance(7 * 24 * 3_600);
+        run(&session, call(number, "0")).await.unwrap();
+    }
+}
+
+#[test]
+fn invalid_options_are_named_in_the_error() {
+    let builder = Haltgate::builder;
+    for (builder, expected) in [
+        (builder().budget("0".parse().unwrap()), "budget"),
+        (builder().guard_toml("budget_usd = -1"), "budget_usd"),
+        (builder().guard_toml("budgett = 1"), "budgett"),
+        (
+            builder().guard_toml("allowed_tools = []").allowed_tools(["a"]),
+            "allowed_tools",
+        ),
+        (builder().guard_file("/missing/guard.toml"), "/missing/guard.toml"),
+        (
+            builder().audit_file("/missing/audit.jsonl"),
+            "/missing/audit.jsonl",
+        ),
+    ] {
+        let message = builder.build().unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+/// An agent that is written once, and gets either constructor.
+async fn agent(
+    open: impl AsyncFnOnce(&Registration) -> Result<GuardedSession, RpcError>,
+) -> Result<Vec<bool>, RpcError> {
+    let registration = Registration {
+        organization: "acme".to_owned(),
+        limits: Some(GuardConfig {
+            budget_usd: Some(1.0),
+            ..GuardConfig::default()
+        }),
+        ..Registration::default()
+    };
+    let session = open(&registration).await?;
+    let mut allowed = Vec::new();
+    for number in 0..2 {
+        let call: client::Call = Call::new("pay", json!({ "n": number })).estimated("0.60".parse().unwrap());
+        allowed.push(run(&session, call).await.is_ok());
+    }
+    session.end().await?;
+    Ok(allowed)
+}
+
+#[tokio::test]
+async fn same_code_runs_with_the_library_and_the_cluster_client() {
+    let haltgate = Haltgate::builder().build().unwrap();
+    let allowed = agent(async |registration| haltgate.guarded(registration).await).await;
+    assert_eq!(allowed.unwrap(), [true, false]);
+
+    let urls = ["unix:///missing/agent.sock".to_owned()];
+    let client = client::Client::connect(&urls, "".as_ref()).unwrap();
+    let client = client.timeout(std::time::Duration::from_millis(10));
+    let unreachable = agent(async |registration| client.guarded(registration).await).await;
+    assert_eq!(unreachable.unwrap_err().code, wire::Code::DaemonUnavailable);
+}
+
+#[test]
+fn library_does_not_depend_on_rocksdb_openraft_or_tonic() {
+    let output = Command::new(env!("CARGO"))
+        .args("tree --frozen --package haltgate-embedded --edges no-dev --prefix none".split(' '))
+        // Resolve the features as for a program that depends only on this library.
+        .env_remove("CARGO_RESOLVER_FEATURE_UNIFICATION")
+        .output()
+        .unwrap();
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let names: Vec<_> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert!(
+        names.contains(&"haltgate-state-machine"),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    for forbidden in ["rocksdb", "openraft", "tonic", "hyper"] {
+        assert!(
+            !names.iter().any(|name| name.contains(forbidden)),
+            "{forbidden} is in\n{tree}"
+        );
+    }
+}

@@ -1,0 +1,77 @@
+//! Evaluates a guard without a cluster, by running the real state machine on rows in memory.
+//!
+//! A guard is a set of limits and policy rules for an agent's tool calls.
+
+use decision::{AgentId, OrganizationId, SessionId, Signals, Timestamp};
+use machine::command::Principal;
+use machine::{Guard, PauseScope};
+use wire::proto::shackle::v1 as proto;
+use wire::{RpcError, ValidationError, agent};
+
+use crate::MemoryNode;
+
+/// One session on an in-memory state machine whose clock does not advance.
+#[derive(Debug)]
+pub struct OfflineSession {
+    node: MemoryNode,
+    by: Principal,
+    session: SessionId,
+    /// The number of calls so far. It also serves as the call number and the nonce.
+    calls: u64,
+}
+
+impl OfflineSession {
+    /// Opens a session under a guard, ignoring the guard's parent. There are no approvers, so a
+    /// pending call does not block later calls.
+    pub fn new(config: &proto::GuardConfig, organization: &str, agent: &str) -> Result<Self, RpcError> {
+        let invalid = |error: decision::IdError| ValidationError::new(error.kind, error.to_string());
+        let by = Principal::agent(
+            &OrganizationId::parse(organization).map_err(invalid)?,
+            &AgentId::parse(agent).map_err(invalid)?,
+        );
+        let guard = Guard {
+            parent: None,
+            required_guard: None,
+            pause_scope: PauseScope::Call,
+            ..wire::guard_config::guard(config)?
+        };
+        let mut node = MemoryNode::new("offline".to_owned(), by.clone(), guard, Timestamp::ZERO)?;
+        let (register, _) = agent::register(&proto::RegisterRequest::default(), by.clone())?;
+        let session = node.propose(register)?.session;
+        Ok(Self {
+            node,
+            by,
+            session,
+            calls: 0,
+        })
+    }
+
+    /// Decides the next call. Returns the response and the signals, which are the risks that were
+    /// found in the call's arguments. An allowed call is immediately reported as successful.
+    pub fn decide(
+        &mut self,
+        call: proto::PreExecRequest,
+    ) -> Result<(proto::PreExecResponse, Signals), RpcError> {
+        self.calls += 1;
+        let (session_id, call_number) = (self.session.to_string(), self.calls);
+        let message = proto::PreExecRequest {
+            session_id: session_id.clone(),
+            call_number,
+            nonce: call_number,
+            ..call
+        };
+        // There is no audit log, so the output of earlier calls is discarded.
+        self.node.take_output();
+        let (response, signals) = self.node.pre_exec(self.by.clone(), &message)?;
+        if response.verdict() == proto::Verdict::Allow {
+            let report = proto::PostExecNotification {
+                session_id,
+                call_number,
+                success: true,
+                ..Default::default()
+            };
+            self.node.post_exec(self.by.clone(), &report)?;
+        }
+        Ok((response, signals))
+    }
+}

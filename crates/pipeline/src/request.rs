@@ -1,0 +1,71 @@
+//! Parses calls, and adds price quotes to calls and reports.
+//!
+//! The state machine has no price table, so each command carries the quote that it needs.
+
+use machine::command::{PostExec, Principal};
+use machine::row::Hold;
+use wire::RpcError;
+use wire::agent::ParsedPreExec;
+use wire::agent::report::PriceDetails;
+use wire::proto::shackle::v1 as proto;
+
+use crate::prices::PriceTable;
+
+/// Parses a request for a verdict. A model call gets a quote for its highest possible price.
+///
+/// # Errors
+/// Fails if the parameters are too large or a field is invalid.
+pub fn parse_call<'m>(
+    message: &'m proto::PreExecRequest,
+    caller: Principal,
+    prices: &PriceTable,
+) -> Result<ParsedPreExec<'m>, RpcError> {
+    wire::agent::check_params_size(&message.params_json)?;
+    let mut request = wire::agent::pre_exec(message, caller)?;
+    if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
+        parsed.quote = prices.quote(&message.model, model_call);
+    }
+    Ok(request)
+}
+
+/// The result of looking up the model that a report names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub enum ReportedModel {
+    /// The report has a list price, or needs none.
+    Priced,
+    /// The table does not list the model. Continue with [`quote_requested_model`].
+    Unlisted,
+}
+
+/// Adds the list price to a report that has usage but no cost.
+pub fn quote_report(report: &mut PostExec, details: &PriceDetails, prices: &PriceTable) -> ReportedModel {
+    let tokens = report.tokens();
+    let has_usage = (tokens.input, tokens.output) != (0, 0) || !details.units.is_empty();
+    let needs_price = has_usage && report.actual.is_none();
+    let Some(model) = report.model.as_ref().filter(|_| needs_price) else {
+        return ReportedModel::Priced;
+    };
+    let quote = prices.price_usage(model, tokens, details);
+    let found = match quote.listed {
+        Some(_) => ReportedModel::Priced,
+        None => ReportedModel::Unlisted,
+    };
+    report.usage.get_or_insert_default().quote = Some(Box::new(quote));
+    found
+}
+
+/// Replaces the quote of a report with one for the model that the call requested, which the call's
+/// budget hold records.
+pub fn quote_requested_model(
+    report: &mut PostExec,
+    details: &PriceDetails,
+    prices: &PriceTable,
+    hold: Option<Hold>,
+) {
+    if let Some(requested) = hold.and_then(|hold| hold.model) {
+        let mut quote = prices.price_usage(&requested, report.tokens(), details);
+        quote.requested_model = Some(requested);
+        report.usage.get_or_insert_default().quote = Some(Box::new(quote));
+    }
+}

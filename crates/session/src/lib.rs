@@ -1,0 +1,20 @@
+//! Guarded sessions, which run a tool only after its call has been allowed.
+//!
+//! `haltgate-client` and `haltgate-embedded` both return the [`GuardedSession`] of this crate and
+//! re-export its types, so a program moves between them by changing only its constructor. Each of
+//! them implements [`Backend`].
+
+#![deny(missing_docs)]
+
+mod backend;
+mod call;
+mod id_generation;
+mod outcome_report;
+mod registration;
+mod session;
+
+pub use backend::{Backend, BackendFuture, Stop};
+pub use call::{Call, RunError, ToolOutput};
+pub use id_generation::{attempt_token, nonce, request_id};
+pub use registration::Registration;
+pub use session::{ALREADY_ALLOWED, GuardedSession, UNAVAILABLE};
