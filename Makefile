@@ -158,6 +158,10 @@ fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TAR
 bench: release setup-bench ## Compare with Redis and etcd, or with the binary that BEFORE names.
 	@scripts/bench $(or $(REPEATS),5)
 
+.PHONY: bench-embedded
+bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rust library.
+	@$(CARGO) bench --locked --package haltgate-embedded --bench verdict
+
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench

@@ -21,13 +21,19 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 17] = [
+const LAYERS: [(&str, &[&str]); 20] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
     ("audit", &["decision"]),
     ("machine", &["audit", "decision"]),
     ("wire", &["machine", "audit", "decision", "conformance"]),
+    ("pipeline", &["wire", "machine", "audit", "decision"]),
+    ("session", &["wire", "decision"]),
+    (
+        "embedded",
+        &["pipeline", "session", "wire", "machine", "audit", "decision"],
+    ),
     ("store", &["wire", "machine", "audit", "decision"]),
     ("cluster", &["store", "wire", "machine", "audit", "decision"]),
     ("outbound", &[]),
@@ -43,10 +49,10 @@ const LAYERS: [(&str, &[&str]); 17] = [
         "daemon",
         &[
             "channels", "outbound", "console", "gateway", "cluster", "store", "wire", "machine", "audit",
-            "decision", "client",
+            "decision", "client", "pipeline",
         ],
     ),
-    ("client", &["wire", "machine", "audit", "decision"]),
+    ("client", &["session", "wire", "machine", "audit", "decision"]),
     ("proxy", &["client", "wire", "decision"]),
     ("local", &[]),
     ("workload", &["decision"]),

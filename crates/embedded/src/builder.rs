@@ -10,11 +10,11 @@ use std::{fmt, io, thread};
 use audit::Signer;
 use decision::{ApprovalId, NanoUsd};
 use machine::command::RegisterKey;
-use machine::row::Read as _;
+use machine::row::Read;
 use machine::{Command, Guard};
 use pipeline::{MemoryNode, random_bytes};
 use wire::RpcError;
-use wire::proto::shackle::v1::{ApprovalStatus, GuardConfig, ToolList};
+use wire::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolList};
 
 use crate::approval::{ApprovalRequest, Decision};
 use crate::audit_log::{AuditLog, Storage};
@@ -162,7 +162,7 @@ impl Builder {
                 "budget: must be greater than zero; omit it for no budget",
             ));
         }
-        let guard = load_guard(self.guard, self.allowed_tools)?;
+        let guard = load_guard(self.guard, self.allowed_tools, self.budget.is_some())?;
         let clock = self.clock.unwrap_or_else(|| Clock(Box::new(SystemTime::now)));
         let signer = self.signer.unwrap_or_else(|| Signer::from_seed(&random_bytes()));
         let public = signer.public();
@@ -192,7 +192,11 @@ impl Builder {
     }
 }
 
-fn load_guard(source: Option<GuardSource>, allowed_tools: Option<Vec<String>>) -> Result<Guard, BuildError> {
+fn load_guard(
+    source: Option<GuardSource>,
+    allowed_tools: Option<Vec<String>>,
+    has_shared_budget: bool,
+) -> Result<Guard, BuildError> {
     let mut config = match source {
         None => GuardConfig::default(),
         Some(GuardSource::Config(config)) => *config,
@@ -211,6 +215,10 @@ fn load_guard(source: Option<GuardSource>, allowed_tools: Option<Vec<String>>) -
             "allowed_tools: is set both in the guard and in the builder; remove one of them",
         ));
     }
+    // The reasons of denials and the approval threshold refer to the account that the guard selects.
+    if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {
+        config.set_budget_scope(BudgetScope::PerOrganization);
+    }
     wire::guard_config::guard(&config).map_err(invalid)
 }
 
@@ -220,9 +228,7 @@ fn register_key(node: &mut MemoryNode, public: [u8; 32]) -> Result<audit::Public
         node: "embedded".to_owned(),
         public,
     }))?;
-    let keys = node
-        .rows()
-        .keys()
+    let keys = Read::keys(node.rows())
         .map_err(RpcError::internal)?
         .unwrap_or_default();
     let key = keys.iter().next().cloned();

@@ -80,6 +80,8 @@ pub(crate) struct State {
     caller: Option<Principal>,
     /// The channel through which each guarded session learns that its tools must stop.
     stops: BTreeMap<SessionId, watch::Sender<Option<Stop>>>,
+    /// The receivers that keep the sessions of `Haltgate::register` alive until they end.
+    pub unguarded: BTreeMap<SessionId, watch::Receiver<Option<Stop>>>,
     next_heartbeat: Timestamp,
     /// The parameters of each open approval request, or those of its edited call.
     pending: BTreeMap<ApprovalId, MarkedParams>,
@@ -105,6 +107,7 @@ impl Engine {
             budget,
             caller: None,
             stops: BTreeMap::new(),
+            unguarded: BTreeMap::new(),
             next_heartbeat: Timestamp::ZERO,
             pending: BTreeMap::new(),
             approver,
@@ -156,7 +159,10 @@ impl Engine {
 impl State {
     fn advance(&mut self, now: Timestamp) -> Result<(), RpcError> {
         self.node.set_time(now);
-        // Heartbeats come before timers, so that sessions survive the suspension of a laptop.
+        // If a heartbeat has been missed, the process was suspended, as it is on a sleeping laptop.
+        if now >= self.next_heartbeat.plus(HEARTBEAT_INTERVAL) {
+            self.node.end_outage();
+        }
         if now >= self.next_heartbeat {
             self.next_heartbeat = now.plus(HEARTBEAT_INTERVAL);
             self.stops.retain(|_, stop| !stop.is_closed());
@@ -173,10 +179,10 @@ impl State {
                 Event::Engaged { .. } | Event::Released { .. } | Event::ApplicableHaltsChanged => {
                     self.stops.keys().for_each(|id| self.publish_stop(id));
                 }
-                Event::Tripped { session }
-                | Event::CircuitReset { session }
-                | Event::SessionClosed { session } => {
+                Event::Tripped { session } | Event::CircuitReset { session } => self.publish_stop(session),
+                Event::SessionClosed { session } => {
                     self.publish_stop(session);
+                    self.unguarded.remove(session);
                 }
                 Event::Approval { id, .. } => {
                     let row = self.node.rows().approval(id).ok().flatten();

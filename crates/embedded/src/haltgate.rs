@@ -148,12 +148,19 @@ impl Haltgate {
 /// The individual requests of the agent API, for programs that do not use a [`GuardedSession`]. Only
 /// [`wait_approval`](Self::wait_approval) needs an async runtime.
 impl Haltgate {
-    /// Opens a session and returns its ID. The session is not kept alive, so it ends when it has
-    /// been idle for as long as a cluster permits.
+    /// Opens a session and returns its ID. It stays open until [`end_session`](Self::end_session).
     pub fn register(&self, registration: &Registration) -> Result<String, RpcError> {
-        let request = registration.to_request(FRAMEWORK);
-        self.engine()
-            .execute(|state| Ok(state.register(request)?.to_string()))
+        self.engine().execute(|state| {
+            let id = state.register(registration.to_request(FRAMEWORK))?;
+            let stop = state.watch(&id);
+            state.unguarded.insert(id.clone(), stop);
+            Ok(id.to_string())
+        })
+    }
+
+    /// Ends a session, so that its later calls are denied.
+    pub fn end_session(&self, session: &str) -> Result<(), RpcError> {
+        self.handle.end(session)
     }
 
     /// Requests a verdict. The request needs either a request ID, or a call number and a nonce. Run
@@ -181,6 +188,17 @@ impl Haltgate {
 }
 
 impl Handle {
+    fn end(&self, session: &str) -> Result<(), RpcError> {
+        let message = proto::EndSessionRequest {
+            session_id: session.to_owned(),
+            request_id: request_id(),
+        };
+        self.0.execute(|state| {
+            let end = wire::agent::end_session(&message, state.caller()?)?;
+            state.node.propose(end).map(drop)
+        })
+    }
+
     fn settle(&self, report: &proto::PostExecNotification) -> Result<(), RpcError> {
         self.0
             .execute(|state| state.node.post_exec(state.caller()?, report))
@@ -235,14 +253,7 @@ impl Backend for Handle {
     }
 
     fn end_session<'a>(&'a self, session: &'a str) -> BackendFuture<'a, ()> {
-        let message = proto::EndSessionRequest {
-            session_id: session.to_owned(),
-            request_id: request_id(),
-        };
-        Box::pin(ready(self.0.execute(|state| {
-            let end = wire::agent::end_session(&message, state.caller()?)?;
-            state.node.propose(end).map(drop)
-        })))
+        Box::pin(ready(self.end(session)))
     }
 
     fn stop_delay_max(&self) -> Duration {

@@ -28,6 +28,8 @@ pub struct MemoryNode {
     now: Timestamp,
     /// The number of commands that have been applied, which serves as the log index.
     index: u64,
+    /// The state machine treats a new term as the end of an outage.
+    term: u64,
     /// A secret from which each command's seed is derived. The state machine hashes the seed, so
     /// adding a counter is enough, and saves a system call for each command.
     seed: u128,
@@ -55,6 +57,7 @@ impl MemoryNode {
             prices: PriceTable::load(None).map_err(RpcError::internal)?,
             now,
             index: 0,
+            term: 1,
             seed: u128::from_le_bytes(crate::random_bytes()),
             output: Output::default(),
         };
@@ -81,6 +84,12 @@ impl MemoryNode {
     /// Sets the time of later commands. The time never moves backward.
     pub fn set_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
+    }
+
+    /// Declares that the node has not been running, so that the time until now does not count as
+    /// idle time of its sessions. A cluster does the same after it has elected a leader.
+    pub fn end_outage(&mut self) {
+        self.term = self.term.saturating_add(1);
     }
 
     /// Fires all timers that are due, such as the expiry of holds and approval requests.
@@ -156,7 +165,14 @@ impl MemoryNode {
             commands: vec![command],
         };
         let mut overlay = Overlay::over(&self.rows);
-        let applied = machine::apply(&mut overlay, Position { term: 1, index }, &batch);
+        let applied = machine::apply(
+            &mut overlay,
+            Position {
+                term: self.term,
+                index,
+            },
+            &batch,
+        );
         let mut applied = applied.map_err(RpcError::internal)?;
         for change in overlay.into_changes() {
             match change {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use haltgate_embedded::{
     ALREADY_ALLOWED, Call, GuardConfig, GuardedSession, Haltgate, Registration, RpcError, RunError,
-    ToolOutput,
+    ToolOutput, proto,
 };
 use serde_json::json;
 
@@ -46,11 +46,45 @@ async fn concurrent_calls_cannot_overspend() {
 #[tokio::test]
 async fn call_with_the_same_id_runs_once() {
     let (_haltgate, session) = start(Haltgate::builder()).await;
-    run(&session, call(1, "0").id("order-17")).await.unwrap();
+    let order = || call(1, "0").id("order-17");
+    let running = session.run(order(), |_| async {
+        assert_eq!(run(&session, order()).await.unwrap_err(), ALREADY_ALLOWED);
+        io::Result::Ok(ToolOutput::new(()))
+    });
+    running.await.unwrap();
     assert_eq!(
-        run(&session, call(1, "0").id("order-17")).await.unwrap_err(),
-        ALREADY_ALLOWED
+        run(&session, order()).await.unwrap_err(),
+        "policy_violation:duplicate_nonce"
     );
+}
+
+#[tokio::test]
+async fn budgets_of_the_builder_the_guard_and_the_run_all_apply() {
+    for (shared, guard, of_run, reason) in [
+        ("1", "", 5.0, "budget_overrun"),
+        ("5", "", 1.0, "parent_guard_denied"),
+        ("5", "budget_usd = 1", 5.0, "budget_overrun"),
+        ("1", "budget_usd = 5", 5.0, "organization_quota_exceeded"),
+    ] {
+        let haltgate = Haltgate::builder()
+            .budget(shared.parse().unwrap())
+            .guard_toml(guard);
+        let registration = Registration {
+            limits: Some(GuardConfig {
+                budget_usd: Some(of_run),
+                ..GuardConfig::default()
+            }),
+            ..Registration::default()
+        };
+        let session = haltgate.build().unwrap().guarded(&registration).await.unwrap();
+        run(&session, call(1, "0.60")).await.unwrap();
+        let denied = run(&session, call(2, "0.60")).await.unwrap_err();
+        assert_eq!(
+            denied.split(':').next(),
+            Some(reason),
+            "{shared} {guard} {of_run}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -96,13 +130,32 @@ async fn holds_expire_and_sessions_time_out() {
 }
 
 #[tokio::test]
-async fn idle_session_stays_open() {
+async fn sessions_stay_open_while_idle_or_suspended() {
     let clock = TestClock::default();
-    let (_haltgate, session) = start(clock.builder()).await;
-    for number in 0..3 {
-        clock.advance(7 * 24 * 3_600);
-        run(&session, call(number, "0")).await.unwrap();
+    let (haltgate, session) = start(clock.builder()).await;
+    let registration = Registration::default();
+    let unguarded = haltgate.register(&registration).unwrap();
+    let reason = |request_id: &str| {
+        let request = proto::PreExecRequest {
+            session_id: unguarded.clone(),
+            request_id: request_id.to_owned(),
+            tool_name: "search".to_owned(),
+            params_json: "{}".into(),
+            ..proto::PreExecRequest::default()
+        };
+        haltgate.pre_exec(&request).unwrap().reason
+    };
+    for _ in 0..100 {
+        clock.advance(20);
+        haltgate.flush().unwrap();
     }
+    run(&session, call(1, "0")).await.unwrap();
+    assert_eq!(reason("idle"), "within_thresholds");
+    clock.advance(7 * 24 * 3_600);
+    run(&session, call(2, "0")).await.unwrap();
+    assert_eq!(reason("suspended"), "within_thresholds");
+    haltgate.end_session(&unguarded).unwrap();
+    assert_eq!(reason("ended"), "session_terminated");
 }
 
 #[test]
@@ -142,7 +195,8 @@ async fn agent(
     let session = open(&registration).await?;
     let mut allowed = Vec::new();
     for number in 0..2 {
-        let call: client::Call = Call::new("pay", json!({ "n": number })).estimated("0.60".parse().unwrap());
+        let call: haltgate_client::Call =
+            Call::new("pay", json!({ "n": number })).estimated("0.60".parse().unwrap());
         allowed.push(run(&session, call).await.is_ok());
     }
     session.end().await?;
@@ -156,7 +210,7 @@ async fn same_code_runs_with_the_library_and_the_cluster_client() {
     assert_eq!(allowed.unwrap(), [true, false]);
 
     let urls = ["unix:///missing/agent.sock".to_owned()];
-    let client = client::Client::connect(&urls, "".as_ref()).unwrap();
+    let client = haltgate_client::Client::connect(&urls, "".as_ref()).unwrap();
     let client = client.timeout(std::time::Duration::from_millis(10));
     let unreachable = agent(async |registration| client.guarded(registration).await).await;
     assert_eq!(unreachable.unwrap_err().code, wire::Code::DaemonUnavailable);

@@ -47,6 +47,9 @@ impl Scenario {
             .as_object_mut()
             .unwrap()
             .extend(vector["config"].as_object().unwrap().clone());
+        if guard["hitl_mode"] == "on_threshold" {
+            guard["hitl_mode"] = json!("on_budget_threshold");
+        }
         guard["approval_ttl_seconds"] = json!(60);
         if vector["state"]["pending_transition"]["original_nonce"].is_u64() {
             guard["rules"] =
@@ -70,7 +73,7 @@ impl Scenario {
     async fn run(mut self, vector: &Value) -> proto::PreExecResponse {
         let (state, call) = (&vector["state"], &vector["call"]);
         let tool = call["tool_name"].as_str().unwrap();
-        // The marker stands for parameters that JSON cannot express.
+        // The marker represents parameters that JSON cannot express.
         let params = match call["params"]["__noncanonical__"] == true {
             true => r#"{"x":NaN}"#.to_owned(),
             false => call["params"].to_string(),
@@ -123,9 +126,8 @@ impl Scenario {
             ..request.clone()
         };
         let approval_id = self.haltgate.pre_exec(&original).unwrap().approval_id;
-        let is_resumed = transition["resume_attempt"] == true;
         let decision = match transition["decision"].as_str().unwrap() {
-            "reject" if !is_resumed => Decision::Reject,
+            "reject" => Decision::Reject,
             "modify" => Decision::Edit(params("successor_args_digest")),
             "defer" => Decision::Defer,
             _ => Decision::Approve,
@@ -135,9 +137,8 @@ impl Scenario {
             return;
         }
         request.approval_id.clone_from(&approval_id);
-        request.call_number += 1;
-        if is_resumed {
-            // The vector's call was rejected but has used its nonce. Only a call that ran does so.
+        if transition["resume_attempt"] == true {
+            // The call receives its rejection, and is then sent again as a new call.
             self.haltgate.pre_exec(request).unwrap();
             request.call_number += 1;
         } else if transition["terminal_status"] == "consumed" {
@@ -156,7 +157,9 @@ impl Scenario {
                 .unwrap()
                 .successor
                 .unwrap();
-            request.nonce = successor.nonce;
+            (request.call_number, request.nonce) = (successor.call_number, successor.nonce);
+        } else if decision != Decision::Reject {
+            request.call_number += 1;
         }
     }
 
