@@ -1,11 +1,14 @@
 //! The code that is generated from `proto/`. Each module corresponds to a protobuf package.
 
-#![expect(
-    clippy::allow_attributes,
-    clippy::allow_attributes_without_reason,
-    clippy::as_conversions,
-    clippy::large_enum_variant,
-    reason = "generated code"
+#![expect(clippy::large_enum_variant, reason = "generated code")]
+#![cfg_attr(
+    feature = "grpc",
+    expect(
+        clippy::allow_attributes,
+        clippy::allow_attributes_without_reason,
+        clippy::as_conversions,
+        reason = "generated clients and servers"
+    )
 )]
 
 /// The SHACKLE protocol (SP/1.0) with Haltgate's extensions.
