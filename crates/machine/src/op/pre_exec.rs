@@ -520,9 +520,12 @@ impl UnappliedDecision<'_> {
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
-            explanation: self
-                .model
-                .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),
+            explanation: match (&decision.reason, &session.trip) {
+                (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
+                _ => self
+                    .model
+                    .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),
+            },
             retry_after: (!is_final).then(retry_delay).flatten(),
             authorization: outcome.ticket.clone().map(|ticket| {
                 Box::new(Authorization {
@@ -619,4 +622,21 @@ fn issue_ticket(ctx: &mut ApplyContext<'_>, path: &GuardPath) -> Option<Ticket> 
         halt_epoch: ctx.cluster.halt_epoch,
         sequence: ctx.next_sequence(),
     })
+}
+
+/// Returns a message that names the denial that opened the circuit breaker. Frameworks pass that
+/// denial to the model, so the user often sees only the later ones.
+fn explain_open_circuit(cause: &Reason) -> Option<String> {
+    let cause = match cause {
+        Reason::CircuitOpen => return None,
+        // An agent must not be able to recognize a probabilistic denial.
+        Reason::Probabilistic => &Reason::BudgetExhausted,
+        cause => cause,
+    };
+    let general = Reason::CircuitOpen.explanation();
+    Some(format!(
+        "{general} It opened because of {}: {}",
+        cause.code(),
+        cause.explanation()
+    ))
 }

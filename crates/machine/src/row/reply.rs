@@ -160,7 +160,7 @@ decision::stored! {
         15 hold_ttl: Option<DurationNs>,
         /// For an allowed model call, the output limit that its hold covers.
         16 max_output_tokens: Option<u64>,
-        /// For a denied model call, a message that replaces the general explanation of the reason.
+        /// For some denials, a message that replaces the general explanation of the reason.
         17 explanation: Option<String>,
     }
 }

@@ -372,3 +372,14 @@ fn request_larger_than_a_meter_is_not_told_to_wait_for_the_reset() {
         Some("This request needs 2100 tokens, but the whole meter org/acme#daily is 1000 tokens.")
     );
 }
+
+#[test]
+fn denial_by_an_open_circuit_names_the_cause() {
+    let world = &mut with(|guard| guard.max_total_calls = Some(1));
+    ask(world, 1, [10; 3]).unwrap();
+    let cause = ask(world, 2, [10; 3]).unwrap().reason;
+    let denied = ask(world, 3, [10; 3]).unwrap();
+    assert_eq!(denied.reason, Reason::CircuitOpen);
+    let expected = format!("It opened because of {}: {}", cause.code(), cause.explanation());
+    assert!(denied.explanation.unwrap().ends_with(&expected));
+}
