@@ -20,8 +20,9 @@ const SHELL_OPERATORS: [char; 7] = [';', '|', '`', '<', '>', '(', ')'];
 /// Returns the name of the inspector for `text`.
 pub fn detect(text: &str) -> &'static str {
     let text = text.trim();
-    let is_word =
-        !text.contains(char::is_whitespace) && !text.contains(SHELL_OPERATORS) && !text.contains("${");
+    // A shell expands `rm$IFS-rf$IFS/` and `{rm,-rf,/}` to several words.
+    let expands_to_words = text.contains("${") || text.contains("$IFS") || text.starts_with('{');
+    let is_word = !text.contains(char::is_whitespace) && !text.contains(SHELL_OPERATORS) && !expands_to_words;
     if is_word && is_url(text) {
         "url"
     } else if text.split(',').all(|address| is_email_address(address.trim())) {
@@ -91,4 +92,17 @@ fn consists_of(text: &str, punctuation: &str) -> bool {
         && text
             .chars()
             .all(|c| c.is_alphanumeric() || punctuation.contains(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::detect;
+
+    #[test]
+    fn word_that_a_shell_splits_is_a_command() {
+        for text in ["rm$IFS-rf$IFS/", "{rm,-rf,/}", "https://a.example&rm$IFS-rf$IFS/"] {
+            assert_eq!(detect(text), "shell", "{text}");
+        }
+        assert_eq!(detect("$HOME/notes.txt"), "path");
+    }
 }
