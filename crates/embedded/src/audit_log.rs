@@ -61,6 +61,10 @@ impl Storage {
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let file = Arc::new(options.write(true).create_new(true).open(path)?);
         let path = std::path::absolute(path)?;
+        // Syncing a file does not make its name durable. Not every system can sync a directory.
+        if let Some(parent) = path.parent() {
+            let _ = File::open(parent).and_then(|directory| directory.sync_all());
+        }
         Ok(Self::File { file, path, end: 0 })
     }
 }
@@ -173,7 +177,11 @@ impl Snapshot {
         match &self.storage {
             Storage::Memory { ranges, .. } => export_ranges(ranges, writer)?,
             Storage::File { path, end, .. } => {
-                io::copy(&mut File::open(path)?.take(*end), writer)?;
+                // A log that was cut after a seal would still pass verification.
+                if io::copy(&mut File::open(path)?.take(*end), writer)? < *end {
+                    let message = format!("the audit file {} has been truncated", path.display());
+                    return Err(io::Error::other(message));
+                }
             }
         }
         writer.write_all(&self.key_line)
