@@ -18,7 +18,7 @@ use wire::proto::shackle::v1::{ApprovalStatus, BudgetScope, GuardConfig, ToolLis
 
 use crate::approval::{ApprovalRequest, Decision};
 use crate::audit_log::{AuditLog, Storage};
-use crate::engine::{Clock, Engine, PENDING_MAX, admin};
+use crate::engine::{Clock, Engine, PENDING_MAX, admin_principal};
 use crate::haltgate::Haltgate;
 
 /// The default size of an audit log in memory.
@@ -167,17 +167,17 @@ impl Builder {
         let signer = self.signer.unwrap_or_else(|| Signer::from_seed(&random_bytes()));
         let public = signer.public();
         let chain_id = audit::crypto::signer::chain_id(&random_bytes(), &public);
-        let mut node =
-            MemoryNode::new(chain_id, admin(), guard, clock.now()).map_err(|error| invalid(error.message))?;
+        let mut node = MemoryNode::new(chain_id, admin_principal(), guard, clock.now())
+            .map_err(|error| invalid(error.message))?;
         let key = register_key(&mut node, public).map_err(cannot_start)?;
         let storage = match self.audit_file {
             Some(path) => Storage::create_file(&path).map_err(|cause| BuildError::AuditFile(path, cause))?,
             None => Storage::memory(self.audit_memory_limit.unwrap_or(AUDIT_MEMORY_DEFAULT)),
         };
         let log = AuditLog::new(signer, &key, storage).map_err(cannot_start)?;
-        let (approver, queue) = mpsc::sync_channel(PENDING_MAX);
-        let approver = self.callback.is_some().then_some(approver);
-        let engine = Arc::new(Engine::new(node, log, clock, self.budget, approver));
+        let (sender, queue) = mpsc::sync_channel(PENDING_MAX);
+        let sender = self.callback.is_some().then_some(sender);
+        let engine = Arc::new(Engine::new(node, log, clock, self.budget, sender));
         engine.flush(0).map_err(cannot_start)?;
 
         let weak = Arc::downgrade(&engine);
@@ -215,7 +215,8 @@ fn load_guard(
             "allowed_tools: is set both in the guard and in the builder; remove one of them",
         ));
     }
-    // The reasons of denials and the approval threshold refer to the account that the guard selects.
+    // Budget denials and the approval threshold use the account that `budget_scope` selects. If the
+    // guard has no budget of its own, that should be the account with the shared budget.
     if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {
         config.set_budget_scope(BudgetScope::PerOrganization);
     }

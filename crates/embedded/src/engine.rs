@@ -55,7 +55,7 @@ impl fmt::Debug for Clock {
 }
 
 /// Returns the identity under which the program's administrative actions are recorded.
-pub(crate) fn admin() -> Principal {
+pub(crate) fn admin_principal() -> Principal {
     Principal::cluster_wide("cluster/admin/embedded")
 }
 
@@ -81,12 +81,12 @@ pub(crate) struct State {
     /// The channel through which each guarded session learns that its tools must stop.
     stops: BTreeMap<SessionId, watch::Sender<Option<Stop>>>,
     /// The receivers that keep the sessions of `Haltgate::register` alive until they end.
-    pub unguarded: BTreeMap<SessionId, watch::Receiver<Option<Stop>>>,
+    pub kept_alive: BTreeMap<SessionId, watch::Receiver<Option<Stop>>>,
     next_heartbeat: Timestamp,
-    /// The parameters of each open approval request, or those of its edited call.
+    /// The parameters of each open approval request. After an edit, they are the edited parameters.
     pending: BTreeMap<ApprovalId, MarkedParams>,
-    /// The queue of the approval callback, if there is one.
-    approver: Option<SyncSender<ApprovalId>>,
+    /// The requests that are waiting for the approval callback, if there is one.
+    callback_queue: Option<SyncSender<ApprovalId>>,
     /// Wakes the calls that are waiting for a decision.
     pub approvals_changed: watch::Sender<()>,
     /// Whether the last handle has been dropped, after which the audit log must not grow.
@@ -99,7 +99,7 @@ impl Engine {
         log: AuditLog,
         clock: Clock,
         budget: Option<NanoUsd>,
-        approver: Option<SyncSender<ApprovalId>>,
+        callback_queue: Option<SyncSender<ApprovalId>>,
     ) -> Self {
         let state = Mutex::new(State {
             node,
@@ -107,10 +107,10 @@ impl Engine {
             budget,
             caller: None,
             stops: BTreeMap::new(),
-            unguarded: BTreeMap::new(),
+            kept_alive: BTreeMap::new(),
             next_heartbeat: Timestamp::ZERO,
             pending: BTreeMap::new(),
-            approver,
+            callback_queue,
             approvals_changed: watch::Sender::new(()),
             is_closed: false,
         });
@@ -182,7 +182,7 @@ impl State {
                 Event::Tripped { session } | Event::CircuitReset { session } => self.publish_stop(session),
                 Event::SessionClosed { session } => {
                     self.publish_stop(session);
-                    self.unguarded.remove(session);
+                    self.kept_alive.remove(session);
                 }
                 Event::Approval { id, .. } => {
                     let row = self.node.rows().approval(id).ok().flatten();
@@ -248,7 +248,7 @@ impl State {
             .map_err(|error| ValidationError::new("organization_id", error.to_string()))?;
         if let Some(budget) = self.budget {
             self.node.propose(SetBudget {
-                by: admin(),
+                by: admin_principal(),
                 account: AccountId::Organization(organization.clone()),
                 limit: Limit::Amount(budget),
                 request: Request {
@@ -288,8 +288,8 @@ impl State {
         if !is_same_call || !row.status.is_open() || self.pending.contains_key(&id) {
             return Ok(());
         }
-        let is_queued = |queue: &SyncSender<ApprovalId>| queue.try_send(id.clone()).is_ok();
-        if self.pending.len() >= PENDING_MAX || !self.approver.as_ref().is_none_or(is_queued) {
+        let try_enqueue = |queue: &SyncSender<ApprovalId>| queue.try_send(id.clone()).is_ok();
+        if self.pending.len() >= PENDING_MAX || !self.callback_queue.as_ref().is_none_or(try_enqueue) {
             let message = format!("{PENDING_MAX} calls are waiting for approval; decide some of them first");
             return Err(RpcError::new(Code::RateLimited, message));
         }
@@ -305,11 +305,9 @@ impl State {
         Ok((id, row))
     }
 
-    fn params(&self, id: &ApprovalId, status: ApprovalStatus) -> ApprovalParams {
-        let (stored, empty) = (
-            self.pending.get(id).cloned().unwrap_or_default(),
-            MarkedParams::default(),
-        );
+    fn stored_params(&self, id: &ApprovalId, status: ApprovalStatus) -> ApprovalParams {
+        let stored = self.pending.get(id).cloned().unwrap_or_default();
+        let empty = MarkedParams::default();
         let (call, successor) = match status {
             ApprovalStatus::Modified => (empty, stored),
             _ => (stored, empty),
@@ -320,13 +318,14 @@ impl State {
     /// Returns an approval request as an approver sees it, with the real values of its secrets.
     pub fn approval_for_approver(&self, id: &str) -> Result<admin::Approval, RpcError> {
         let (id, row) = self.approval(id)?;
-        Ok(approval::approval(&id, &row, self.params(&id, row.status)))
+        Ok(approval::approval(&id, &row, self.stored_params(&id, row.status)))
     }
 
     /// Returns the outcome of an approval request, or `None` while it is open.
     pub fn approval_outcome(&self, id: &str) -> Result<Option<proto::WaitApprovalResponse>, RpcError> {
         let (id, row) = self.approval(id)?;
-        let response = || approval::wait_response(&id, &row, self.params(&id, row.status), self.node.index());
+        let response =
+            || approval::wait_response(&id, &row, self.stored_params(&id, row.status), self.node.index());
         Ok((!row.status.is_open()).then(response))
     }
 

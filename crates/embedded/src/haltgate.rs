@@ -14,7 +14,7 @@ use wire::proto::shackle::v1 as proto;
 
 use crate::approval::Decision;
 use crate::builder::Builder;
-use crate::engine::{Engine, admin};
+use crate::engine::{Engine, admin_principal};
 
 /// The name of this library in the audit log.
 const FRAMEWORK: &str = "haltgate-embedded";
@@ -65,7 +65,7 @@ impl Haltgate {
     /// Opens a session. The organization and the agent default to `local` and `app`.
     ///
     /// # Errors
-    /// Fails if a field is invalid, or names another organization than the first session did.
+    /// Fails if a field is invalid, or if the organization differs from that of the first session.
     #[expect(clippy::unused_async, reason = "the cluster client has the same signature")]
     pub async fn guarded(&self, registration: &Registration) -> Result<GuardedSession, RpcError> {
         let (id, stop) = self.engine().execute(|state| {
@@ -81,21 +81,19 @@ impl Haltgate {
     /// `reason` is for the audit log. It is shortened if it is too long, and may be empty.
     pub fn engage_kill_switch(&self, reason: &str) -> Result<(), RpcError> {
         // An invalid reason must not keep the program from stopping.
-        let reason = reason
-            .split_at(reason.floor_char_boundary(wire::admin::REASON_BYTES_MAX))
-            .0;
+        let (reason, _) = reason.split_at(reason.floor_char_boundary(wire::admin::REASON_BYTES_MAX));
+        let reason = if reason.is_empty() {
+            "no reason was given"
+        } else {
+            reason
+        };
         let message = admin::HaltsEngageRequest {
             request_id: request_id(),
             scope: GLOBAL_SCOPE.to_owned(),
-            reason: if reason.is_empty() {
-                "no reason was given"
-            } else {
-                reason
-            }
-            .to_owned(),
+            reason: reason.to_owned(),
             ..admin::HaltsEngageRequest::default()
         };
-        let engage = wire::admin::engage(&message, admin())?;
+        let engage = wire::admin::engage(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(engage).map(drop))
     }
@@ -111,7 +109,7 @@ impl Haltgate {
             justification: justification.to_owned(),
             ..admin::HaltsReleaseRequest::default()
         };
-        let release = wire::admin::release(&message, admin())?;
+        let release = wire::admin::release(&message, admin_principal())?;
         self.engine()
             .execute(|state| state.node.propose(release).map(drop))
     }
@@ -153,7 +151,7 @@ impl Haltgate {
         self.engine().execute(|state| {
             let id = state.register(registration.to_request(FRAMEWORK))?;
             let stop = state.watch(&id);
-            state.unguarded.insert(id.clone(), stop);
+            state.kept_alive.insert(id.clone(), stop);
             Ok(id.to_string())
         })
     }
@@ -208,14 +206,14 @@ impl Handle {
 impl Backend for Handle {
     fn pre_exec(&self, request: proto::PreExecRequest) -> BackendFuture<'_, proto::PreExecResponse> {
         Box::pin(async move {
-            // A verdict never waits, so an agent that loops could otherwise starve the other tasks.
+            // Nothing below yields, so an agent that loops would otherwise starve the other tasks.
             tokio::task::coop::consume_budget().await;
             self.0.execute(|state| state.pre_exec(&request))
         })
     }
 
     fn post_exec<'a>(&'a self, report: &'a proto::PostExecNotification) -> BackendFuture<'a, ()> {
-        // Unlike an outage of a cluster, a failure is permanent. This code prevents retries.
+        // A failure is permanent, so it gets an error code that the session does not retry.
         Box::pin(ready(self.settle(report).map_err(RpcError::internal)))
     }
 

@@ -272,7 +272,7 @@ pub struct Check {
     /// Inspector to use: `shell`, `sql`, `path`, `url` or `mail`. If you omit it, the kind is
     /// detected from the text.
     #[arg(value_name = "KIND", allow_hyphen_values = true)]
-    pub first: String,
+    pub kind_or_text: String,
     /// Text to inspect, or `-` to read it from standard input. It is never executed.
     #[arg(allow_hyphen_values = true)]
     pub text: Option<String>,

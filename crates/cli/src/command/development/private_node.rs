@@ -81,19 +81,19 @@ cache_mib = 64
 
 pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
     umask(Mode::RWXG | Mode::RWXO);
-    let released = released_by_parent().map_err(CliError::failure)?;
-    tokio::pin!(released);
+    let shutdown = shutdown_requested().map_err(CliError::failure)?;
+    tokio::pin!(shutdown);
     let dir = RuntimeDir::new(&temp_dir(), DIR_PREFIX)?;
     let (node, _data_dir_lock) = tokio::select! {
         started = Box::pin(start(&args, dir.path())) => started?,
-        () = &mut released => {
+        () = &mut shutdown => {
             kill_after_timeout();
             return Ok(());
         }
     };
     let result = tokio::select! {
         error = node.failed() => Err(CliError::failure(error)),
-        () = released => Ok(()),
+        () = shutdown => Ok(()),
     };
     // Remove the credentials first, because the shutdown may not finish.
     drop(dir);
@@ -122,7 +122,7 @@ async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Opt
     issue_certificates(&authority, dir)?;
     let options = PrivateOptions {
         admin_socket: dir.join("admin.sock"),
-        memory_bytes_max: lock.is_none().then(|| u64::from(args.memory_mib) << 20),
+        memory_bytes_max: args.data_dir.is_none().then(|| u64::from(args.memory_mib) << 20),
     };
     let node = PrivateNode::start(config, options)
         .await
@@ -249,7 +249,7 @@ fn temp_dir() -> PathBuf {
 
 /// Ignores the terminal's signals from now on. The returned future completes when standard input
 /// closes, the parent process exits or SIGTERM arrives.
-fn released_by_parent() -> io::Result<impl Future<Output = ()>> {
+fn shutdown_requested() -> io::Result<impl Future<Output = ()>> {
     // Tokio never removes a signal handler, even if the stream is dropped.
     for ignored in [Signal::INT, Signal::QUIT, Signal::HUP, Signal::TSTP] {
         drop(signal(SignalKind::from_raw(ignored.as_raw()))?);
@@ -276,8 +276,8 @@ fn released_by_parent() -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Ensures that the process ends even if a client stalls the shutdown. No data is lost, because a
-/// node with a data directory syncs its log before it responds.
+/// Ensures that the process ends even if a client stalls the shutdown. A data directory loses
+/// nothing, because the node syncs its log before it responds.
 fn kill_after_timeout() {
     std::thread::spawn(|| {
         std::thread::sleep(SHUTDOWN_TIMEOUT);

@@ -74,10 +74,10 @@ pub fn run(check: &Check, output: Output) -> Result<(), CliError> {
 /// Interprets the arguments as `KIND TEXT` or as `TEXT`, and reads standard input for `-`.
 fn kind_and_text(check: &Check) -> Result<(&'static str, String), CliError> {
     let names = KINDS.map(|(name, _)| name);
-    let kind = names.into_iter().find(|name| *name == check.first);
+    let kind = names.into_iter().find(|name| *name == check.kind_or_text);
     let text = match (kind, &check.text) {
         (Some(_), Some(text)) => text,
-        (None, None) => &check.first,
+        (None, None) => &check.kind_or_text,
         (Some(kind), None) => {
             return Err(CliError::usage(format!(
                 "the text to inspect must follow `{kind}`"
@@ -86,7 +86,7 @@ fn kind_and_text(check: &Check) -> Result<(&'static str, String), CliError> {
         (None, Some(_)) => {
             let message = format!(
                 "invalid kind {:?}: expected one of {}",
-                check.first,
+                check.kind_or_text,
                 names.join(", ")
             );
             return Err(CliError::usage(message).with_hint("put a text that contains spaces in quotes"));
