@@ -107,14 +107,13 @@ async fn publish_stops(
                 stop.send_replace(Some(Stop {
                     reason: event.reason,
                     log_index: event.log_index,
+                    is_lifted: false,
                 }));
             }
             // A stream starts with the stops that are in effect. If it has none, any earlier stop
             // was lifted while the client was disconnected.
             sp::ControlKind::Ready if has_reported_stop => {}
-            sp::ControlKind::Ready | sp::ControlKind::Resume => {
-                stop.send_replace(None);
-            }
+            sp::ControlKind::Ready | sp::ControlKind::Resume => Stop::lift(stop),
             // A pause lets running tools finish. It affects only the verdict of the next call.
             sp::ControlKind::Pause | sp::ControlKind::Approval | sp::ControlKind::Unspecified => {}
         }
@@ -143,7 +142,8 @@ mod tests {
                 ..WatchControlResponse::default()
             };
             publish_stops(futures::stream::iter(kinds.iter().map(event).map(Ok)), &sender).await;
-            assert_eq!(stop.borrow().is_some(), is_stopped, "{kinds:?}");
+            let is_in_effect = stop.borrow().as_ref().is_some_and(|stop| !stop.is_lifted);
+            assert_eq!(is_in_effect, is_stopped, "{kinds:?}");
         }
     }
 }

@@ -21,6 +21,8 @@ use crate::audit_log::{AuditLog, Storage};
 use crate::engine::{Clock, Engine, PENDING_MAX, admin_principal};
 use crate::haltgate::Haltgate;
 
+/// The default number of open sessions. It is higher than in a cluster, which has many tenants.
+const SESSIONS_DEFAULT: u32 = 100_000;
 /// The default size of an audit log in memory.
 const AUDIT_MEMORY_DEFAULT: usize = 256 << 20;
 /// How often the background thread fires timers, signs audit entries and syncs the audit file.
@@ -163,7 +165,7 @@ impl Builder {
             ));
         }
         let guard = load_guard(self.guard, self.allowed_tools, self.budget.is_some())?;
-        let clock = self.clock.unwrap_or_else(|| Clock(Box::new(SystemTime::now)));
+        let clock = self.clock.unwrap_or_else(Clock::system);
         let signer = self.signer.unwrap_or_else(|| Signer::from_seed(&random_bytes()));
         let public = signer.public();
         let chain_id = audit::crypto::signer::chain_id(&random_bytes(), &public);
@@ -215,6 +217,7 @@ fn load_guard(
             "allowed_tools: is set both in the guard and in the builder; remove one of them",
         ));
     }
+    config.max_sessions_per_agent.get_or_insert(SESSIONS_DEFAULT);
     // Budget denials and the approval threshold use the account that `budget_scope` selects. If the
     // guard has no budget of its own, that should be the account with the shared budget.
     if has_shared_budget && config.budget_usd.is_none() && config.budget_scope.is_none() {

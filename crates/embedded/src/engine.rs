@@ -39,6 +39,15 @@ const DEFAULT_AGENT: &str = "app";
 pub(crate) struct Clock(pub Box<dyn Fn() -> SystemTime + Send + Sync>);
 
 impl Clock {
+    /// Returns the system clock, except that it keeps advancing if the system's time is set back.
+    pub fn system() -> Self {
+        let (start, started) = (SystemTime::now(), std::time::Instant::now());
+        Self(Box::new(move || {
+            let steady = start.checked_add(started.elapsed());
+            SystemTime::now().max(steady.unwrap_or(start))
+        }))
+    }
+
     pub fn now(&self) -> Timestamp {
         let nanos = (self.0)()
             .duration_since(UNIX_EPOCH)
@@ -205,8 +214,14 @@ impl State {
             Ok(control) => control.cancellation().map(|reason| reason.code().into_owned()),
             Err(_) => Some(session::UNAVAILABLE.to_owned()),
         };
-        let log_index = self.node.index();
-        stop.send_replace(reason.map(|reason| Stop { reason, log_index }));
+        let Some(reason) = reason else {
+            return Stop::lift(stop);
+        };
+        stop.send_replace(Some(Stop {
+            reason,
+            log_index: self.node.index(),
+            is_lifted: false,
+        }));
     }
 
     /// Keeps a session alive, and publishes its stops, until the receiver is dropped.

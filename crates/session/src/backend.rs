@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use wire::RpcError;
 use wire::proto::shackle::v1 as sp;
 
@@ -44,4 +45,16 @@ pub struct Stop {
     pub reason: String,
     /// The position in the cluster's log at which the stop was in effect.
     pub log_index: u64,
+    /// Whether the stop has ended. It still cancels the tools that were running at the time.
+    pub is_lifted: bool,
+}
+
+impl Stop {
+    /// Marks the published stop as lifted, if there is one.
+    pub fn lift(published: &watch::Sender<Option<Self>>) {
+        published.send_if_modified(|stop| {
+            stop.as_mut()
+                .is_some_and(|stop| !std::mem::replace(&mut stop.is_lifted, true))
+        });
+    }
 }

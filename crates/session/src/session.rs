@@ -34,7 +34,7 @@ pub const ALREADY_ALLOWED: &str = "already_allowed";
 pub struct GuardedSession {
     backend: Arc<dyn Backend>,
     session_id: String,
-    /// The reason why running tools must stop, if there is one.
+    /// The most recent stop, if there has been one.
     stop: watch::Receiver<Option<Stop>>,
 }
 
@@ -216,19 +216,24 @@ async fn stop_before_start(
     log_index: u64,
     timeout: Duration,
 ) -> Option<String> {
-    let is_current = |stop: &Option<Stop>| stop.as_ref().is_none_or(|stop| stop.log_index >= log_index);
-    let _ = tokio::time::timeout(timeout, async { stop.wait_for(is_current).await.is_ok() }).await;
-    stop.borrow().as_ref().map(|stop| stop.reason.clone())
+    let is_current = |stop: &Option<Stop>| {
+        stop.as_ref()
+            .is_none_or(|stop| stop.is_lifted || stop.log_index >= log_index)
+    };
+    if !is_current(&stop.borrow()) {
+        let _ = tokio::time::timeout(timeout, async { stop.wait_for(is_current).await.is_ok() }).await;
+    }
+    let latest = stop.borrow_and_update().clone();
+    latest.filter(|stop| !stop.is_lifted).map(|stop| stop.reason)
 }
 
-/// Completes when the session's running tools must stop. It never completes if the watch task has
-/// ended.
+/// Completes when a stop has been published since [`stop_before_start`] returned, even if it has
+/// already been lifted. It never completes if the watch task has ended.
 async fn stopped(stop: &mut watch::Receiver<Option<Stop>>) -> String {
-    // Release the borrow before the next await, so that the future is `Send`.
-    let current = stop.wait_for(Option::is_some).await.map(|stop| stop.clone());
-    match current {
-        Ok(Some(stop)) => stop.reason,
-        Ok(None) | Err(_) => std::future::pending().await,
+    let latest = stop.changed().await.ok().and_then(|()| stop.borrow().clone());
+    match latest {
+        Some(stop) => stop.reason,
+        None => std::future::pending().await,
     }
 }
 
@@ -255,6 +260,7 @@ mod tests {
         let (sender, mut stop) = watch::channel(Some(Stop {
             reason: reason.clone(),
             log_index: 7,
+            is_lifted: false,
         }));
         // The stop is newer than the verdict, or it is older and is never lifted.
         assert_eq!(
@@ -265,7 +271,7 @@ mod tests {
             stop_before_start(&mut stop, 8, Duration::ZERO).await,
             Some(reason)
         );
-        let lift = async { sender.send_replace(None) };
+        let lift = async { Stop::lift(&sender) };
         let (blocked, _) = tokio::join!(stop_before_start(&mut stop, 8, Duration::MAX), lift);
         assert_eq!(blocked, None);
     }

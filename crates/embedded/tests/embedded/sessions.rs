@@ -113,6 +113,19 @@ async fn kill_switch_cancels_running_tools_until_it_is_released() {
 }
 
 #[tokio::test]
+async fn halt_cancels_a_tool_that_is_not_polled_until_after_the_release() {
+    let (haltgate, session) = start(Haltgate::builder()).await;
+    let running = session.run(call(1, "0"), |_| async {
+        haltgate.engage_kill_switch("").unwrap();
+        haltgate.release_kill_switch("resolved").unwrap();
+        tokio::task::yield_now().await;
+        io::Result::Ok(ToolOutput::new(()))
+    });
+    assert!(matches!(running.await, Err(RunError::Aborted { reason }) if reason == "run_halted:global"));
+    run(&session, call(2, "0")).await.unwrap();
+}
+
+#[tokio::test]
 async fn holds_expire_and_sessions_time_out() {
     let clock = TestClock::default();
     let guard = "budget_usd = 1\nhold_ttl_seconds = 10\nunsettled_policy = 'release'\ntimeout_seconds = 20";
