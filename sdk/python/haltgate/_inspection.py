@@ -9,7 +9,7 @@ from typing import Any, Literal, NoReturn
 
 from haltgate import _context
 from haltgate._http import StrPath
-from haltgate._limits import DEFAULT_RULES, collect_limits, dollars
+from haltgate._limits import DEFAULT_RULES, collect_limits, dollars, with_max_repeats
 from haltgate._params import dump_json, encode_params
 from haltgate._private_node import LocalClient, run_command, try_command
 
@@ -80,6 +80,8 @@ def evaluate(
         if twice := merged.keys() & each.keys():
             raise ValueError(f"limits.{min(twice)} is also set by another argument; remove one")
         merged |= each
+    if guard_file is None:
+        merged = with_max_repeats(merged, max_repeats)
     if guard_file is None and "rules" not in merged:
         merged |= DEFAULT_RULES | {"tools": [*merged.get("tools", ()), *DEFAULT_RULES["tools"]]}
     body = dump_json({"limits": merged, "calls": [*map(_call_fields, calls)]}, sort_keys=False)

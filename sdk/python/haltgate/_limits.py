@@ -78,22 +78,52 @@ def collect_limits(
         named["max_total_calls"] = _count("max_calls", max_calls)
     if timeout is not None:
         named["timeout_seconds"] = _seconds(timeout)
-    return [each for each in (named, _copy(limits)) if each]
+    return [each for each in (named, copy_limits(limits)) if each]
 
 
-def with_default_rules(sets: list[Limits], guard_file: StrPath | None) -> list[Limits]:
-    """Adds the guard file, or else the default rules unless the program has rules of its own."""
-    if guard_file is not None:
-        return [*sets, read_guard_file(guard_file)]
-    return sets if any("rules" in each for each in sets) else [*sets, DEFAULT_RULES]
+def default_rules(sets: list[Limits]) -> list[Limits]:
+    """Returns the default rules, unless one of the sets has rules of its own."""
+    return [] if any(each.get("rules") is not None for each in sets) else [DEFAULT_RULES]
+
+
+def with_max_repeats(limits: Limits, max_repeats: int | None) -> Limits:
+    """Sets the limit on repeats, and relaxes the loop detectors that would deny a call earlier."""
+    if max_repeats is None:
+        return limits
+    limits = {**limits, "max_repeat_calls": max_repeats}
+    breakers = limits.get("breakers") or {}
+    if max_repeats > 5 and isinstance(breakers, dict):
+        # Zero disables a detector whose threshold cannot be as high as the limit.
+        limits["breakers"] = {
+            "loop_repeats": max_repeats if max_repeats <= 7 else 0,
+            "max_repeats_same_result": max(max_repeats, 8) if max_repeats <= 32 else 0,
+            "max_repeats_any_result": max(max_repeats, 20),
+            **breakers,
+        }
+    return limits
+
+
+def has_prices(limits: Limits) -> bool:
+    """Returns whether the limits give a price to any tool."""
+    has_cost_rule = any("cost_usd" in rule for rule in _rules(limits))
+    return has_cost_rule or bool(limits.get("tool_prices") or limits.get("default_cost_usd"))
+
+
+def _rules(limits: Limits) -> list[dict[str, Any]]:
+    rules = limits.get("rules")
+    return [rule for rule in rules if isinstance(rule, dict)] if isinstance(rules, list) else []
+
+
+def guard_file_path(path: StrPath) -> str:
+    if not isinstance(path, (str, os.PathLike)):
+        raise TypeError(f"guard_file must be a path, not {type(path).__name__}")
+    return os.path.abspath(path)
 
 
 def read_guard_file(path: StrPath) -> Limits:
     """Returns the limits in a guard file, which the `haltgate` executable validates."""
-    if not isinstance(path, (str, os.PathLike)):
-        raise TypeError(f"guard_file must be a path, not {type(path).__name__}")
     try:
-        limits: Limits = run_command("guard", "limits", os.path.abspath(path))
+        limits: Limits = run_command("guard", "limits", guard_file_path(path))
     except ValueError as error:
         raise ValueError(f"invalid guard_file: {error}") from None
     return limits
@@ -134,7 +164,7 @@ def _seconds(timeout: Wait) -> int:
         raise ValueError(problem) from None
 
 
-def _copy(limits: Mapping[str, Any] | None) -> Limits:
+def copy_limits(limits: Mapping[str, Any] | None) -> Limits:
     """Returns a copy that later changes by the caller do not affect."""
     if not isinstance(limits, (Mapping, type(None))):
         raise TypeError(f"limits must be a mapping with the keys of a guard file, not {limits!r}")

@@ -13,7 +13,7 @@ from haltgate._approvals import Approver
 from haltgate._client_logic import Steps, Wait, encode_json, new_id, parse_wait
 from haltgate._http import Request, StrPath, log
 from haltgate._interception import assigned
-from haltgate._limits import DEFAULT_RULES, Limits, read_guard_file
+from haltgate._limits import DEFAULT_RULES, Limits, has_prices, read_guard_file
 from haltgate._requests import CallRequest, session_path
 from haltgate._transport import Transport
 from haltgate.client import Session
@@ -46,9 +46,9 @@ class Run(Session):
         self._has_caller_key, self._owner_pid = bool(key), getpid()
         self._tokens: list[Token[Any]] = []
         # A cluster can have prices that this program does not know.
-        has_prices = any("cost_usd" in rule for each in limits for rule in _rules(each))
+        is_priced = any(map(has_prices, limits))
         has_budget = any(each.get("budget_usd") for each in limits)
-        self._may_have_unused_budget = bool(approver) and has_budget and not has_prices
+        self._may_have_unused_budget = bool(approver) and has_budget and not is_priced
 
     def state(self) -> RunState:
         """Returns the run's counters. It can also be called after the block has ended.
@@ -148,11 +148,6 @@ class RunState:
     """The remaining budget in US dollars, or `None` if the run has no budget."""
     stopped_by: str | None
     """The reason why the circuit breaker stopped the run, if it has."""
-
-
-def _rules(limits: Limits) -> list[dict[str, Any]]:
-    rules = limits.get("rules")
-    return [rule for rule in rules if isinstance(rule, dict)] if isinstance(rules, list) else []
 
 
 def _with_field_name(message: str, body: bytes) -> str:

@@ -19,7 +19,16 @@ from haltgate._approvals import ApprovalCallback, Approver
 from haltgate._client_logic import Money, Wait, parse_wait
 from haltgate._guard import guard_decorator
 from haltgate._http import StrPath
-from haltgate._limits import collect_limits, dollars, with_default_rules
+from haltgate._limits import (
+    Limits,
+    collect_limits,
+    copy_limits,
+    default_rules,
+    dollars,
+    has_prices,
+    read_guard_file,
+)
+from haltgate._local_guards import delete_guards, numeric_limits, store_guards
 from haltgate._private_node import LocalClient, NodeAddress, PrivateNode
 from haltgate._run import Run
 from haltgate.client import Haltgate
@@ -31,7 +40,7 @@ Price = Money | float
 _node: PrivateNode | None = None
 # Whether any guarded function has an estimate.
 _has_priced_tool = False
-# Whether the warning about a budget without prices has been issued since `init`.
+# Whether the warning about a budget without prices has been issued since `init`, or is needless.
 _has_warned = False
 # The callback that a spawned worker passed to `init` while it imported the main module.
 _worker_callback: ApprovalCallback | None = None
@@ -58,7 +67,7 @@ def init(
     operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
     function starts a private node, which exits with the program and is never restarted.
 
-    Unless you pass `guard_file`, or `limits` with `rules`, the default rules also apply. They deny
+    Unless the guard file or `limits` has its own `rules`, the default rules also apply. They deny
     destructive shell commands in parameters named `command` or `cmd`, and destructive statements
     in parameters named `sql`.
 
@@ -70,8 +79,8 @@ def init(
             The first call of a tool warns in local mode if nothing has a price.
         allowed_tools: The names or patterns of the tools that may be called. The default is all.
         allowed_models: The names or patterns of the models that may be called. The default is all.
-        max_repeats: The number of consecutive identical calls that may run. It can only lower the
-            limit of the guard, which is 4 by default.
+        max_repeats: The number of consecutive identical calls that may run. The default is 4. On a
+            cluster, it can only lower the operator's limit.
         max_calls: The number of calls that may run.
         timeout: The time after the first call at which further calls are denied.
         guard_file: The path of a guard file with further limits and rules.
@@ -96,7 +105,7 @@ def init(
         FileNotFoundError: The `haltgate` executable is needed and is not installed.
         RuntimeError: The private node cannot start.
     """
-    global _node, _worker_callback
+    global _node, _has_warned, _worker_callback
     if not (approvals in (None, "terminal", "console") or callable(approvals)):
         raise ValueError(f'approvals must be "terminal", "console" or a function: {approvals!r}')
     if not isinstance(data_dir, (str, os.PathLike, type(None))) or data_dir == "":
@@ -109,11 +118,14 @@ def init(
         _worker_callback = approvals if callable(approvals) else _worker_callback
         return
     sets = collect_limits(
-        budget_usd, allowed_tools, allowed_models, max_repeats, max_calls, timeout, limits
+        budget_usd, allowed_tools, allowed_models, max_repeats, max_calls, timeout, None
     )
-    sets = with_default_rules(sets, guard_file)
+    limits = copy_limits(limits)
     _check_key(key)
-    client = _cluster_client()
+    guards: list[Limits] = []
+    if client := _cluster_client():
+        sets += [limits] if limits else []
+        sets += [] if guard_file is None else [read_guard_file(guard_file)]
     _stop()
     try:
         approver = None
@@ -121,12 +133,19 @@ def init(
             _node = PrivateNode(data_dir, has_console=approvals == "console")
             client, approver = LocalClient(_node.address), Approver(_node.address, approvals)
             key = key or ("default" if data_dir else None)
+            if data_dir:
+                delete_guards(_node.address)
+            guards = store_guards(_node.address, limits, guard_file, max_repeats)
+            sets = [{k: v for k, v in each.items() if k != "max_repeat_calls"} for each in sets]
+            sets += [numeric_limits(_node.address, each) for each in guards]
+        sets = [*filter(None, sets), *default_rules([*sets, *guards])]
         session = Run(client, key, sets, approver)
         session._raise_if_invalid(client._run(session._try_open()))
     except BaseException:
         _stop()
         raise
     _activate(session, meter_models)
+    _has_warned = any(map(has_prices, guards))
 
 
 def run(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import subprocess
 import threading
 import warnings
 from collections.abc import Callable, Iterator
@@ -127,7 +128,7 @@ def test_methods_coroutines_and_generators_are_guarded() -> None:
         ({"guard_file": "/missing.toml"}, "guard_file"),
         ({"limits": {"max_cals": 1}}, "max_cals"),
         ({"limits": {"max_total_calls": "many"}}, "max_total_calls"),
-        ({"limits": {"mode": "observe"}}, "mode"),
+        ({"limits": {"mode": "watch"}}, "mode"),
     ],
 )
 def test_bad_option_is_named(options: dict[str, Any], field: str) -> None:
@@ -144,6 +145,56 @@ def test_guard_file_is_applied_and_validated(tmp_path: Path) -> None:
     file.write_text("max_total_calls = -1")
     with pytest.raises(ValueError, match="max_total_calls"):
         haltgate.init(guard_file=file)
+
+
+def repeats() -> int:
+    return [outcome(pay, 1) for _ in range(45)].count("ran")
+
+
+@pytest.mark.parametrize("limit", [2, 5, 6, 10, 40])
+def test_max_repeats_is_exact(limit: int) -> None:
+    haltgate.init(max_repeats=limit)
+    with haltgate.run(max_repeats=44):
+        assert repeats() == limit
+    calls = haltgate.evaluate([("pay", {})] * 45, max_repeats=limit).calls
+    assert [call.verdict for call in calls].count("ALLOW") == limit
+
+
+@pytest.mark.parametrize("preset", ["prod", "sp1"])
+def test_preset_is_accepted(preset: str, tmp_path: Path) -> None:
+    file = tmp_path / "guard.toml"
+    text = subprocess.check_output([str(BINARY), "guard", "preset", preset], text=True)
+    file.write_text(f'{text}[[tools]]\ntool = "pay"')
+    haltgate.init(guard_file=file, max_repeats=10)
+    assert repeats() == 10
+
+
+def test_guard_file_with_prices_keeps_spending_and_default_rules(tmp_path: Path) -> None:
+    file, data = tmp_path / "guard.toml", tmp_path / "data"
+    file.write_text("version = 7\nbudget_usd = 3\ndefault_cost_usd = 1")
+    haltgate.init(guard_file=file, data_dir=data)
+    assert outcome(pay, 0) == "ran"
+    assert outcome(call_tool, "sh", {"command": "rm -rf /"}) == "policy:shell.delete_root"
+    haltgate.current_session().end()
+    haltgate.init(guard_file=file, data_dir=data)
+    assert [outcome(pay, amount) for amount in range(5)].count("ran") == 2
+
+
+def test_guards_of_an_earlier_start_are_deleted(tmp_path: Path) -> None:
+    file, data = tmp_path / "guard.toml", tmp_path / "data"
+    file.write_text('allowed_tools = ["buy"]')
+    haltgate.init(guard_file=file, max_repeats=2, data_dir=data)
+    haltgate.init(data_dir=data)
+    assert repeats() == 4
+
+
+def test_local_model_can_be_free() -> None:
+    price = {"model": "llama*", "price": {"input_usd": 0, "output_usd": 0}}
+    haltgate.init(budget_usd="0.01", limits={"model_prices": [price]})
+    session = haltgate.current_session()
+    with session.model_call("llama-local", input_tokens=100_000, max_output_tokens=1000):
+        pass
+    assert session.state().budget_remaining == "0.01"
 
 
 def test_default_rules_do_not_weaken_the_rules_of_a_run() -> None:
@@ -272,6 +323,10 @@ def test_cluster_keeps_its_budget_and_its_approvers(monkeypatch: pytest.MonkeyPa
     with Node.dev(BINARY) as node:
         monkeypatch.setenv("HALTGATE_URL", node.local_url)
         monkeypatch.setenv("HALTGATE_API_KEY", node.api_key)
+        with pytest.raises(ValueError, match=r"default_cost_usd.*ask an operator"):
+            haltgate.init(limits={"default_cost_usd": 1})
+        haltgate.init(max_repeats=10)
+        assert repeats() == 4
         haltgate.init(budget_usd=100, limits=ASK, approvals=lambda request: True)
         with pytest.raises(haltgate.ApprovalPending):
             haltgate.guard("pay", wait=0.5)(lambda: None)()

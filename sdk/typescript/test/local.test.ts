@@ -1,6 +1,7 @@
 /** `init`, `run`, `guard` and the inspection functions, with the executable in `HALTGATE_BIN`. */
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -89,6 +90,50 @@ test("a data directory keeps the spending", async () => {
   assert.equal(await affordable(), 2);
 });
 
+/** Returns the number of identical calls that are allowed, up to 45. */
+async function repeats(): Promise<number> {
+  let count = 0;
+  while (count < 45 && (await pay({ amount: 1 }).catch(() => 0))) count++;
+  return count;
+}
+
+test("maxRepeats is exact, and a run cannot raise it", async () => {
+  for (const maxRepeats of [2, 6, 10, 40]) {
+    await haltgate.init({ maxRepeats });
+    assert.equal(await haltgate.run({ maxRepeats: 44 }, repeats), maxRepeats);
+  }
+});
+
+test("the presets for operators are accepted", async () => {
+  for (const preset of ["prod", "sp1"]) {
+    const text = execFileSync(process.env.HALTGATE_BIN ?? "haltgate", ["guard", "preset", preset]);
+    const guardFile = write("preset.toml", `${text}[[tools]]\ntool = "pay"`);
+    await haltgate.init({ guardFile, maxRepeats: 10 });
+    assert.equal(await repeats(), 10);
+  }
+});
+
+test("a guard file with prices keeps the spending and the default rules", async () => {
+  const guardFile = write("prices.toml", "version = 7\nbudget_usd = 3\ndefault_cost_usd = 1");
+  const options = { guardFile, dataDir: join(directory, "prices") };
+  await haltgate.init(options);
+  await search({ query: "a" });
+  const shell = haltgate.guard("shell", (_: { command: string }) => true);
+  await assert.rejects(shell({ command: "rm -rf /" }), { reason: "policy:shell.delete_root" });
+  await haltgate.currentSession().end();
+  await haltgate.init(options);
+  assert.equal(await repeats(), 2);
+});
+
+test("the guards of an earlier start are deleted", async () => {
+  const dataDir = join(directory, "earlier");
+  const guardFile = write("earlier.toml", 'allowed_tools = ["buy"]');
+  const limits = { tool_prices: [{ tool: "pay", cost_usd: 9 }] };
+  await haltgate.init({ dataDir, guardFile, limits, maxRepeats: 2 });
+  await haltgate.init({ dataDir, budgetUsd: "1" });
+  assert.equal(await repeats(), 4);
+});
+
 test("a loop and a destructive command are stopped", async () => {
   await haltgate.init({ maxRepeats: 2 });
   const shell = haltgate.guard("shell", (_: { command: string }) => "ran");
@@ -132,7 +177,7 @@ test("bad input rejects init with the name of the field", async () => {
     [{ limits: { max_cals: 1 } }, /max_cals/],
     [{ limits: { max_total_calls: "many" } }, /max_total_calls/],
     [{ guardFile: write("bad.toml", "max_cals = 1") }, /guardFile.*max_cals/s],
-    [{ guardFile: write("loose.toml", 'mode = "observe"') }, /guardFile.*mode/s],
+    [{ guardFile: write("mode.toml", 'mode = "watch"') }, /guardFile.*mode/s],
     [{ guardFile: join(directory, "missing.toml") }, /guardFile.*missing\.toml/s],
   ];
   for (const [options, message] of cases) {
@@ -172,6 +217,10 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   assert.match(logged(), /waiting for approval/);
   assert.equal(approvals.mock.callCount(), 0);
   await assert.rejects(search({ query: "a" }), NOT_ALLOWED);
+  const priced = haltgate.init({ limits: { default_cost_usd: 1 } });
+  await assert.rejects(priced, /default_cost_usd.*ask an operator/);
+  await haltgate.init({ maxRepeats: 10 });
+  assert.equal(await repeats(), 4);
   await haltgate.shutdown();
 });
 

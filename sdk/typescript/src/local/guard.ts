@@ -11,6 +11,7 @@ import { guardFunction, type GuardOptions } from "../guard.js";
 import { dumpJson, isRecord, parseJson } from "../json.js";
 import { canonical, encodeParams } from "../params.js";
 import { formatDollars, type Money } from "../units.js";
+import { hasPrices } from "./limits.js";
 
 /** The options of a function that is guarded without a tool name, and may be a dispatcher. */
 export interface DispatcherOptions<A extends unknown[] = never[]> extends Omit<
@@ -126,9 +127,8 @@ async function toolSession() {
   // A cluster can have prices that this program does not know.
   if (runtime.isLocal && !current.hasPrices && !runtime.hasWarnedAboutPrices) {
     const sets = await ready.catch(() => []);
-    const rules = sets.flatMap((each) => each.rules);
-    const hasPrices = rules.some((rule) => isRecord(rule) && "cost_usd" in rule);
-    if (sets.some((each) => each.budget_usd) && !hasPrices && !runtime.hasWarnedAboutPrices) {
+    const isPriced = sets.some(hasPrices);
+    if (sets.some((each) => each.budget_usd) && !isPriced && !runtime.hasWarnedAboutPrices) {
       runtime.hasWarnedAboutPrices = true;
       warn(
         "a budget is set, but nothing has had a price so far, so the budget cannot stop this " +

@@ -5,6 +5,7 @@
  * the node is ready. A program that forgets to await `init` therefore has the same limits.
  */
 
+import { isDeepStrictEqual } from "node:util";
 import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worker_threads";
 
 import { current, currentRun } from "../current.js";
@@ -12,7 +13,8 @@ import { checkOptions } from "../errors.js";
 import type { Session } from "../session.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";
 import { absolutePath } from "./executable.js";
-import { collectLimits, DEFAULT_RULES, LIMIT_OPTIONS, readGuardFile } from "./limits.js";
+import type { GuardOptions } from "./guards.js";
+import { collectLimits, copyLimits, defaultRules, LIMIT_OPTIONS, readGuardFile } from "./limits.js";
 import type { LimitOptions, Limits } from "./limits.js";
 import { interceptFetch, watchRequests } from "./metering.js";
 import type { NodeAddress } from "./private-node.js";
@@ -49,6 +51,7 @@ interface Inheritance {
   limits: Limits[] | undefined;
   isLocal: boolean;
   node: NodeAddress | undefined;
+  guardOptions: GuardOptions | undefined;
   hasApprover: boolean;
   metersModels: boolean;
 }
@@ -71,7 +74,7 @@ if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([
  * operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
  * function starts a private node, which exits with the program and is never restarted.
  *
- * Unless you pass `guardFile`, or `limits` with `rules`, the default rules also apply. They deny
+ * Unless the guard file or `limits` has its own `rules`, the default rules also apply. They deny
  * destructive shell commands in parameters named `command` or `cmd`, and destructive statements in
  * parameters named `sql`.
  *
@@ -83,7 +86,7 @@ if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([
  */
 export async function init(options: InitOptions = {}): Promise<void> {
   checkOptions("init", options, INIT_OPTIONS);
-  const { approvals, guardFile, meterModels = true } = options;
+  const { approvals, maxRepeats, meterModels = true } = options;
   if (typeof approvals !== "function" && ![undefined, "terminal", "console"].includes(approvals)) {
     throw new TypeError('approvals must be "terminal", "console" or a function');
   }
@@ -92,18 +95,30 @@ export async function init(options: InitOptions = {}): Promise<void> {
     options.dataDir === undefined ? undefined : absolutePath("dataDir", options.dataDir);
   const key = checkKey(options.key);
   const sets = collectLimits(options);
-  if (inherited) return activate(joinParent(inherited, withGuardFile(sets, guardFile))).open();
-  if (guardFile === undefined && !sets.some((each) => "rules" in each)) sets.push(DEFAULT_RULES);
+  const limits = copyLimits(options.limits ?? {});
+  const guardFile =
+    options.guardFile === undefined ? undefined : absolutePath("guardFile", options.guardFile);
+  if (inherited) {
+    // A worker often repeats the options of its parent, whose guards already apply.
+    const stored = inherited.guardOptions;
+    const own = sets.filter((each) => !isDeepStrictEqual(each, stored?.limits));
+    const file = guardFile === stored?.guardFile ? undefined : guardFile;
+    return activate(joinParent(inherited, withGuardFile(own, file))).open();
+  }
+  const named = collectLimits({ ...options, limits: undefined, maxRepeats: undefined });
 
   const isLocal = usesLocalMode();
   const runtime = new Runtime(isLocal, isLocal ? chooseApprover(approvals) : undefined);
   runtime.metersModels = meterModels;
   const stopped = shutdown();
   const start = async () => {
-    const limits = await withGuardFile(sets, guardFile);
     await stopped;
-    if (isLocal) await runtime.startNode(dataDir, approvals === "console");
-    return limits;
+    if (isLocal) {
+      const guards = { limits, guardFile, maxRepeats };
+      return [...named, ...(await runtime.startNode(dataDir, approvals === "console", guards))];
+    }
+    const own = await withGuardFile(sets, guardFile);
+    return [...own, ...defaultRules(own)];
   };
   const root = activate(new Run(runtime, key ?? (isLocal && dataDir ? "default" : key), start()));
   // A cluster limits the number of open sessions. Another process may share one that has a key.
@@ -176,9 +191,17 @@ function activate(root: Run): Run {
     get value(): Inheritance | undefined {
       const run = current.run.getStore() ?? current.root;
       if (!run) return undefined;
-      const { isLocal, node, approver, metersModels } = run.runtime;
+      const { isLocal, node, guardOptions, approver, metersModels } = run.runtime;
       const { key, limits } = run;
-      return { key, limits, isLocal, node, hasApprover: Boolean(approver), metersModels };
+      return {
+        key,
+        limits,
+        isLocal,
+        node,
+        guardOptions,
+        hasApprover: Boolean(approver),
+        metersModels,
+      };
     },
   });
   return root;
@@ -189,6 +212,7 @@ function joinParent(parent: Inheritance, ownLimits: Promise<Limits[]>): Run {
   const runtime = new Runtime(parent.isLocal, parent.hasApprover ? askParent : undefined);
   runtime.metersModels = parent.metersModels;
   runtime.hasWarnedAboutPrices = true;
+  runtime.guardOptions = parent.guardOptions;
   if (parent.node) runtime.connect(parent.node);
   const limits = ownLimits.then((own) => {
     if (parent.limits) return [...parent.limits, ...own];

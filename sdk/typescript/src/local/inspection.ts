@@ -9,6 +9,7 @@ import { encodeParams } from "../params.js";
 import { formatDollars, type Money } from "../units.js";
 import { absolutePath, runCommand, tryCommand } from "./executable.js";
 import { collectLimits, DEFAULT_RULES, LIMIT_OPTIONS, type LimitOptions, names } from "./limits.js";
+import { withMaxRepeats } from "./limits.js";
 import { administer } from "./private-node.js";
 
 const KINDS = ["shell", "sql", "path", "url", "mail"] as const;
@@ -130,6 +131,7 @@ export async function evaluate(
     if (name in limits) throw new TypeError(`limits.${name} is also set by an option; remove one`);
     limits[name] = value;
   }
+  if (!options.guardFile) Object.assign(limits, withMaxRepeats(limits, options.maxRepeats));
   if (options.guardFile === undefined && !limits.rules) {
     limits.rules = DEFAULT_RULES.rules;
     limits.tools = [limits.tools ?? [], DEFAULT_RULES.tools].flat();

@@ -12,7 +12,7 @@ import { absolutePath, runCommand } from "./executable.js";
 /** Limits and rules with the keys of a guard file, such as `{ max_call_usd: 0.5 }`. */
 export type Limits = Readonly<Record<string, unknown>>;
 
-/** The limits that `init` and `run` accept. They can only make verdicts stricter. */
+/** The limits that `init` and `run` accept. Only `init` in local mode can loosen a default. */
 export interface LimitOptions {
   /** The most that the calls may spend in total, such as `"5.00"`. */
   budgetUsd?: Money | undefined;
@@ -20,7 +20,7 @@ export interface LimitOptions {
   allowedTools?: readonly string[] | undefined;
   /** The names or patterns of the models that may be called. The default is all. */
   allowedModels?: readonly string[] | undefined;
-  /** The number of consecutive identical calls that may run. It can only lower the default of 4. */
+  /** The number of consecutive identical calls that may run. The default is 4. */
   maxRepeats?: number | undefined;
   /** The number of calls that may run. */
   maxCalls?: number | undefined;
@@ -74,7 +74,33 @@ export function collectLimits(options: LimitOptions): Limits[] {
   add("max_repeat_calls", options.maxRepeats, (value) => count("maxRepeats", value));
   add("max_total_calls", options.maxCalls, (value) => count("maxCalls", value));
   add("timeout_seconds", options.timeout, seconds);
-  return [named, copy(options.limits ?? {})].filter((each) => Object.keys(each).length > 0);
+  return [named, copyLimits(options.limits ?? {})].filter((each) => Object.keys(each).length > 0);
+}
+
+/** Returns the default rules, unless one of the sets has rules of its own. */
+export function defaultRules(sets: Limits[]): Limits[] {
+  return sets.some((each) => each.rules) ? [] : [DEFAULT_RULES];
+}
+
+/** Returns whether the limits give a price to any tool. */
+export function hasPrices({ rules, tool_prices, default_cost_usd }: Limits): boolean {
+  const hasCostRule = [rules].flat().some((rule) => isRecord(rule) && "cost_usd" in rule);
+  return hasCostRule || [tool_prices ?? []].flat().length > 0 || Boolean(default_cost_usd);
+}
+
+/** Sets the limit on repeats, and relaxes the loop detectors that would deny a call earlier. */
+export function withMaxRepeats(limits: Limits, maxRepeats: number | undefined): Limits {
+  if (maxRepeats === undefined) return limits;
+  const own = limits.breakers ?? {};
+  if (maxRepeats <= 5 || !isRecord(own)) return { ...limits, max_repeat_calls: maxRepeats };
+  // Zero disables a detector whose threshold cannot be as high as the limit.
+  const breakers = {
+    loop_repeats: maxRepeats <= 7 ? maxRepeats : 0,
+    max_repeats_same_result: maxRepeats <= 32 ? Math.max(maxRepeats, 8) : 0,
+    max_repeats_any_result: Math.max(maxRepeats, 20),
+    ...own,
+  };
+  return { ...limits, max_repeat_calls: maxRepeats, breakers };
 }
 
 /** Returns the limits in a guard file, which the `haltgate` executable validates. */
@@ -113,7 +139,7 @@ function seconds(timeout: Wait): number {
 }
 
 /** Returns a copy that later changes by the caller do not affect. */
-function copy(limits: Limits): Limits {
+export function copyLimits(limits: Limits): Limits {
   if (!isRecord(limits)) throw new TypeError("limits must be an object with a guard file's keys");
   // `JSON.stringify` would turn NaN into null, which means that there is no limit.
   const text = JSON.stringify(limits, (name, value: unknown) => {

@@ -3,6 +3,8 @@
 import { Haltgate } from "../client.js";
 import type { Transport } from "../transport.js";
 import { type Approver, serveWorkers } from "./approvals.js";
+import { deleteGuards, type GuardOptions, numericLimits, storeGuards } from "./guards.js";
+import { defaultRules, hasPrices, type Limits } from "./limits.js";
 import { type NodeAddress, PrivateNode } from "./private-node.js";
 
 // A busy laptop is slow, and there is no other node to fail over to.
@@ -12,6 +14,8 @@ export class Runtime {
   readonly client: Haltgate;
   /** The address of the private node, once it has started. */
   node: NodeAddress | undefined;
+  /** The options that are stored as guards on the private node. */
+  guardOptions: GuardOptions | undefined;
   metersModels = false;
   hasWarnedAboutPrices = false;
   #process: PrivateNode | undefined;
@@ -28,12 +32,22 @@ export class Runtime {
       : Haltgate.fromEnv();
   }
 
-  /** Starts a private node, and connects to it. */
-  async startNode(dataDir: string | undefined, hasConsole: boolean): Promise<void> {
+  /** Starts a private node, stores its guards, and returns the limits that sessions add to them. */
+  async startNode(
+    dataDir: string | undefined,
+    hasConsole: boolean,
+    options: GuardOptions,
+  ): Promise<Limits[]> {
     this.#process = new PrivateNode(dataDir, hasConsole);
     const node = await this.#process.ready();
     if (this.approver) this.#stopServingWorkers = serveWorkers(node, this.approver);
     this.connect(node);
+    if (dataDir) await deleteGuards(node);
+    const guards = await storeGuards(node, options);
+    this.guardOptions = options;
+    this.hasWarnedAboutPrices = guards.some(hasPrices);
+    const numbers = await Promise.all(guards.map((guard) => numericLimits(node, guard)));
+    return [...numbers.flat(), ...defaultRules(guards)];
   }
 
   connect(node: NodeAddress): void {

@@ -1,0 +1,106 @@
+/**
+ * Stores the guard file, `limits` and `maxRepeats` of `init` as guards on the private node.
+ *
+ * The limits of a run can only tighten. In local mode the program is also the operator, so it may
+ * set prices and loosen the defaults. The `haltgate` executable validates everything.
+ */
+
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+
+import { isRecord } from "../json.js";
+import { type Limits, withMaxRepeats } from "./limits.js";
+import { administer, type NodeAddress } from "./private-node.js";
+
+const LIMITS_SCOPE = "org/local";
+const FILE_SCOPE = "org/local/agent/app";
+
+/** The options of `init` that become guards. The path of the file is absolute. */
+export interface GuardOptions {
+  limits: Limits;
+  guardFile: string | undefined;
+  maxRepeats: number | undefined;
+}
+
+/** Deletes the guards that an earlier start left in the data directory. */
+export async function deleteGuards(node: NodeAddress): Promise<void> {
+  const stored = await administer<{ scope: string }[]>(node, "guard", "list");
+  for (const scope of [FILE_SCOPE, LIMITS_SCOPE]) {
+    if (stored.some((each) => each.scope === scope))
+      await administer(node, "guard", "delete", scope);
+  }
+}
+
+/** Stores the guards that are needed, and returns their settings. */
+export async function storeGuards(node: NodeAddress, options: GuardOptions): Promise<Limits[]> {
+  const { guardFile, maxRepeats } = options;
+  const limits = withMaxRepeats(options.limits, maxRepeats);
+  const guards = Object.keys(limits).length > 0 ? [limits] : [];
+  if (guards.length > 0) await run(node, ["put", LIMITS_SCOPE], toml(limits), "invalid limits");
+  if (guardFile === undefined) return guards;
+
+  const problem = `cannot use guardFile: ${guardFile}`;
+  const text = await readFile(guardFile, "utf8").catch((error: Error) => {
+    throw new Error(`cannot use guardFile: ${error.message}`);
+  });
+  const put = (content: string) => run(node, ["put", FILE_SCOPE], content, problem);
+  // `guard show` writes the version that the guard has on another cluster.
+  const stored = await put(text.replace(/^version *= *\d+/m, ""));
+  const guard = filter(stored, (key) => key !== "scope" && key !== "version");
+  if (maxRepeats && "max_repeat_calls" in guard) {
+    await put(toml({ ...guard, max_repeat_calls: maxRepeats }));
+  }
+  // In a guard file, zero means that there is no limit.
+  return [...guards, filter(guard, (_, value) => value !== 0)];
+}
+
+/**
+ * Returns the numbers in a guard that the executable accepts as the limits of a run.
+ *
+ * A guard's budget and counters start again with each session, whereas those of a run continue.
+ * Unlike a rule, a number has the same effect if it is set in both places.
+ */
+export async function numericLimits(node: NodeAddress, guard: Limits): Promise<Limits[]> {
+  // The count of repeats does not continue, and a later start must be able to raise its limit.
+  const numbers = filter(guard, (key, v) => typeof v === "number" && key !== "max_repeat_calls");
+  while (Object.keys(numbers).length > 0 && guard.mode !== "observe") {
+    try {
+      return [await run(node, ["limits"], toml(numbers), "invalid limits")];
+    } catch (error) {
+      const refused = /limits\.(\w+)\W+cannot be set/.exec((error as Error).message)?.[1];
+      if (!refused || !(refused in numbers)) throw error;
+      delete numbers[refused];
+    }
+  }
+  return [];
+}
+
+/** Runs a `guard` command on a file with this text. An error starts with `problem`. */
+async function run(node: NodeAddress, args: string[], text: string, problem: string) {
+  const directory = await mkdtemp(join(tmpdir(), "haltgate-guard-"));
+  const path = join(directory, "guard.toml");
+  try {
+    await writeFile(path, text);
+    return await administer<Limits>(node, "guard", ...args, path);
+  } catch (error) {
+    throw new Error(`${problem}: ${(error as Error).message.replace(`${path}: `, "")}`);
+  } finally {
+    await rm(directory, { recursive: true, force: true });
+  }
+}
+
+function filter(table: Limits, keeps: (key: string, value: unknown) => boolean) {
+  return Object.fromEntries(Object.entries(table).filter(([key, value]) => keeps(key, value)));
+}
+
+function toml(table: Limits, separator = "\n"): string {
+  const pairs = Object.entries(table).filter(([, value]) => value !== null);
+  return pairs.map(([key, value]) => `${tomlValue(key)} = ${tomlValue(value)}`).join(separator);
+}
+
+function tomlValue(value: unknown): string {
+  if (Array.isArray(value)) return `[${value.map(tomlValue).join(", ")}]`;
+  if (isRecord(value)) return `{${toml(value, ", ")}}`;
+  return JSON.stringify(value).replaceAll("\x7f", "\\u007f");
+}
