@@ -14,7 +14,7 @@ import { applyEdit, changedNames, copy, describeEdit } from "./adapter-arguments
 import { differsOnlyInGenerated, isSame, paramsOf } from "./adapter-arguments.js";
 import type { Call, CallOptions } from "./call.js";
 import { current, currentSession } from "./current.js";
-import { ApprovalPending, Denied, RunStopped, Unavailable } from "./errors.js";
+import { ApprovalPending, checkOptions, Denied, RunStopped, Unavailable } from "./errors.js";
 import { anySignal } from "./models/fetch.js";
 import type { Outcome } from "./outcome.js";
 import { encodeParams } from "./params.js";
@@ -23,6 +23,7 @@ import type { Session } from "./session.js";
 export { type Arguments, type Values, applySchema, paramsOf } from "./adapter-arguments.js";
 export { Meter, type MeterOptions, checkRun } from "./adapter-metering.js";
 
+const OPTIONS = ["session", "estimate", "wait", "secretParams"];
 // How many edits by approvers one call follows. Each needs a human decision, so few are realistic.
 const MAX_EDITS = 4;
 // The number of pending or paused calls that a session remembers. A forgotten call still fails
@@ -81,7 +82,13 @@ const running = new AsyncLocalStorage<{ session: Session; path: string; id: stri
  * Approvals are matched by tool, arguments and subagent instead.
  */
 export class Authorizer {
-  constructor(readonly options: AdapterOptions = {}) {}
+  /** Throws `TypeError` for an option that is neither a common one nor in `otherOptions`. */
+  constructor(
+    readonly options: AdapterOptions = {},
+    otherOptions: readonly string[] = [],
+  ) {
+    checkOptions("the adapter", options, [...OPTIONS, ...otherOptions]);
+  }
 
   /** The session of a call that is made now. */
   get session(): Session {
@@ -239,15 +246,6 @@ export class Execution {
     return hasNotice ? `${result}\n\n${this.editNotice}` : result;
   }
 
-  /** Returns whether `values` are exactly the authorized arguments. */
-  matches(values: Values): boolean {
-    try {
-      return isSame(values, this.request.args.values);
-    } catch {
-      return false;
-    }
-  }
-
   /**
    * Calls `tool`, and reports its result or its error unless `tool` has reported the call itself.
    *
@@ -276,7 +274,7 @@ export class Execution {
       return await new Promise<T>((resolve, reject) => {
         onAbort = () => signal.reason instanceof RunStopped && reject(signal.reason);
         signal.addEventListener("abort", onAbort);
-        running.run(context, async () => part()).then(resolve, reject);
+        running.run(context, async () => this.call.enter(part)).then(resolve, reject);
       });
     } finally {
       signal.removeEventListener("abort", onAbort);
@@ -285,18 +283,19 @@ export class Execution {
 
   /** Reports that the tool has returned. Pass `ok: false` if its result describes a failure. */
   done(outcome: Outcome = {}): void {
-    if (this.finish()) this.call.done(outcome);
+    if (this.markFinished()) this.call.finish(outcome);
   }
 
   /** Reports that the tool has thrown `error`, or was canceled. */
   failed(error: unknown): void {
-    if (this.origin.signal?.aborted) this.done({ ok: false, error: "cancelled" });
-    else if (this.finish()) this.call.failed(error);
+    this.done({ ok: false, error: this.origin.signal?.aborted ? "cancelled" : error });
   }
 
   /** Reports that the tool did not start, so that the call is not charged. */
   notStarted(): void {
-    if (this.finish()) this.call.notStarted();
+    if (!this.markFinished()) return;
+    this.call.leave();
+    this.call.notStarted();
   }
 
   /**
@@ -307,9 +306,10 @@ export class Execution {
    * is confirmed again when it is resumed with the same `Origin.resumeKey` and arguments.
    */
   paused(): void {
-    if (!this.finish()) return;
+    if (!this.markFinished()) return;
     const { call, editNotice } = this;
     const { resumeKey } = this.origin;
+    call.leave();
     if (resumeKey !== undefined && call.verdict.reason.startsWith("hitl_transition:")) {
       remember(this.session, { ...this.request, paused: { call, resumeKey, editNotice } });
     } else {
@@ -317,7 +317,8 @@ export class Execution {
     }
   }
 
-  private finish(): boolean {
+  /** Returns false if the execution had already finished. */
+  private markFinished(): boolean {
     const isFirst = !this.isFinished;
     this.isFinished = true;
     this.release();

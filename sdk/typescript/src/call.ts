@@ -55,19 +55,19 @@ export interface Edit {
   readonly note: string;
 }
 
-const current = new AsyncLocalStorage<Call<object>>();
+const runningCall = new AsyncLocalStorage<Call<object>>();
 
 /** Returns the call whose tool is running, for example to get its `signal`. */
 export function currentCall(): Call<object> | undefined {
-  return current.getStore();
+  return runningCall.getStore();
 }
 
 /**
  * A tool call that the cluster has allowed.
  *
  * A call from `Session.begin` is reported by the first use of `done`, `failed`, `paused` or
- * `notStarted`. Inside `Session.call`, these methods only set the outcome, a later one replaces an
- * earlier one, and the report is sent when the function returns or throws.
+ * `notStarted`. Inside a running tool, these methods only set the outcome, a later one replaces an
+ * earlier one, and the report is sent when the tool returns or throws.
  */
 export class Call<P extends object = Record<string, unknown>> {
   /** The call's ID. If an approver edited the parameters, it is that of the replacement call. */
@@ -196,12 +196,15 @@ export class Call<P extends object = Record<string, unknown>> {
     if (this.#state !== "open") throw alreadyAllowedError(this.id);
     if (this.signal.aborted) this.notStarted();
     this.signal.throwIfAborted();
-    this.#state = "running";
     // The event stream does not keep the process alive, but a tool may be waiting for `signal`.
     const keepAlive = setInterval(() => {}, 2 ** 30);
     try {
-      const result = await current.run(this, tool, this);
-      if (isAsyncGenerator(result)) return this.#follow(result) as Awaited<R>;
+      const result = await this.enter(() => tool(this));
+      if (isAsyncGenerator(result)) {
+        const follower = this.#follow(result);
+        await follower.next();
+        return follower as Awaited<R>;
+      }
       this.#outcome.result_hash ??= this.#outcome.execution ? undefined : hashResult(result);
       this.#report();
       return result;
@@ -213,12 +216,46 @@ export class Call<P extends object = Record<string, unknown>> {
     }
   }
 
+  /**
+   * Runs a part of the tool with this call as `currentCall()`. The outcome is not reported yet.
+   * @internal
+   */
+  enter<R>(part: () => R): R {
+    if (this.#state === "open") this.#state = "running";
+    return runningCall.run(this, part);
+  }
+
+  /**
+   * Undoes `enter`, so that the next outcome is reported at once. It keeps the cost and labels.
+   * @internal
+   */
+  leave(): void {
+    if (this.#state === "running") this.#state = "open";
+    delete this.#outcome.execution;
+  }
+
+  /**
+   * Reports the outcome that the tool set, and takes the fields that it did not set from `observed`.
+   * @internal
+   */
+  finish(observed: Outcome): void {
+    if (!this.#outcome.execution) {
+      const fields = buildOutcome(observed);
+      const own = Object.entries(this.#outcome).filter(([, value]) => value !== undefined);
+      const ok = fields.ok && this.#outcome.ok !== false;
+      this.#outcome = { ...fields, ...Object.fromEntries(own), ok };
+    }
+    this.#report();
+  }
+
   /** Delays the report until a generator ends, because its body runs only while it is read. */
   async *#follow(generator: AsyncGenerator): AsyncGenerator {
     try {
+      // `run` advances to this point, so that closing an unread generator also sends the report.
+      yield;
       for (let input: unknown; ;) {
         this.signal.throwIfAborted();
-        const step: IteratorResult<unknown> = await current.run(this, () => generator.next(input));
+        const step: IteratorResult<unknown> = await this.enter(() => generator.next(input));
         if (step.done) return step.value;
         input = yield step.value;
       }

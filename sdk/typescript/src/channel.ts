@@ -84,6 +84,7 @@ export class Channel {
   readonly #labelReports = new Set<Report>();
   #watcher: Watcher | undefined;
   #opening: Promise<void> | undefined;
+  #isRegistered = false;
   #haltCount = 0;
 
   constructor(
@@ -103,10 +104,13 @@ export class Channel {
 
   /** Opens the session if necessary. Concurrent callers wait for a single registration. */
   async open(): Promise<void> {
-    if (!this.isEnded && (this.#watcher?.isStopped ?? true)) {
+    if (!this.isEnded && !this.#isRegistered) {
       await (this.#opening ??= this.#register().finally(() => (this.#opening = undefined)));
     }
     if (this.isEnded) throw stoppedError("session_terminated");
+    // `Haltgate.close` stops the watcher. Registering again would replace a session that has ended
+    // in the meantime with one that has a new budget.
+    if (this.#watcher?.isStopped ?? true) this.#watcher = watch(this.#client, this.id, this);
   }
 
   async #register(): Promise<void> {
@@ -118,7 +122,7 @@ export class Channel {
     await this.beforeOpen?.();
     const request = { method: "POST", path: "/v1/sessions", body: this.#registration } as const;
     this.id = await this.transport.send(request, (body) => text(body, "session"));
-    if (!this.isEnded) this.#watcher = watch(this.#client, this.id, this);
+    this.#isRegistered = true;
   }
 
   /** Stops using the session. With `shouldEnd`, it also ends the session in the cluster. */
@@ -213,8 +217,9 @@ export class Channel {
     const watcher = this.#watcher;
     const verdict = await this.#decide(attempt, waitMs, signal);
     if (verdict.reason !== "session_stale") return verdict;
-    // The session missed its heartbeats, for example while this machine was suspended. Stopping
-    // the watcher makes `open` register the session again, which reactivates it.
+    // The session missed its heartbeats, for example while this machine was suspended.
+    // Registering it again reactivates it, unless a concurrent call has already done so.
+    if (watcher === this.#watcher) this.#isRegistered = false;
     watcher?.stop();
     await this.open();
     return this.#decide(attempt, waitMs, signal);

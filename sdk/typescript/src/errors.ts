@@ -57,12 +57,6 @@ export class Denied extends Error {
  */
 export class RunStopped extends Denied {
   override name = "RunStopped";
-
-  /** Returns a `RunStopped` with the message, reason and verdict of `denial`. */
-  static fromDenial(denial: Denied): RunStopped {
-    const { reason, modelMessage, verdict } = denial;
-    return new RunStopped(denial.message, { reason, modelMessage, verdict });
-  }
 }
 
 /**

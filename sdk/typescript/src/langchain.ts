@@ -29,7 +29,7 @@ export interface MiddlewareOptions extends AdapterOptions {
  * Put it last in the middleware list.
  */
 export function haltgateMiddleware(options: MiddlewareOptions = {}): AgentMiddleware {
-  const authorizer = new Authorizer(options);
+  const authorizer = new Authorizer(options, ["rethrowToolErrors"]);
   const stops = new WeakMap<object, Denied>();
 
   // LangGraph throws an `AggregateError` if parallel calls fail with different error objects.

@@ -31,15 +31,22 @@ export interface GuardOptions extends AdapterOptions {
  * remains unguarded. A run fails with `UserError` if the agent has a tool that cannot be guarded
  * and is not listed in `unguarded`, or if it uses an unguarded agent as a tool.
  *
- * @throws TypeError if `agent` is not an `Agent`. Realtime agents are not supported.
+ * @throws TypeError if `agent` is not an `Agent`, is a realtime agent, or is already guarded in
+ *   another session.
  */
 export function guard<T extends AnyAgent>(agent: T, options: GuardOptions = {}): T {
   const sdk = sdkOf(agent);
+  if (sessions.has(agent) && sessions.get(agent) !== options.session) {
+    throw new TypeError(
+      `${agent.name} is already guarded in another session; pass the original agent`,
+    );
+  }
   interceptRuns(sdk);
   return new AgentGuard(sdk, options).agent(agent) as T;
 }
 
-const guardedAgents = new WeakSet<AnyAgent | Handoff<any, any>>();
+// The option `session` of each guarded agent and handoff.
+const sessions = new WeakMap<AnyAgent | Handoff<any, any>, GuardOptions["session"]>();
 // Marks a tool that runs a guarded agent. Unlike a `WeakSet`, it also marks the copies of the tool.
 const RUNS_GUARDED_AGENT = Symbol("haltgate.runsGuardedAgent");
 
@@ -53,11 +60,11 @@ class AgentGuard {
     private readonly sdk: Sdk,
     private readonly options: GuardOptions,
   ) {
-    this.authorizer = new Authorizer(options);
+    this.authorizer = new Authorizer(options, ["unguarded"]);
   }
 
   agent(original: AnyAgent): AnyAgent {
-    if (guardedAgents.has(original)) return original;
+    if (sessions.has(original)) return original;
     if (!this.copies.has(original)) this.copies.set(original, this.copy(original));
     return this.copies.get(original)!;
   }
@@ -68,7 +75,7 @@ class AgentGuard {
       throw new TypeError(`Haltgate cannot guard the agent ${original.name}; use a plain Agent`);
     }
     const agent = cloneWith(original, {});
-    guardedAgents.add(agent);
+    sessions.set(agent, this.options.session);
     const tools = new ToolGuard(this.sdk, this.authorizer, agent);
     let { handoffs, model } = original;
     const methods: Partial<AnyAgent> = {
@@ -118,7 +125,7 @@ class AgentGuard {
       agent: this.agent(handoff.agent),
       onInvokeHandoff: async (...args) => this.agent(await handoff.onInvokeHandoff(...args)),
     });
-    guardedAgents.add(guarded);
+    sessions.set(guarded, this.options.session);
     return guarded;
   }
 
@@ -143,5 +150,5 @@ class AgentGuard {
 }
 
 function isGuardedHandoff(handoff: AnyAgent | Handoff<any, any>): boolean {
-  return guardedAgents.has(handoff);
+  return sessions.has(handoff);
 }

@@ -163,7 +163,13 @@ export class Session {
    * This is for frameworks with separate hooks before and after a tool. The caller must report the
    * outcome with `done`, `failed`, `paused` or `notStarted`.
    */
-  begin<P extends object>(tool: string, params: P, options: CallOptions = {}): Promise<Call<P>> {
+  async begin<P extends object>(
+    tool: string,
+    params: P,
+    options: CallOptions = {},
+  ): Promise<Call<P>> {
+    const { convertEdit: _, ...publicOptions } = options;
+    checkOptions("begin", publicOptions, CALL_OPTIONS);
     return Call.begin(this.channel, tool, params, {
       ...options,
       wait: options.wait ?? this.waitMs,
@@ -227,15 +233,6 @@ export class Session {
   wrap<T extends object>(client: T, options: { subagent?: string | undefined } = {}): T {
     checkOptions("wrap", options, ["subagent"]);
     return wrapClient(client, this, options.subagent);
-  }
-
-  /**
-   * Returns the verdict that the smallest request to a model would get, without recording it.
-   * @internal
-   */
-  dryRunModelCall(model: string): Promise<Verdict> {
-    const fields = { model, model_call: { input_tokens: 1 }, dry_run: true };
-    return this.channel.ask(this.channel.newAttempt(fields), 0);
   }
 
   /** Reports the outcome of a call that `ask` allowed. It is retried for up to a day. */

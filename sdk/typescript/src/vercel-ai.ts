@@ -42,6 +42,7 @@ export interface GuardToolsOptions extends AdapterOptions, GuardModelOptions {
   namespace?: string | undefined;
 }
 
+const OTHER_OPTIONS = ["subagent", "mcpServer", "namespace"];
 // The options of each guarded `execute` function.
 const guarded = new WeakMap<Execute, GuardToolsOptions>();
 
@@ -86,7 +87,7 @@ export function guardModel(model: LanguageModel, options: GuardModelOptions = {}
  * Put it last in a list of middleware, so that it meters exactly the requests that are sent.
  */
 export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageModelMiddleware {
-  const authorizer = new Authorizer(options);
+  const authorizer = new Authorizer(options, OTHER_OPTIONS);
 
   async function send<T>(
     model: Model,
@@ -135,7 +136,7 @@ export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageMod
 }
 
 function guardTool(name: string, tool: Tool, original: Execute, options: GuardToolsOptions): Tool {
-  const authorizer = new Authorizer(options);
+  const authorizer = new Authorizer(options, OTHER_OPTIONS);
   const schema = asSchema(tool.inputSchema);
   // The AI SDK identifies one call by the same input object in all of a tool's functions.
   const rawInputs = new WeakMap<object, Values>();

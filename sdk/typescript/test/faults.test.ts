@@ -7,6 +7,7 @@ import { describe, test } from "node:test";
 import { inspect } from "node:util";
 import { Haltgate } from "../src/client.js";
 import { Denied, RunStopped, Unavailable } from "../src/errors.js";
+import { isUnsent } from "../src/models/fetch.js";
 import { FakeNode, type Handler, mustNotRun, reply, verdict } from "./support/fake-node.js";
 
 const withFields =
@@ -312,4 +313,30 @@ test("logging a session, a call or a denial reveals no credential", async (t) =>
   const call = await session.begin("pay", {});
   const denial = new Denied("no", { verdict: { ...call.verdict, ticket: "hg_test" } });
   assert.doesNotMatch(inspect([client, session, call, denial], { depth: null }), /hg_test/);
+});
+
+test("a session is not registered again after its client was closed", async (t) => {
+  const node = await FakeNode.start(t);
+  const client = node.client();
+  const session = await client.session().open();
+  await client.close();
+  await session.call("pay", {}, () => {});
+  assert.equal(node.received("sessions").length, 1);
+});
+
+test("a generator that is closed before it is read is reported", { timeout: 20_000 }, async (t) => {
+  const node = await FakeNode.start(t);
+  const session = node.client().session();
+  const generator = await session.call("list", {}, async function* () {});
+  await generator.return();
+  await node.waitFor("outcome");
+});
+
+test("begin rejects an unknown option", async (t) => {
+  const session = (await FakeNode.start(t)).client().session();
+  await assert.rejects(session.begin("pay", {}, { cost: "1" } as never), /no option cost/);
+});
+
+test("an error with an empty list of causes does not make a model request free", () => {
+  assert.equal(isUnsent(new AggregateError([])), false);
 });

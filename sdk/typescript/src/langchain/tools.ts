@@ -98,6 +98,8 @@ async function authorizeAndInvoke(
     // The tool validates its input again, but its function receives the authorized values.
     let hasStarted = !tool._call;
     const _call = (_: unknown, ...rest: unknown[]) => {
+      // A halt can arrive while LangChain awaits its validation and its callbacks.
+      execution.signal.throwIfAborted();
       hasStarted = true;
       return tool._call?.(isSingleValue ? execution.values["input"] : execution.values, ...rest);
     };

@@ -262,9 +262,11 @@ export function anySignal(signals: (AbortSignal | undefined)[]): {
 export function isUnsent(error: unknown): boolean {
   const cause = object(object(error).cause ?? error);
   // A host with several addresses has an error for each one.
-  return asList(cause.errors ?? cause)
-    .map(object)
-    .every(
+  const errors = asList(cause.errors ?? cause).map(object);
+  return (
+    errors.length > 0 &&
+    errors.every(
       (each) => UNSENT_SYSCALLS.includes(text(each.syscall)) || UNSENT_CODES.test(text(each.code)),
-    );
+    )
+  );
 }

@@ -1,13 +1,16 @@
 /** The ways to run a tool or a model in LangChain that the conformance suite omits. */
 
 import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
 
+import { BaseCallbackHandler } from "@langchain/core/callbacks/base";
 import { RunnableLambda } from "@langchain/core/runnables";
+import { DynamicStructuredTool } from "@langchain/core/tools";
 import { FakeToolCallingModel, createAgent, createMiddleware, tool } from "langchain";
 import { modelRetryMiddleware, toolRetryMiddleware } from "langchain";
 import { z } from "zod";
 
-import { RunStopped } from "../../src/index.js";
+import { currentCall, RunStopped } from "../../src/index.js";
 import { haltgateCallback, haltgateMiddleware } from "../../src/langchain.js";
 import { trialTest } from "./trial-test.js";
 
@@ -83,4 +86,38 @@ trialTest("the callback skips the calls that the middleware meters", async (tria
   await run("free", [{ amount: 1 }], options, { callbacks: [haltgateCallback({ session })] });
   await session.end();
   assert.equal(trial.recorder.usage.size, 2);
+});
+
+trialTest("a tool reports its actual cost, even if it then fails", async (trial) => {
+  const { session } = trial;
+  const pay = ({ amount }: { amount: number }) => {
+    currentCall()!.done({ cost: `0.0${amount}` });
+    return amount === 1 ? "paid" : assert.fail("no receipt");
+  };
+  const tools = [tool(pay, { name: "free", schema })];
+  const middleware = [haltgateMiddleware({ session })];
+  for (const amount of [1, 2]) await run("free", [{ amount }], { tools, middleware });
+  await session.end();
+  assert.deepEqual(trial.reported("cost"), ["0.010000000", "0.020000000"]);
+  assert.deepEqual(trial.reported("ok"), [true, false]);
+});
+
+trialTest("a tool does not start after a halt during a callback", async (trial) => {
+  const { session } = trial;
+  let hasRun = false;
+  const func = async () => (hasRun = true);
+  const tools = [new DynamicStructuredTool({ name: "free", description: "", schema, func })];
+  const halted = new Promise((resolve) => session.onHalt(resolve));
+  const callback = BaseCallbackHandler.fromMethods({
+    handleToolStart: () => Promise.all([trial.halt(), halted]),
+  });
+  const callbacks = [Object.assign(callback, { awaitHandlers: true })];
+  const options = { tools, middleware: [haltgateMiddleware({ session })] };
+  await assert.rejects(run("free", [{ amount: 1 }], options, { callbacks }), RunStopped);
+  await setTimeout(300);
+  assert.equal(hasRun, false);
+});
+
+trialTest("an unknown option is an error", async () => {
+  assert.throws(() => haltgateMiddleware({ budget: "1" } as never), /no option budget/);
 });

@@ -180,3 +180,9 @@ test("realtime agents and other objects are refused", async () => {
   assert.throws(() => guard(new RealtimeAgent({ name: "voice" })), TypeError);
   assert.throws(() => guard({} as Agent), TypeError);
 });
+
+trialTest("an agent cannot be guarded again in another session", async ({ session }) => {
+  const agent = guard(new Agent({ name: "payer" }));
+  assert.equal(guard(agent), agent);
+  assert.throws(() => guard(agent, { session }), /already guarded in another session/);
+});
