@@ -73,6 +73,8 @@ export class Channel {
   readonly pendingIds = new Set<string>();
   /** Runs before each registration. `init` and `run` use it to register their limits. */
   beforeOpen: (() => Promise<void>) | undefined;
+  /** Runs when a call needs approval, even if the call does not wait for it. */
+  onPending: (() => void) | undefined;
   readonly #client: ClientState;
   readonly #key: string;
   readonly #registration: string;
@@ -314,6 +316,7 @@ export class Channel {
 
   /** Returns true if the verdict should be requested again, and false if the deadline passed. */
   async #awaitApproval(attempt: Attempt, verdict: Verdict, deadline: number, signal?: AbortSignal) {
+    this.onPending?.();
     if (performance.now() >= deadline) return false;
     const approval = verdict.approval!;
     const waiting = new AbortController();

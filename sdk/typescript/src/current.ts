@@ -20,6 +20,8 @@ interface Current {
   stopped?: Promise<unknown>;
   /** Whether a tool has an estimate, or a request to a model has been metered. */
   hasPrices?: boolean;
+  /** Whether a tool has been wrapped with `guard` or `guardTools`. */
+  hasGuardedTools?: boolean;
 }
 
 const globals = globalThis as Record<symbol, unknown>;
@@ -35,7 +37,16 @@ export const current = (globals[Symbol.for("haltgate.current")] ??= {
  * @throws {Unavailable} `init` has not been called (`not_initialized`).
  */
 export function currentSession(): Session {
-  return currentRun().session;
+  const { runtime, session } = currentRun();
+  // JavaScript cannot tell a call that belongs to no run from one that has lost its run's context.
+  if (!current.run.getStore() && runtime.openRuns.size > 1) {
+    runtime.warnOnce(
+      "a call uses the session of init while a run is open, so that run's limits do not apply to " +
+        "it; if it comes from a listener or a queue of the run, wrap the callback in " +
+        "AsyncResource.bind",
+    );
+  }
+  return session;
 }
 
 /** @internal */

@@ -1,6 +1,7 @@
 /** The wrapper behind `Session.guard`, which authorizes every invocation of a function. */
 
 import type { Call, CallOptions } from "./call.js";
+import { current } from "./current.js";
 import { checkOptions, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { encodeParams, unrepresentable, unusableEdit } from "./params.js";
@@ -11,6 +12,9 @@ const OPTIONS = [
   ...["followApproval", "subagent", "secretParams"],
 ];
 
+const SPREAD = "...";
+const FURTHER_ARGUMENTS = "__args__";
+
 /** The options of a guarded function with the arguments `A`. */
 export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
   CallOptions,
@@ -20,14 +24,18 @@ export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
   estimate?: Money | ((...args: A) => Money | undefined) | undefined;
   /**
    * The names under which rules and approvers see the positional arguments. `null` marks an
-   * argument that the application supplies, such as a connection, which is not sent.
+   * argument that the application supplies, such as a connection, which is not sent. `"..."` marks
+   * an object whose members are parameters.
    *
-   * Without names, a single plain object is sent as it is, and anything else as `{ args }`.
+   * Without names, a first argument that is a plain object holds the parameters, and any further
+   * arguments are sent as the list `__args__`. Otherwise all arguments are sent as the list `args`.
    */
   names?: readonly (string | null)[] | undefined;
 }
 
 type Params = Record<string, unknown>;
+/** The parameters of a call, and a function that converts parameters back to arguments. */
+type Binding = [Params, (params: Params) => unknown[]];
 
 interface CallSource {
   begin(tool: string, params: Params, options: CallOptions): Promise<Call>;
@@ -51,9 +59,19 @@ export function guardFunction<This, A extends unknown[], R>(
     throw new TypeError(`the names of the arguments of ${tool} must be different`);
   }
   const price = (args: A) => (typeof estimate === "function" ? estimate(...args) : estimate);
+  let hasWarned = false;
+  current.hasGuardedTools = true;
 
   async function guarded(this: This, ...args: A): Promise<Awaited<R>> {
-    const [params, toArguments] = bind(args, names);
+    const given = args.slice(0, args.findLastIndex((value) => value !== undefined) + 1);
+    if (!names && !hasWarned && given.length > (isRecord(given[0]) ? 1 : 0)) {
+      hasWarned = true;
+      warn(
+        `the tool ${tool} has arguments without names, so rules for a named parameter do not see ` +
+          'them; pass an option such as { names: ["query"] } to guard, or take a single object',
+      );
+    }
+    const [params, toArguments] = names ? bindNamed(given, names) : bindUnnamed(given);
     // The copy is made before the first `await`, after which the caller can change its objects.
     const { copy } = encodeParams(params);
     const estimate = price(args);
@@ -75,38 +93,43 @@ export function guardFunction<This, A extends unknown[], R>(
   return Object.defineProperty(guarded, "name", { value: fn.name || tool });
 }
 
-/** Returns the parameters for `args`, and a function that converts parameters back to arguments. */
-function bind(
-  args: unknown[],
-  names: GuardOptions["names"],
-): [Params, (params: Params) => unknown[]] {
-  const given = args.slice(0, args.findLastIndex((value) => value !== undefined) + 1);
-  const expect = (params: Params, required: string[], allowed: readonly unknown[]) => {
-    // The function would use a default for a removed parameter, which no rule has evaluated.
-    const removed = required.find((name) => !Object.hasOwn(params, name));
-    if (removed !== undefined) throw unusableEdit(`the parameter ${removed} was removed`);
-    const added = Object.keys(params).find((name) => !allowed.includes(name));
-    if (added !== undefined) throw unusableEdit(`the parameter ${added} cannot be added`);
-    return new Map(Object.entries(params));
-  };
-  if (names) {
-    if (given.length > names.length) throw unrepresentable("", "outnumber their names");
-    const members = names.flatMap((name, n) =>
-      name === null || given[n] === undefined ? [] : [[name, given[n]] as const],
-    );
-    const required = members.map(([name]) => name);
-    const toArguments = (params: Params) => {
-      const values = expect(params, required, names);
-      return names.map((name, n) => (name === null ? given[n] : values.get(name)));
-    };
-    return [Object.fromEntries(members), toArguments];
-  }
-  if (given.length === 0) return [{}, (params) => [...expect(params, [], []).values()]];
-  if (given.length === 1 && isRecord(given[0])) return [given[0], (params) => [params]];
+function bindNamed(args: unknown[], names: readonly (string | null)[]): Binding {
+  if (args.length > names.length) throw unrepresentable("", "outnumber their names");
+  const spread = args[names.indexOf(SPREAD)];
+  if (spread !== undefined && !isRecord(spread)) throw unrepresentable("", "are not an object");
+  const isNamed = (name: string) => name !== SPREAD && names.includes(name);
+  const duplicate = Object.keys(spread ?? {}).find(isNamed);
+  if (duplicate !== undefined) throw unrepresentable(`/${duplicate}`, "has a reserved name");
+  const named = names.flatMap((name, n) =>
+    name !== null && isNamed(name) && args[n] !== undefined ? [[name, args[n]] as const] : [],
+  );
   const toArguments = (params: Params) => {
-    const values = expect(params, ["args"], ["args"]).get("args");
-    if (Array.isArray(values) && values.length === given.length) return values;
+    const values = new Map(Object.entries(params));
+    // The function would use a default for a removed parameter, which no rule has evaluated.
+    const removed = named.find(([name]) => !values.has(name));
+    if (removed) throw unusableEdit(`the parameter ${removed[0]} was removed`);
+    const others = [...values].filter(([name]) => !isNamed(name));
+    if (others[0] && !spread) throw unusableEdit(`the parameter ${others[0][0]} cannot be added`);
+    values.set(SPREAD, spread && Object.fromEntries(others));
+    return names.map((name, n) => (name === null ? args[n] : values.get(name)));
+  };
+  return [{ ...spread, ...Object.fromEntries(named) }, toArguments];
+}
+
+function bindUnnamed(args: unknown[]): Binding {
+  const [first, ...rest] = args;
+  if (args.length === 0) return bindNamed([], []);
+  if (isRecord(first) && rest.length === 0) return [first, (params) => [params]];
+  const [params, toNamed] = isRecord(first)
+    ? bindNamed([first, rest], [SPREAD, FURTHER_ARGUMENTS])
+    : bindNamed([args], ["args"]);
+  const toArguments = (authorized: Params) => {
+    const values = toNamed(authorized);
+    const list = values.pop();
+    if (Array.isArray(list) && values.length + list.length === args.length) {
+      return [...values, ...list];
+    }
     throw unusableEdit("the number of arguments changed");
   };
-  return [{ args: given }, toArguments];
+  return [params, toArguments];
 }

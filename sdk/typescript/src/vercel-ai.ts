@@ -15,7 +15,8 @@ import { asSchema, gateway, jsonSchema, wrapLanguageModel } from "ai";
 import { copy } from "./adapter-arguments.js";
 import type { AdapterOptions, Arguments, Execution, Values } from "./adapter.js";
 import { Authorizer, Meter, applySchema, toolName } from "./adapter.js";
-import { Denied, RunStopped } from "./errors.js";
+import { current } from "./current.js";
+import { Denied, RunStopped, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { object } from "./models/json.js";
 import type { Usage } from "./models/usage.js";
@@ -56,6 +57,7 @@ const guarded = new WeakMap<Execute, GuardToolsOptions>();
  * @throws TypeError if a tool is already guarded in another session.
  */
 export function guardTools<T extends ToolSet>(tools: T, options: GuardToolsOptions = {}): T {
+  current.hasGuardedTools = true;
   const entries = Object.entries(tools).map(([name, tool]: [string, Tool]) => {
     if (!tool.execute) return [name, tool];
     const earlier = guarded.get(tool.execute);
@@ -88,12 +90,18 @@ export function guardModel(model: LanguageModel, options: GuardModelOptions = {}
  */
 export function haltgateMiddleware(options: GuardModelOptions = {}): LanguageModelMiddleware {
   const authorizer = new Authorizer(options, OTHER_OPTIONS);
+  let hasWarned = false;
 
   async function send<T>(
     model: Model,
     params: ModelParams,
     request: (params: ModelParams) => PromiseLike<T>,
   ): Promise<[Meter, T]> {
+    const hasTools = params.tools?.some((tool) => tool.type === "function");
+    if (hasTools && !current.hasGuardedTools && !hasWarned) {
+      hasWarned = true;
+      warn("guardModel does not check the calls of tools; pass the tools to guardTools");
+    }
     // Anthropic's provider adds the thinking budget to `maxOutputTokens`.
     const thinking = object(params.providerOptions?.["anthropic"]?.["thinking"]);
     const isThinking = thinking["type"] === "enabled" && model.modelId.includes("claude");

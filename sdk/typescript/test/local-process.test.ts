@@ -176,10 +176,11 @@ test("a budget without any price causes one warning", () => {
 });
 
 test("without a terminal, a pending call throws at once", () => {
-  const { lines } = runProgram(`
+  const { lines, stderr } = runProgram(`
     await haltgate.init({ limits });
     await haltgate.guard("pay", () => {})().catch((error) => console.log(error.name));`);
   assert.deepEqual(lines, ["ApprovalPending"]);
+  assert.match(stderr, /no terminal and no other approver/);
 });
 
 test("the terminal approves only with a yes that is typed after the question", () => {

@@ -1,8 +1,9 @@
 /** `init`, `run`, `guard` and the inspection functions, with the executable in `HALTGATE_BIN`. */
 
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { execFileSync } from "node:child_process";
-import { once } from "node:events";
+import { EventEmitter, once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
@@ -156,11 +157,84 @@ test("concurrent and nested runs are isolated and can only tighten the limits", 
   assert.deepEqual(counts, [1, 3, 2, 3]);
 });
 
+test("runs with the same key share a session until the last one ends", async () => {
+  await haltgate.init();
+  const options = { key: "user", budgetUsd: "3" };
+  const id = await haltgate.run(options, async (session) => {
+    await haltgate.run(options, buy);
+    await buy();
+    return session.id;
+  });
+  await haltgate.run(options, async (session) => {
+    assert.notEqual(session.id, id);
+    assert.equal(await affordable(), 1);
+  });
+});
+
+test("a run cannot return work that would happen outside it", async () => {
+  await haltgate.init();
+  for (const fn of [async function* () {}, function* () {}, () => new ReadableStream()]) {
+    await assert.rejects(haltgate.run<unknown>(fn), /read it to its end inside the function/);
+  }
+});
+
+test("a listener has the limits of its run if it is bound, and warns otherwise", async (t) => {
+  const logged = warnings(t);
+  await haltgate.init();
+  const emitter = new EventEmitter();
+  const emit = AsyncResource.bind(() => emitter.emit("job"));
+  const listen = (bind: (listener: () => void) => () => void) =>
+    haltgate.run({ allowedTools: ["pay"] }, () => {
+      return new Promise((resolve) => {
+        const listener = () => resolve(search({ query: "a" }));
+        emitter.once("job", bind(listener));
+        emit();
+      });
+    });
+  await assert.rejects(listen(AsyncResource.bind), NOT_ALLOWED);
+  assert.equal(logged(), "");
+  await listen((listener) => listener);
+  assert.match(logged(), /AsyncResource\.bind/);
+});
+
 test("the default rules do not disable a run's rule for unlisted tools", async () => {
   await haltgate.init();
   const limits = { rules: [{ id: "unlisted", effect: "deny", signals: ["tool.unlisted"] }] };
   const call = haltgate.run({ limits }, () => search({ query: "a" }));
   await assert.rejects(call, { reason: "policy:unlisted" });
+});
+
+test("the default rules apply beside a program's own, unless they are turned off", async () => {
+  const shell = haltgate.guard("shell", (_: { command: string }) => "ran");
+  const rules = [{ id: "unlisted", effect: "deny", signals: ["tool.unlisted"] }];
+  await haltgate.init({ limits: { rules, tools: [{ tool: "shell" }] } });
+  await assert.rejects(shell({ command: "rm -rf /" }), { reason: "policy:shell.delete_root" });
+  await haltgate.run(() => assert.rejects(search({ query: "a" }), { reason: "policy:unlisted" }));
+  await haltgate.init({ defaultRules: false });
+  assert.equal(await shell({ command: "rm -rf /" }), "ran");
+});
+
+test("a malformed command does not evade the default rules", async () => {
+  await haltgate.init();
+  const shell = haltgate.guard("shell", (_: object) => "ran");
+  const text = "rm -rf /";
+  for (const name of ["command", "cmd", "commands"]) {
+    for (const value of [`${text}\0`, [`${text}\0`], [[text]], [...text.split(" "), 1], [text]]) {
+      await haltgate.run(() => assert.rejects(shell({ [name]: value }), { reason: /^policy:/ }));
+    }
+    for (const value of ["echo $(date) $HOME", ["echo", "$(date)"], 5, null, [{ move: 1 }]]) {
+      assert.equal(await shell({ [name]: value }), "ran");
+    }
+  }
+});
+
+test("a rule that matches no allowed tool causes a warning", async (t) => {
+  const logged = warnings(t);
+  await haltgate.init({ limits: ASK, allowedTools: ["p*"] });
+  await haltgate.init({ limits: ASK, allowedTools: ["search", "pay"] });
+  assert.equal(logged(), "");
+  await haltgate.init({ limits: ASK, allowedTools: ["payment"] });
+  assert.match(logged(), /the rule payments matches no allowed tool/);
 });
 
 test("bad input rejects init with the name of the field", async () => {
@@ -172,6 +246,7 @@ test("bad input rejects init with the name of the field", async () => {
     [{ allowedTools: "search" }, /allowedTools/],
     [{ maxCalls: 0 }, /maxCalls/],
     [{ timeout: 30 }, /timeout/],
+    [{ defaultRules: "no" }, /defaultRules/],
     [{ approvals: "slack" }, /approvals/],
     [{ limits: { max_call_usd: NaN } }, /max_call_usd/],
     [{ limits: { max_cals: 1 } }, /max_cals/],
@@ -204,6 +279,18 @@ test("a required or unreachable cluster never selects local mode", async (t) => 
   await assert.rejects(search({ query: "a" }), { reason: "daemon_unavailable" });
 });
 
+test("an incomplete configuration of a cluster does not silently select local mode", async (t) => {
+  const logged = warnings(t);
+  process.env.HALTGATE_ENDPOINTS = "https://127.0.0.1:2";
+  await haltgate.init();
+  assert.match(logged(), /HALTGATE_ENDPOINTS is set.*local mode/);
+  process.env.HALTGATE_API_KEY = "key";
+  await assert.rejects(haltgate.init(), /HALTGATE_API_KEY is set, but HALTGATE_URL is not/);
+  delete process.env.HALTGATE_API_KEY;
+  process.env.HALTGATE_URL = "";
+  await assert.rejects(haltgate.init(), /HALTGATE_URL is empty/);
+});
+
 test("on a cluster, the limits apply and the callback decides nothing", async (t) => {
   const logged = warnings(t);
   const cluster = await Cluster.start(process.env.HALTGATE_BIN ?? "haltgate");
@@ -214,7 +301,7 @@ test("on a cluster, the limits apply and the callback decides nothing", async (t
   await haltgate.init({ allowedTools: ["pay"], limits: ASK, approvals });
   const impatient = haltgate.guard("pay", () => "paid", { wait: "2s" });
   await assert.rejects(impatient(), haltgate.ApprovalPending);
-  assert.match(logged(), /waiting for approval/);
+  assert.match(logged(), /"pay" is waiting for approval \(policy:payments\).*approvals show/);
   assert.equal(approvals.mock.callCount(), 0);
   await assert.rejects(search({ query: "a" }), NOT_ALLOWED);
   const priced = haltgate.init({ limits: { default_cost_usd: 1 } });
@@ -261,12 +348,19 @@ test("only a callback that returns true approves a call", async (t) => {
   assert.deepEqual([requests[0]?.tool, requests[0]?.reason], ["pay", "policy:payments"]);
 });
 
-test("a pending call prints a link to the console", async (t) => {
+test("a pending call prints a link to the console, and renews it", async (t) => {
   await haltgate.init({ limits: ASK, approvals: "console" });
-  const logged = new Promise<string>((resolve) => t.mock.method(console, "warn", resolve));
+  let onWarning: (text: string) => void;
+  t.mock.method(console, "warn", (text: string) => onWarning(text));
+  const nextWarning = () => new Promise<string>((resolve) => (onWarning = resolve));
+  t.mock.timers.enable({ apis: ["setInterval"] });
   const controller = new AbortController();
   const call = haltgate.currentSession().begin("pay", {}, { signal: controller.signal });
-  assert.match(await logged, /open https:\/\/\S+ within a minute/);
+  const first = await nextWarning();
+  t.mock.timers.tick(60_000);
+  const second = await nextWarning();
+  for (const text of [first, second]) assert.match(text, /open https:\/\/\S+ within a minute/);
+  assert.notEqual(first, second);
   controller.abort();
   await assert.rejects(call, { name: "AbortError" });
 });
@@ -289,6 +383,10 @@ test("model clients are metered, and one that cannot be causes a warning", async
   await haltgate.init({ budgetUsd: "1" });
   await ask(early);
   await assert.rejects(ask(early), haltgate.RunStopped);
+  const post = (path: string, body: object) =>
+    fetch(baseURL + path, { method: "POST", body: JSON.stringify(body) });
+  await assert.rejects(post("/chat/completions/", { model: "gpt-4o" }), haltgate.RunStopped);
+  await assert.rejects(post("/openai/deployments/d/chat/completions", {}), haltgate.RunStopped);
   assert.equal(received, 1);
   const custom = new OpenAI({ baseURL, apiKey: "key", fetch: undiciFetch as never });
   await haltgate.run((session) => ask(session.wrap(custom)));
@@ -317,6 +415,8 @@ test("evaluate returns the verdict of each call", async () => {
   );
   assert.match(result.reason, /^budget_/);
   assert.equal((await haltgate.evaluate(["rm -rf /"])).reason, "policy:shell.delete_root");
+  assert(!(await haltgate.evaluate(["rm -rf /"], { limits: ASK })).allowed);
+  assert((await haltgate.evaluate(["rm -rf /"], { defaultRules: false })).allowed);
 });
 
 test("an exported audit log verifies only with its keys and without changes", async () => {

@@ -77,6 +77,26 @@ test("positional arguments are sent by name, or else as a list", async (t) => {
   await assert.rejects(session.guard("query", query, { names: [null] })({}, ""), /outnumber/);
 });
 
+test("a further argument does not hide the members of the first", async (t) => {
+  const { mock } = t.mock.method(console, "warn", () => {});
+  const node = await FakeNode.start(t);
+  const session = node.client().session();
+  const tool = (input: object, context?: unknown) => [input, context];
+  const [input, context] = [{ command: "ls" }, new AbortController()];
+  const spread = session.guard("shell", tool, { names: ["...", null] });
+  assert.deepEqual(await spread(input, context), [input, context]);
+  const unnamed = session.guard("shell", tool);
+  await unnamed(input);
+  assert.equal(mock.callCount(), 0);
+  assert.deepEqual(await unnamed(input, { id: 1 }), [input, { id: 1 }]);
+  const sent = node.received("calls").map(({ body }) => body.params);
+  assert.deepEqual(sent, [input, input, { ...input, __args__: [{ id: 1 }] }]);
+  await assert.rejects(unnamed({ __args__: [] }, 1), /reserved name/);
+  await assert.rejects(spread(["ls"]), /not an object/);
+  assert.equal(mock.callCount(), 1);
+  assert.match(mock.calls[0]!.arguments[0], /shell has arguments without names/);
+});
+
 test("a key named __proto__ is an ordinary parameter", () => {
   const text = '{"__proto__":{"admin":true}}';
   const { copy, json } = encodeParams(JSON.parse(text));

@@ -1,17 +1,21 @@
 /**
- * Puts the pending calls of a private node to the terminal, a callback or the web console.
+ * Asks the terminal, a callback or the web console to decide the pending calls of a private node.
  *
  * The request that the approver sees comes from the node, and the decision carries its digest. An
  * approval therefore applies to exactly the call that was shown. Anything but an explicit yes,
  * including an error in a callback, rejects the call.
  */
 
+import { isatty } from "node:tty";
 import { BroadcastChannel } from "node:worker_threads";
 
 import { notify, warn } from "../errors.js";
 import { type JsonObject, parseJson } from "../json.js";
 import { administer, type NodeAddress } from "./private-node.js";
 import { hasTerminal, prompt } from "./terminal.js";
+
+// A sign-in link expires after a minute.
+const LINK_RENEWAL_MS = 55_000;
 
 /** A call that needs approval, as the `approvals` callback of `init` receives it. */
 export interface ApprovalRequest {
@@ -57,7 +61,7 @@ type Shown = Record<
 export function chooseApprover(choice: Approvals | undefined): Approver | undefined {
   if (typeof choice === "function") return (node, question) => decide(node, question, choice);
   if (choice === "console") return announceConsole;
-  if (hasTerminal(choice === "terminal")) {
+  if (choice === "terminal" ? hasTerminal() : isatty(0)) {
     let turn: Promise<unknown> = Promise.resolve();
     const askInTurn = (request: ApprovalRequest) => {
       const answer = turn.then(() => prompt(request));
@@ -100,9 +104,18 @@ export function serveWorkers(node: NodeAddress, approver: Approver): () => void 
   };
 }
 
-async function announceConsole(node: NodeAddress): Promise<void> {
-  const { url } = await administer<{ url: string }>(node, "console");
-  warn(`a call is waiting for approval; open ${url} within a minute`);
+/** Logs a sign-in link, and replaces it before it expires for as long as the call waits. */
+async function announceConsole(node: NodeAddress, { signal }: Question): Promise<void> {
+  const announce = async () => {
+    const { url } = await administer<{ url: string }>(node, "console");
+    warn(
+      `a call is waiting for approval; open ${url} within a minute, and accept the private ` +
+        "node's self-signed certificate",
+    );
+  };
+  const renewal = setInterval(() => notify("approvals", announce), LINK_RENEWAL_MS).unref();
+  signal.addEventListener("abort", () => clearInterval(renewal));
+  await announce();
 }
 
 async function decide(node: NodeAddress, question: Question, callback: ApprovalCallback) {

@@ -5,8 +5,8 @@
  * A function is therefore a dispatcher only if its options or an unambiguous name say so.
  */
 
-import { current, currentRun } from "../current.js";
-import { Denied, warn } from "../errors.js";
+import { current, currentRun, currentSession } from "../current.js";
+import { Denied } from "../errors.js";
 import { guardFunction, type GuardOptions } from "../guard.js";
 import { dumpJson, isRecord, parseJson } from "../json.js";
 import { canonical, encodeParams } from "../params.js";
@@ -79,10 +79,10 @@ export function guard(...args: unknown[]): Tool {
   if (!dispatcher) return guarded;
 
   return async function (this: unknown, tool, args, ...rest) {
-    const [called, params] = readCall(tool, args);
+    const [called, params] = parseDispatch(tool, args);
     const toArguments = (authorized: object) => [
       called,
-      inFormOf(args, params, authorized),
+      inOriginalForm(args, params, authorized),
       ...rest,
     ];
     const price = estimateOf(called);
@@ -99,7 +99,7 @@ export function guard(...args: unknown[]): Tool {
 }
 
 /** Returns the tool and the parameters that a dispatcher was given, or throws `Denied`. */
-function readCall(tool: unknown, args: unknown): [string, object] {
+function parseDispatch(tool: unknown, args: unknown): [string, object] {
   let params = args === "" ? {} : (args ?? {});
   try {
     if (typeof params === "string") params = parseJson(params) ?? {};
@@ -115,7 +115,7 @@ function readCall(tool: unknown, args: unknown): [string, object] {
 }
 
 /** Returns the authorized parameters in the form of `args`, from which `params` was read. */
-function inFormOf(args: unknown, params: object, authorized: object): unknown {
+function inOriginalForm(args: unknown, params: object, authorized: object): unknown {
   if (isRecord(args)) return authorized;
   if (canonical(authorized) === canonical(params)) return args;
   return typeof args === "string" ? dumpJson(encodeParams(authorized).json, false) : authorized;
@@ -123,18 +123,16 @@ function inFormOf(args: unknown, params: object, authorized: object): unknown {
 
 /** Returns the current session, and warns once if its budget cannot stop anything. */
 async function toolSession() {
-  const { runtime, session, ready } = currentRun();
-  // A cluster can have prices that this program does not know.
-  if (runtime.isLocal && !current.hasPrices && !runtime.hasWarnedAboutPrices) {
-    const sets = await ready.catch(() => []);
-    const isPriced = sets.some(hasPrices);
-    if (sets.some((each) => each.budget_usd) && !isPriced && !runtime.hasWarnedAboutPrices) {
-      runtime.hasWarnedAboutPrices = true;
-      warn(
-        "a budget is set, but nothing has had a price so far, so the budget cannot stop this " +
-          'call; state the cost of a tool, as in guard("search", search, { estimate: "0.01" })',
-      );
-    }
+  const { runtime, ready } = currentRun();
+  const session = currentSession();
+  // If `ready` rejects, the session denies the call.
+  const sets = await ready.catch(() => []);
+  const isPriced = !runtime.lacksPrices || current.hasPrices || sets.some(hasPrices);
+  if (!isPriced && sets.some((each) => each.budget_usd)) {
+    runtime.warnOnce(
+      "a budget is set, but nothing has had a price so far, so the budget cannot stop this " +
+        'call; state the cost of a tool, as in guard("search", search, { estimate: "0.01" })',
+    );
   }
   return session;
 }

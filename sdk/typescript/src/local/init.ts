@@ -5,25 +5,36 @@
  * the node is ready. A program that forgets to await `init` therefore has the same limits.
  */
 
-import { isDeepStrictEqual } from "node:util";
+import { isDeepStrictEqual, types } from "node:util";
 import { getEnvironmentData, isMainThread, setEnvironmentData } from "node:worker_threads";
 
 import { current, currentRun } from "../current.js";
-import { checkOptions } from "../errors.js";
+import { checkOptions, warn } from "../errors.js";
 import type { Session } from "../session.js";
 import { type Approvals, askParent, chooseApprover } from "./approvals.js";
+import { DEFAULT_RULES } from "./default-rules.js";
 import { absolutePath } from "./executable.js";
-import type { GuardOptions } from "./guards.js";
-import { collectLimits, copyLimits, defaultRules, LIMIT_OPTIONS, readGuardFile } from "./limits.js";
-import type { LimitOptions, Limits } from "./limits.js";
+import {
+  collectLimits,
+  copyLimits,
+  LIMIT_OPTIONS,
+  type LimitOptions,
+  type Limits,
+  readGuardFile,
+  warnAboutUnusedRules,
+} from "./limits.js";
 import { interceptFetch, watchRequests } from "./metering.js";
 import type { NodeAddress } from "./private-node.js";
 import { Run } from "./run.js";
 import { Runtime } from "./runtime.js";
+import { type GuardSources, numericLimits } from "./stored-guards.js";
 
 /** The options of `run`. */
 export interface RunOptions extends LimitOptions {
-  /** A name for the session. Using the same key again continues with its limits and spending. */
+  /**
+   * A name for the session. Using the same key again continues with its limits and spending.
+   * Concurrent runs with the same key share one session, which ends with the last of them.
+   */
   key?: string | undefined;
 }
 
@@ -40,6 +51,8 @@ export interface InitOptions extends RunOptions {
    * in memory. With this option, the default `key` is `"default"`. A cluster ignores it.
    */
   dataDir?: string | URL | undefined;
+  /** Whether the default rules apply in addition to your own. The default is true. */
+  defaultRules?: boolean | undefined;
   /** Whether requests to models through the global `fetch` are metered. The default is true. */
   meterModels?: boolean | undefined;
 }
@@ -51,13 +64,13 @@ interface Inheritance {
   limits: Limits[] | undefined;
   isLocal: boolean;
   node: NodeAddress | undefined;
-  guardOptions: GuardOptions | undefined;
+  guardSources: GuardSources | undefined;
   hasApprover: boolean;
   metersModels: boolean;
 }
 
 const RUN_OPTIONS = [...LIMIT_OPTIONS, "key"];
-const INIT_OPTIONS = [...RUN_OPTIONS, "approvals", "dataDir", "meterModels"];
+const INIT_OPTIONS = [...RUN_OPTIONS, "approvals", "dataDir", "defaultRules", "meterModels"];
 const INHERITANCE_KEY = "haltgate.inheritance";
 
 const inherited = isMainThread
@@ -74,22 +87,23 @@ if (inherited && !current.root) activate(joinParent(inherited, Promise.resolve([
  * operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
  * function starts a private node, which exits with the program and is never restarted.
  *
- * Unless the guard file or `limits` has its own `rules`, the default rules also apply. They deny
- * destructive shell commands in parameters named `command` or `cmd`, and destructive statements in
- * parameters named `sql`.
+ * Unless `defaultRules` is false, the default rules also apply. They deny destructive shell
+ * commands and SQL statements in parameters with names such as `command` and `sql`.
  *
  * Calling `init` again shuts down the earlier configuration and starts over. In a worker thread
  * whose parent has called `init`, it only tightens the limits of the session that they share.
  *
- * The promise rejects if an option or the guard file is invalid, if `HALTGATE_REQUIRE_CLUSTER=1` is
- * set without `HALTGATE_URL`, or if the private node cannot be found or started.
+ * The promise rejects if an option or the guard file is invalid, or if the private node cannot be
+ * found or started. It also rejects if `HALTGATE_URL` is empty, or if it is missing although
+ * `HALTGATE_API_KEY` or `HALTGATE_REQUIRE_CLUSTER=1` is set.
  */
 export async function init(options: InitOptions = {}): Promise<void> {
   checkOptions("init", options, INIT_OPTIONS);
-  const { approvals, maxRepeats, meterModels = true } = options;
+  const { approvals, maxRepeats, defaultRules = true, meterModels = true } = options;
   if (typeof approvals !== "function" && ![undefined, "terminal", "console"].includes(approvals)) {
     throw new TypeError('approvals must be "terminal", "console" or a function');
   }
+  if (typeof defaultRules !== "boolean") throw new TypeError("defaultRules must be true or false");
   if (typeof meterModels !== "boolean") throw new TypeError("meterModels must be true or false");
   const dataDir =
     options.dataDir === undefined ? undefined : absolutePath("dataDir", options.dataDir);
@@ -100,28 +114,31 @@ export async function init(options: InitOptions = {}): Promise<void> {
     options.guardFile === undefined ? undefined : absolutePath("guardFile", options.guardFile);
   if (inherited) {
     // A worker often repeats the options of its parent, whose guards already apply.
-    const stored = inherited.guardOptions;
+    const stored = inherited.guardSources;
     const own = sets.filter((each) => !isDeepStrictEqual(each, stored?.limits));
     const file = guardFile === stored?.guardFile ? undefined : guardFile;
     return activate(joinParent(inherited, withGuardFile(own, file))).open();
   }
-  const named = collectLimits({ ...options, limits: undefined, maxRepeats: undefined });
+  // In local mode, `limits` and `maxRepeats` are stored as guards instead.
+  const sessionSets = collectLimits({ ...options, limits: undefined, maxRepeats: undefined });
 
   const isLocal = usesLocalMode();
   const runtime = new Runtime(isLocal, isLocal ? chooseApprover(approvals) : undefined);
   runtime.metersModels = meterModels;
   const stopped = shutdown();
-  const start = async () => {
-    await stopped;
-    if (isLocal) {
-      const guards = { limits, guardFile, maxRepeats };
-      return [...named, ...(await runtime.startNode(dataDir, approvals === "console", guards))];
-    }
-    const own = await withGuardFile(sets, guardFile);
-    return [...own, ...defaultRules(own)];
+  let guards: Limits[] = [];
+  const startLocal = async () => {
+    const sources = { limits, guardFile, maxRepeats };
+    guards = await runtime.startNode(dataDir, approvals === "console", sources);
+    const numbers = await Promise.all(guards.map((guard) => numericLimits(runtime.node!, guard)));
+    return [...sessionSets, ...numbers.flat()];
   };
-  const root = activate(new Run(runtime, key ?? (isLocal && dataDir ? "default" : key), start()));
-  // A cluster limits the number of open sessions. Another process may share one that has a key.
+  const ready = stopped
+    .then(() => (isLocal ? startLocal() : withGuardFile(sets, guardFile)))
+    .then((own) => (defaultRules ? [...own, DEFAULT_RULES] : own));
+  const root = activate(new Run(runtime, isLocal && dataDir ? (key ?? "default") : key, ready));
+  // A cluster limits the number of open sessions, so this one is ended at exit. A session with a
+  // key stays open, because another process may share it.
   if (!isLocal && !key) endAtExit(root.session);
   try {
     await root.open();
@@ -130,6 +147,8 @@ export async function init(options: InitOptions = {}): Promise<void> {
     await runtime.stop();
     throw error;
   }
+  // A cluster that is unreachable has not validated the limits.
+  if (root.session.id) warnAboutUnusedRules([...guards, ...(await ready)]);
 }
 
 /**
@@ -138,9 +157,11 @@ export async function init(options: InitOptions = {}): Promise<void> {
  * The run inherits the limits of `init` and of an enclosing run, and its options can only tighten
  * them. It starts with no spending and no history, and what it spends does not count against the
  * budget of `init` or of an enclosing run. It covers all asynchronous work and worker threads that
- * `fn` starts. Calls that such work makes after `fn` has finished are denied.
+ * `fn` starts. Calls that such work makes after `fn` has finished are denied. A callback that is
+ * called from outside the run, such as an event listener, needs `AsyncResource.bind`.
  *
  * The promise rejects without calling `fn` if an option is invalid or `init` has not been called.
+ * It also rejects if `fn` returns a generator or a stream, which would be read outside the run.
  */
 export function run<R>(fn: (session: Session) => R): Promise<Awaited<R>>;
 export function run<R>(options: RunOptions, fn: (session: Session) => R): Promise<Awaited<R>>;
@@ -157,9 +178,17 @@ export async function run(...args: unknown[]): Promise<unknown> {
   );
   try {
     await child.open();
-    return await current.run.run(child, () => fn(child.session));
+    const result: unknown = await current.run.run(child, () => fn(child.session));
+    // The code of a generator or a stream runs in the context of its reader, without these limits.
+    if (types.isGeneratorObject(result) || Symbol.asyncIterator in Object(result)) {
+      throw new TypeError(
+        "the function of run returned a generator or a stream, whose calls would not have the " +
+          "run's limits; read it to its end inside the function",
+      );
+    }
+    return result;
   } finally {
-    await (key ? child.end() : child.session.end());
+    await child.end();
   }
 }
 
@@ -173,13 +202,15 @@ export async function run(...args: unknown[]): Promise<unknown> {
 export async function shutdown(): Promise<void> {
   const { root, stopped } = current;
   current.root = undefined;
-  const stop = async ({ ready, runtime }: Run, ending: Promise<void>) => {
-    await Promise.allSettled([ready, ending]);
-    await runtime.stop();
+  const stop = async (run: Run) => {
+    await Promise.allSettled([run.ready, run.end()]);
+    await run.runtime.stop();
   };
-  await (current.stopped = Promise.all([stopped, root && stop(root, root.end())]).then(() => {}));
+  current.stopped = Promise.all([stopped, root && stop(root)]).then(() => {});
+  await current.stopped;
 }
 
+/** Makes `root` the default run of this thread and of the worker threads that it starts. */
 function activate(root: Run): Run {
   current.root = root;
   // Something may have replaced `fetch` since this module was loaded.
@@ -191,14 +222,14 @@ function activate(root: Run): Run {
     get value(): Inheritance | undefined {
       const run = current.run.getStore() ?? current.root;
       if (!run) return undefined;
-      const { isLocal, node, guardOptions, approver, metersModels } = run.runtime;
+      const { isLocal, node, guardSources, approver, metersModels } = run.runtime;
       const { key, limits } = run;
       return {
         key,
         limits,
         isLocal,
         node,
-        guardOptions,
+        guardSources,
         hasApprover: Boolean(approver),
         metersModels,
       };
@@ -211,8 +242,7 @@ function activate(root: Run): Run {
 function joinParent(parent: Inheritance, ownLimits: Promise<Limits[]>): Run {
   const runtime = new Runtime(parent.isLocal, parent.hasApprover ? askParent : undefined);
   runtime.metersModels = parent.metersModels;
-  runtime.hasWarnedAboutPrices = true;
-  runtime.guardOptions = parent.guardOptions;
+  runtime.guardSources = parent.guardSources;
   if (parent.node) runtime.connect(parent.node);
   const limits = ownLimits.then((own) => {
     if (parent.limits) return [...parent.limits, ...own];
@@ -231,14 +261,29 @@ async function withGuardFile(sets: Limits[], path: RunOptions["guardFile"]): Pro
   return path === undefined ? sets : [...sets, await readGuardFile(path)];
 }
 
+/** Returns whether no cluster is configured, and throws if one is configured only in part. */
 function usesLocalMode(): boolean {
-  const { HALTGATE_URL, HALTGATE_REQUIRE_CLUSTER = "" } = process.env;
-  if (HALTGATE_URL) return false;
-  if (["", "0", "false"].includes(HALTGATE_REQUIRE_CLUSTER.toLowerCase())) return true;
-  throw new Error(
-    "HALTGATE_REQUIRE_CLUSTER forbids local mode, but HALTGATE_URL is not set; " +
-      "set it to a node's URL, such as https://HOST:8443",
-  );
+  const { env } = process;
+  if (env.HALTGATE_URL) return false;
+  const advice = "set it to a node's URL, such as https://HOST:8443";
+  if (!["", "0", "false"].includes(env.HALTGATE_REQUIRE_CLUSTER?.toLowerCase() ?? "")) {
+    throw new Error(
+      `HALTGATE_REQUIRE_CLUSTER forbids local mode, but HALTGATE_URL is not set; ${advice}`,
+    );
+  }
+  if (env.HALTGATE_URL === "") {
+    throw new Error(`HALTGATE_URL is empty; ${advice}, or unset it to use local mode`);
+  }
+  if (env.HALTGATE_API_KEY) {
+    throw new Error(
+      `HALTGATE_API_KEY is set, but HALTGATE_URL is not set; ${advice}, or unset the key to use ` +
+        "local mode",
+    );
+  }
+  // An operator's shell has these variables for the command line, so they are not an error.
+  const variable = ["HALTGATE_ENDPOINTS", "HALTGATE_CERT"].find((name) => env[name]);
+  if (variable) warn(`${variable} is set, but HALTGATE_URL is not, so the program uses local mode`);
+  return true;
 }
 
 function checkKey(key: unknown): string | undefined {

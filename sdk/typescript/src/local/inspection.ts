@@ -7,12 +7,25 @@ import { checkOptions } from "../errors.js";
 import { dumpJson, isRecord, type Json, type JsonObject } from "../json.js";
 import { encodeParams } from "../params.js";
 import { formatDollars, type Money } from "../units.js";
+import { DEFAULT_RULES } from "./default-rules.js";
 import { absolutePath, runCommand, tryCommand } from "./executable.js";
-import { collectLimits, DEFAULT_RULES, LIMIT_OPTIONS, type LimitOptions, names } from "./limits.js";
-import { withMaxRepeats } from "./limits.js";
+import {
+  collectLimits,
+  LIMIT_OPTIONS,
+  type LimitOptions,
+  names,
+  withMaxRepeats,
+} from "./limits.js";
 import { administer } from "./private-node.js";
 
 const KINDS = ["shell", "sql", "path", "url", "mail"] as const;
+const EVALUATE_OPTIONS = [...LIMIT_OPTIONS.filter((name) => name !== "timeout"), "defaultRules"];
+const NO_CALLS = {
+  verdict: "ALLOW",
+  reason: "",
+  explanation: "There are no calls.",
+  signals: [],
+} as const;
 const FLUSH_TIMEOUT_MS = 10_000;
 
 /** The kinds of text that `check` can inspect. */
@@ -113,18 +126,15 @@ export async function check(
  * Evaluates a sequence of calls in one session, without running or recording anything.
  *
  * The result describes the first call with the strictest verdict, and its `calls` has the result of
- * each call. An allowed call counts as successful. This function needs no `init`. The limits are
- * those of `init`, including the default rules, but here they replace the default limits.
+ * each call. An allowed call counts as successful. This function needs no `init`. The limits have
+ * the same meaning as in `init`, with one exception: a guard file, or `limits` with both `rules`
+ * and `tools`, is evaluated without the default rules.
  */
 export async function evaluate(
   calls: readonly EvaluatedCall[],
-  options: Omit<LimitOptions, "timeout"> = {},
+  options: Omit<LimitOptions, "timeout"> & { defaultRules?: boolean | undefined } = {},
 ): Promise<Evaluation & { readonly calls: readonly (Evaluation & { readonly tool: string })[] }> {
-  checkOptions(
-    "evaluate",
-    options,
-    LIMIT_OPTIONS.filter((name) => name !== "timeout"),
-  );
+  checkOptions("evaluate", options, EVALUATE_OPTIONS);
   if (!Array.isArray(calls)) throw new TypeError("calls must be an array; use check for one text");
   const limits: Record<string, unknown> = {};
   for (const [name, value] of collectLimits(options).flatMap((each) => Object.entries(each))) {
@@ -132,8 +142,12 @@ export async function evaluate(
     limits[name] = value;
   }
   if (!options.guardFile) Object.assign(limits, withMaxRepeats(limits, options.maxRepeats));
-  if (options.guardFile === undefined && !limits.rules) {
-    limits.rules = DEFAULT_RULES.rules;
+  // Everything becomes one guard here, in which the catalog of the default rules would disable a
+  // rule for `tool.unlisted`.
+  if (options.defaultRules !== false && !options.guardFile && !(limits.rules && limits.tools)) {
+    const own = [limits.rules ?? []].flat();
+    const isTaken = (id: string) => own.some((rule) => isRecord(rule) && rule.id === id);
+    limits.rules = [...own, ...DEFAULT_RULES.rules.filter(({ id }) => !isTaken(id))];
     limits.tools = [limits.tools ?? [], DEFAULT_RULES.tools].flat();
   }
   const input = dumpJson({ limits: limits as JsonObject, calls: calls.map(callFields) }, false);
@@ -142,14 +156,7 @@ export async function evaluate(
   const output = await runCommand<Output>(args, { input });
   const strictest = output.calls.find(({ verdict }) => verdict === output.verdict);
   return {
-    ...evaluation(
-      strictest ?? {
-        verdict: "ALLOW",
-        reason: "",
-        explanation: "There are no calls.",
-        signals: [],
-      },
-    ),
+    ...evaluation(strictest ?? NO_CALLS),
     calls: output.calls.map((call) => ({ ...evaluation(call), tool: call.tool })),
   };
 }

@@ -5,6 +5,7 @@
  * have a different name or meaning there. For example, the server reads zero as "no limit".
  */
 
+import { warn } from "../errors.js";
 import { isRecord } from "../json.js";
 import { formatDollars, type Money, parseWait, type Wait } from "../units.js";
 import { absolutePath, runCommand } from "./executable.js";
@@ -38,29 +39,6 @@ export const LIMIT_OPTIONS = [
 ];
 
 const MAX_COUNT = 2 ** 32 - 1;
-// No legitimate task needs these actions. The `content` preset has the same rules.
-const DENIED_SIGNALS = [
-  ...["shell.delete_root", "shell.delete_system", "shell.disk_write", "shell.fork_bomb"],
-  ...["shell.reverse_shell", "sql.drop_database", "sql.drop_table", "sql.truncate"],
-  ...["sql.delete_all", "sql.update_all", "sql.delete_tautology", "sql.update_tautology"],
-];
-const INSPECTED = [
-  // A command that another guard has allowlisted must remain `shell.listed`.
-  { path: ["command"], as: "shell", optional: true, allowlist: ["*"] },
-  { path: ["cmd"], as: "shell", optional: true, allowlist: ["*"] },
-  { path: ["sql"], as: "sql", optional: true },
-];
-
-/** The rules of a program that has none of its own. The Python SDK has the same ones. */
-export const DEFAULT_RULES = {
-  tools: [{ tool: "*", inspect: INSPECTED }],
-  rules: DENIED_SIGNALS.map((id) => ({
-    id,
-    effect: "deny",
-    ignore_unresolved: true,
-    signals: [id],
-  })),
-};
 
 /** Returns the sets of limits except for the guard file. An error names the invalid option. */
 export function collectLimits(options: LimitOptions): Limits[] {
@@ -77,9 +55,22 @@ export function collectLimits(options: LimitOptions): Limits[] {
   return [named, copyLimits(options.limits ?? {})].filter((each) => Object.keys(each).length > 0);
 }
 
-/** Returns the default rules, unless one of the sets has rules of its own. */
-export function defaultRules(sets: Limits[]): Limits[] {
-  return sets.some((each) => each.rules) ? [] : [DEFAULT_RULES];
+/** Warns about each rule whose tools are all outside `allowed_tools`, which suggests a typo. */
+export function warnAboutUnusedRules(sets: Limits[]): void {
+  const lists = sets.map((each) => each.allowed_tools).filter(Array.isArray);
+  // Rules ignore case. Only the text before a wildcard is compared, which can miss an unused rule.
+  const prefix = (pattern: string) => pattern.toLowerCase().split("*")[0]!;
+  const covers = (pattern: string, name: string) =>
+    pattern.includes("*")
+      ? prefix(name).startsWith(prefix(pattern))
+      : prefix(pattern) === prefix(name);
+  const isAllowed = (tool: string) =>
+    lists.every((list) => list.some((each) => covers(each, tool) || covers(tool, each)));
+  for (const { id, tools } of sets.flatMap((each) => each.rules ?? []).filter(isRecord)) {
+    if (Array.isArray(tools) && tools.length > 0 && !tools.some(isAllowed)) {
+      warn(`the rule ${id} matches no allowed tool; check the spelling of ${tools.join(", ")}`);
+    }
+  }
 }
 
 /** Returns whether the limits give a price to any tool. */
@@ -113,6 +104,7 @@ export async function readGuardFile(path: string | URL): Promise<Limits> {
   }
 }
 
+/** Returns a sorted copy of a list of names, or throws a `TypeError` that names `option`. */
 export function names(option: string, values: readonly string[]): string[] {
   if (Array.isArray(values) && values.every((name) => typeof name === "string")) {
     return values.toSorted();

@@ -3,17 +3,22 @@
  *
  * The clients of OpenAI and Anthropic store the `fetch` function when they are created, which is
  * often before `init`. The replacement is therefore installed when this package is loaded, and
- * passes every request on unchanged until `init` is called. A client that is older still, or has a
- * `fetch` of its own, cannot be reached. Node announces its requests on a diagnostics channel,
- * which is used to warn about it.
+ * passes every request on unchanged until `init` is called. A client that was created before that,
+ * or has its own `fetch`, cannot be metered. This module sees such a client's requests on Node's
+ * diagnostics channel, and warns about them.
  */
 
 import { subscribe } from "node:diagnostics_channel";
 
 import { current } from "../current.js";
 import { warn } from "../errors.js";
-import { type Fetch, isBeingMetered, isProxied, meteredFetch } from "../models/fetch.js";
-import { SDK_HEADERS } from "../models/fetch.js";
+import {
+  type Fetch,
+  isBeingMetered,
+  isProxied,
+  meteredFetch,
+  SDK_HEADERS,
+} from "../models/fetch.js";
 import { findApi } from "../models/request.js";
 
 const MARKER = Symbol.for("haltgate.fetch");
@@ -39,7 +44,7 @@ export function interceptFetch(): void {
 
 /** Starts to look for requests to models that bypass the metering. */
 export function watchRequests(): void {
-  if (!isWatching) subscribe("undici:request:create", (event) => inspect(event as RequestEvent));
+  if (!isWatching) subscribe("undici:request:create", (event) => onRequest(event as RequestEvent));
   isWatching = true;
 }
 
@@ -49,7 +54,7 @@ export function meteredSession() {
   return run?.runtime.metersModels ? run.session : undefined;
 }
 
-function inspect({ request }: RequestEvent): void {
+function onRequest({ request }: RequestEvent): void {
   const url = `${request.origin}${request.path.split("?")[0]}`;
   if (!findApi(request.method, url)) return;
   if (isBeingMetered() || isProxied(url)) {

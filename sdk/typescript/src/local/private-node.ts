@@ -10,8 +10,14 @@ import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import type { Socket } from "node:net";
 
 import { warn } from "../errors.js";
-import { cleanEnvironment, errorText, findExecutable, INSTALL_HINT } from "./executable.js";
-import { tryParse, runCommand } from "./executable.js";
+import {
+  cleanEnvironment,
+  errorText,
+  findExecutable,
+  INSTALL_HINT,
+  runCommand,
+  tryParse,
+} from "./executable.js";
 
 const PROTOCOL = 1;
 // A node that has not finished starting or stopping in this time is killed.
@@ -51,7 +57,7 @@ export class PrivateNode {
     const args = ["private-node"];
     if (dataDir) args.push(`--data-dir=${dataDir}`);
     if (hasConsole) args.push("--console");
-    // The node gets its own session, because Ctrl+C must reach only the program.
+    // The node gets its own process group, because Ctrl+C must reach only the program.
     const child = spawn(this.#executable, args, { detached: true, env: cleanEnvironment() });
     this.#child = child;
     child.on("error", (error) => (this.#errors = error.message));

@@ -5,18 +5,23 @@ import { isDeepStrictEqual } from "node:util";
 import { newId } from "../channel.js";
 import { Denied, Unavailable, unavailable, warn } from "../errors.js";
 import type { PendingApproval, Session } from "../session.js";
-import { DEFAULT_RULES, type Limits } from "./limits.js";
+import { DEFAULT_RULES } from "./default-rules.js";
+import type { Limits } from "./limits.js";
 import type { Runtime } from "./runtime.js";
 
 // An approval request expires long before this, which also ends the wait.
 const UNTIL_EXPIRY_MS = 365 * 24 * 3_600_000;
 const REJECTIONS = ["INVALID_REQUEST", "MESSAGE_TOO_LARGE", "FAILED_PRECONDITION"];
+const NO_APPROVER =
+  "a call needs approval, but there is no terminal and no other approver, so it cannot run; " +
+  'pass approvals: "console" or a function as approvals to init';
 
 export class Run {
   readonly key: string;
   readonly session: Session;
   /** The sets of limits, once `ready` has resolved. */
   limits: Limits[] | undefined;
+  readonly #hasCallerKey: boolean;
 
   /** `ready` resolves to the sets of limits when the node is running. Calls wait for it. */
   constructor(
@@ -27,12 +32,17 @@ export class Run {
     readonly isInherited = false,
   ) {
     this.key = key ?? newId();
+    this.#hasCallerKey = key !== undefined;
     this.session = runtime.client.session({
       key: this.key,
       wait: runtime.approver || !runtime.isLocal ? UNTIL_EXPIRY_MS : 0,
       onApproval: (approval) => this.#present(approval),
     });
     this.session.channel.beforeOpen = () => this.#registerLimits();
+    if (runtime.isLocal && !runtime.approver) {
+      this.session.channel.onPending = () => runtime.warnOnce(NO_APPROVER);
+    }
+    runtime.openRuns.add(this);
     ready.then(
       (limits) => (this.limits = limits),
       () => {},
@@ -56,9 +66,14 @@ export class Run {
     }
   }
 
-  async end(): Promise<void> {
-    if (this.isInherited) await this.session.channel.close(false);
-    else await this.session[Symbol.asyncDispose]();
+  /** Denies the later calls of this run, and ends its session unless another run uses it. */
+  end(): Promise<void> {
+    const { openRuns } = this.runtime;
+    openRuns.delete(this);
+    const isShared = this.#hasCallerKey && [...openRuns].some(({ key }) => key === this.key);
+    if (isShared || this.isInherited) return this.session.channel.close(false);
+    // A later run with the same key can resume a call that is waiting for approval.
+    return this.#hasCallerKey ? this.session[Symbol.asyncDispose]() : this.session.end();
   }
 
   /**
@@ -83,10 +98,13 @@ export class Run {
     }
   }
 
-  async #present({ id, verdict: { message }, signal }: PendingApproval): Promise<void> {
+  async #present({ id, tool, verdict, signal }: PendingApproval): Promise<void> {
     const { node, approver } = this.runtime;
-    if (node && approver) await approver(node, { id, message, signal });
-    else warn(`a call is waiting for approval ${id}: ${message}`);
+    if (node) return approver?.(node, { id, message: verdict.message, signal });
+    warn(
+      `a call to ${JSON.stringify(tool)} is waiting for approval (${verdict.reason}); an ` +
+        `approver can review it in the console or with \`haltgate approvals show ${id}\``,
+    );
   }
 }
 

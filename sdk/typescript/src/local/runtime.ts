@@ -1,23 +1,29 @@
 /** What one call of `init` connects to: a cluster, its own private node, or its parent's node. */
 
 import { Haltgate } from "../client.js";
+import { warn } from "../errors.js";
 import type { Transport } from "../transport.js";
 import { type Approver, serveWorkers } from "./approvals.js";
-import { deleteGuards, type GuardOptions, numericLimits, storeGuards } from "./guards.js";
-import { defaultRules, hasPrices, type Limits } from "./limits.js";
+import { deleteGuards, type GuardSources, storeGuards } from "./stored-guards.js";
+import { hasPrices, type Limits } from "./limits.js";
 import { type NodeAddress, PrivateNode } from "./private-node.js";
+import type { Run } from "./run.js";
 
 // A busy laptop is slow, and there is no other node to fail over to.
 const LOCAL_TIMEOUT_MS = 10_000;
 
 export class Runtime {
   readonly client: Haltgate;
+  /** The runs of this thread that have not ended, including that of `init`. */
+  readonly openRuns = new Set<Run>();
   /** The address of the private node, once it has started. */
   node: NodeAddress | undefined;
   /** The options that are stored as guards on the private node. */
-  guardOptions: GuardOptions | undefined;
+  guardSources: GuardSources | undefined;
   metersModels = false;
-  hasWarnedAboutPrices = false;
+  /** Whether the node is known to have no prices of its own, so that a budget may be unused. */
+  lacksPrices = false;
+  readonly #warnings = new Set<string>();
   #process: PrivateNode | undefined;
   #stopServingWorkers: (() => void) | undefined;
 
@@ -32,24 +38,24 @@ export class Runtime {
       : Haltgate.fromEnv();
   }
 
-  /** Starts a private node, stores its guards, and returns the limits that sessions add to them. */
+  /** Starts a private node, stores its guards, and returns their settings. */
   async startNode(
     dataDir: string | undefined,
     hasConsole: boolean,
-    options: GuardOptions,
+    sources: GuardSources,
   ): Promise<Limits[]> {
     this.#process = new PrivateNode(dataDir, hasConsole);
     const node = await this.#process.ready();
     if (this.approver) this.#stopServingWorkers = serveWorkers(node, this.approver);
     this.connect(node);
     if (dataDir) await deleteGuards(node);
-    const guards = await storeGuards(node, options);
-    this.guardOptions = options;
-    this.hasWarnedAboutPrices = guards.some(hasPrices);
-    const numbers = await Promise.all(guards.map((guard) => numericLimits(node, guard)));
-    return [...numbers.flat(), ...defaultRules(guards)];
+    const guards = await storeGuards(node, sources);
+    this.guardSources = sources;
+    this.lacksPrices = !guards.some(hasPrices);
+    return guards;
   }
 
+  /** Directs the client to a private node that has started. */
   connect(node: NodeAddress): void {
     const { url, apiKey } = node;
     const socketPath = url.slice("unix://".length);
@@ -62,6 +68,12 @@ export class Runtime {
 
   get transport(): Transport {
     return this.client.transport;
+  }
+
+  /** Logs a constant message, unless it has been logged since `init`. */
+  warnOnce(message: string): void {
+    if (!this.#warnings.has(message)) warn(message);
+    this.#warnings.add(message);
   }
 
   /** Sends the remaining reports, and stops the node if this thread started it. */

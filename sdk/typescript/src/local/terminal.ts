@@ -11,9 +11,9 @@ import type { ApprovalRequest } from "./approvals.js";
 const TYPE_AHEAD_MS = 100;
 const MAX_ANSWER_LENGTH = 64;
 
-/** Returns whether standard input is a terminal or, if one is required, whether there is any. */
-export function hasTerminal(isRequired: boolean): boolean {
-  if (isatty(0) || !isRequired) return isatty(0);
+/** Returns whether the program has a terminal, even if its standard input is redirected. */
+export function hasTerminal(): boolean {
+  if (isatty(0)) return true;
   try {
     new WriteStream(openSync("/dev/tty", "w")).destroy();
     return true;

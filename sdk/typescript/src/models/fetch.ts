@@ -16,7 +16,7 @@ import {
   type ModelCall,
 } from "./call.js";
 import { asList, object, parseObject, text } from "./json.js";
-import { findApi, isFree, ModelRequest, notMetered } from "./request.js";
+import { AZURE_DEPLOYMENT, findApi, isFree, ModelRequest, notMetered } from "./request.js";
 import { ResponseMeter } from "./response.js";
 import { meteredStream } from "./stream.js";
 
@@ -210,7 +210,8 @@ class HttpRequest {
   async isForModel(): Promise<boolean> {
     if (SDK_USER_AGENT.test(this.headers.get("user-agent") ?? "")) return true;
     const api = findApi(this.method, this.url.pathname);
-    if (!api || api === "gemini") return api === "gemini";
+    if (!api) return false;
+    if (api === "gemini" || AZURE_DEPLOYMENT.test(this.url.pathname)) return true;
     // A stream can be read only once, so it could not be passed on unchanged.
     if (Symbol.asyncIterator in object(this.#init?.body)) return false;
     return Boolean(text(parseObject(await this.text()).model));

@@ -26,6 +26,8 @@ const FREE_PATHS = [
   /([/:]cancel|\/oauth\/token)$/,
   /(\/v1\w*\/files|\/uploads(\/[^/]+\/\w+)?|\/conversations(\/[^/]+(\/items)?)?)$/,
 ];
+/** Azure selects the model by the deployment in the path, so the body may name none. */
+export const AZURE_DEPLOYMENT = /\/openai\/deployments\/([^/]+)\//;
 const PROVIDERS: Partial<Record<Api, string>> = { messages: "anthropic", gemini: "google" };
 const LIMIT_FIELDS = {
   chat: ["max_completion_tokens", "max_tokens"],
@@ -87,7 +89,8 @@ export function isFree(method: string, path: string): boolean {
 /** Returns the metered API that a request belongs to, if there is one. */
 export function findApi(method: string, path: string): Api | undefined {
   const apis = Object.keys(METERED_PATHS) as Api[];
-  return method === "POST" ? apis.find((api) => METERED_PATHS[api].test(path)) : undefined;
+  const trimmed = path.replace(/\/$/, "");
+  return method === "POST" ? apis.find((api) => METERED_PATHS[api].test(trimmed)) : undefined;
 }
 
 /** A request to one of the metered APIs. */
@@ -115,6 +118,7 @@ export class ModelRequest {
     this.#content = content;
     this.#body = body;
     this.model = METERED_PATHS.gemini.exec(url.pathname)?.[1] ?? text(body.model);
+    this.model ||= AZURE_DEPLOYMENT.exec(url.pathname)?.[1] ?? "";
     this.#checkOptions(url.searchParams);
     this.isStreamed = Boolean(body.stream) || url.pathname.endsWith(":streamGenerateContent");
     this.addsUsageChunk =

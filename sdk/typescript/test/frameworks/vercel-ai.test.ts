@@ -13,6 +13,7 @@ import { APICallError, dynamicTool, generateText, stepCountIs, streamText, tool 
 import { MockLanguageModelV3 } from "ai/test";
 import { z } from "zod";
 
+import { current } from "../../src/current.js";
 import { Denied, Haltgate, RunStopped, type SessionOptions } from "../../src/index.js";
 import { findExecutable } from "../../src/local/executable.js";
 import { meteredFetch } from "../../src/models/fetch.js";
@@ -254,4 +255,17 @@ test("a real provider's request is counted once, and only its own proxy is trust
     const usage = [...recorder.usage.values()].map((each) => [each.tokens_in, each.tokens_out]);
     assert.deepEqual(usage, expected, `with the proxy ${proxy}`);
   }
+});
+
+test("a guarded model warns if no tool is guarded", async (t) => {
+  const { mock } = t.mock.method(console, "warn", () => {});
+  const { session } = await open();
+  const generate = (tools: ToolSet) =>
+    generateText({ model: guardModel(calling("pay").model, { session }), tools, prompt });
+  const count = () => mock.calls.filter((call) => /guardTools/.test(call.arguments[0])).length;
+  await generate(guardTools({ pay: free }, { session }));
+  assert.equal(count(), 0);
+  current.hasGuardedTools = false;
+  await generate({ pay: free });
+  assert.equal(count(), 1);
 });

@@ -17,7 +17,7 @@ const LIMITS_SCOPE = "org/local";
 const FILE_SCOPE = "org/local/agent/app";
 
 /** The options of `init` that become guards. The path of the file is absolute. */
-export interface GuardOptions {
+export interface GuardSources {
   limits: Limits;
   guardFile: string | undefined;
   maxRepeats: number | undefined;
@@ -27,25 +27,27 @@ export interface GuardOptions {
 export async function deleteGuards(node: NodeAddress): Promise<void> {
   const stored = await administer<{ scope: string }[]>(node, "guard", "list");
   for (const scope of [FILE_SCOPE, LIMITS_SCOPE]) {
-    if (stored.some((each) => each.scope === scope))
-      await administer(node, "guard", "delete", scope);
+    const exists = stored.some((each) => each.scope === scope);
+    if (exists) await administer(node, "guard", "delete", scope);
   }
 }
 
-/** Stores the guards that are needed, and returns their settings. */
-export async function storeGuards(node: NodeAddress, options: GuardOptions): Promise<Limits[]> {
-  const { guardFile, maxRepeats } = options;
-  const limits = withMaxRepeats(options.limits, maxRepeats);
+/** Stores a guard for each source that is not empty, and returns the settings of each. */
+export async function storeGuards(node: NodeAddress, sources: GuardSources): Promise<Limits[]> {
+  const { guardFile, maxRepeats } = sources;
+  const limits = withMaxRepeats(sources.limits, maxRepeats);
   const guards = Object.keys(limits).length > 0 ? [limits] : [];
-  if (guards.length > 0) await run(node, ["put", LIMITS_SCOPE], toml(limits), "invalid limits");
+  if (guards.length > 0) {
+    await guardCommand(node, ["put", LIMITS_SCOPE], toml(limits), "invalid limits");
+  }
   if (guardFile === undefined) return guards;
 
   const problem = `cannot use guardFile: ${guardFile}`;
   const text = await readFile(guardFile, "utf8").catch((error: Error) => {
     throw new Error(`cannot use guardFile: ${error.message}`);
   });
-  const put = (content: string) => run(node, ["put", FILE_SCOPE], content, problem);
-  // `guard show` writes the version that the guard has on another cluster.
+  const put = (content: string) => guardCommand(node, ["put", FILE_SCOPE], content, problem);
+  // A file from `guard show` has a version number, which belongs to another cluster.
   const stored = await put(text.replace(/^version *= *\d+/m, ""));
   const guard = filter(stored, (key) => key !== "scope" && key !== "version");
   if (maxRepeats && "max_repeat_calls" in guard) {
@@ -66,7 +68,7 @@ export async function numericLimits(node: NodeAddress, guard: Limits): Promise<L
   const numbers = filter(guard, (key, v) => typeof v === "number" && key !== "max_repeat_calls");
   while (Object.keys(numbers).length > 0 && guard.mode !== "observe") {
     try {
-      return [await run(node, ["limits"], toml(numbers), "invalid limits")];
+      return [await guardCommand(node, ["limits"], toml(numbers), "invalid limits")];
     } catch (error) {
       const refused = /limits\.(\w+)\W+cannot be set/.exec((error as Error).message)?.[1];
       if (!refused || !(refused in numbers)) throw error;
@@ -77,7 +79,7 @@ export async function numericLimits(node: NodeAddress, guard: Limits): Promise<L
 }
 
 /** Runs a `guard` command on a file with this text. An error starts with `problem`. */
-async function run(node: NodeAddress, args: string[], text: string, problem: string) {
+async function guardCommand(node: NodeAddress, args: string[], text: string, problem: string) {
   const directory = await mkdtemp(join(tmpdir(), "haltgate-guard-"));
   const path = join(directory, "guard.toml");
   try {
