@@ -30,9 +30,10 @@ from haltgate._arguments import Arguments, canonical
 from haltgate._client_logic import Money, Wait
 from haltgate._edits import changed_names, describe_edit
 from haltgate._params import encode_params
+from haltgate._requests import ends_run
 from haltgate.aio import AsyncCall, AsyncSession
 from haltgate.client import Call, Session
-from haltgate.verdict import ApprovalPending, Denied, RunStopped, Unavailable, stops_run
+from haltgate.verdict import ApprovalPending, Denied, RunStopped, Unavailable
 
 AnySession = Session | AsyncSession
 """A session of either client. An agent that is run synchronously needs a `Session`."""
@@ -199,13 +200,7 @@ class Authorizer:
 
     def _unless_stopped(self, denied: Denied) -> Denied:
         """Returns the denial of one call, and raises a denial that ends the run."""
-        verdict = denied.verdict
-        if verdict is None or verdict.verdict != "DENY" or not stops_run(verdict.reason):
-            return denied
-        # The money may only be held by other calls, or a meter may cover only this tool. If the
-        # agent really cannot continue, its next model call ends the run.
-        is_transient = verdict.retry_after_ms > 0 or "#" in (verdict.blocked_by or "")
-        if not (verdict.reason == "budget_exhausted" and is_transient):
+        if denied.verdict is not None and ends_run(denied.verdict):
             raise self._stop_type.from_denial(denied) from None
         return denied
 

@@ -101,8 +101,11 @@ class _Question:
     def ask(self) -> bool:
         """Does the work of `Approver.ask` on this thread."""
         if self._approver.mode == "console":
-            url = self._node.command("console")["url"]
-            log.warning("a call is waiting for approval; open %s within a minute", url)
+            log.warning(
+                "Haltgate: a call needs approval; open %s within a minute, and accept the "
+                "certificate, which the private node has signed itself",
+                self._node.command("console")["url"],
+            )
             return False
         if not self._callback and self._approver.mode != "terminal":
             return True

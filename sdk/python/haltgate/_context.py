@@ -3,15 +3,21 @@
 A run is stored in a context variable, which asyncio tasks and forked processes inherit. Threads do
 not inherit it, so a call on a new thread would escape its run's limits. The first run therefore
 wraps `Thread.start` and `ThreadPoolExecutor.submit`, as tracing libraries do.
+
+Each step of a generator uses the context of its consumer, which can differ from step to step. A run
+that a generator has entered is therefore also found through the generator's frame on the stack.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar, Token
-from typing import Any
+from types import FrameType
+from typing import Any, NamedTuple
 
 from haltgate._client_logic import unavailable
 from haltgate._http import log
@@ -20,8 +26,19 @@ from haltgate._http import log
 _run: ContextVar[Any] = ContextVar("haltgate_run")
 _UNKNOWN: Any = object()
 _default: Any = None
-_open_runs: set[object] = set()
+# Each open run, with the run in which it was entered.
+_open_runs: dict[object, object] = {}
+# The innermost open run of each generator that has one.
+_generator_runs: dict[FrameType, object] = {}
 _has_warned = False
+
+
+class Entry(NamedTuple):
+    """The state that `leave` restores."""
+
+    token: Token[Any]
+    generator: FrameType | None
+    previous_generator_run: object
 
 
 def current(warns: bool = True) -> Any:
@@ -43,8 +60,9 @@ def current(warns: bool = True) -> Any:
     return _default
 
 
-def is_initialized() -> bool:
-    return _default is not None
+def default() -> Any:
+    """Returns the default session, or `None` before `init`."""
+    return _default
 
 
 def set_default(session: Any) -> Any:
@@ -56,15 +74,25 @@ def set_default(session: Any) -> Any:
     return previous
 
 
-def enter(run: object) -> Token[Any]:
-    """Makes `run` current, and returns the token for `leave`."""
+def enter(run: object, caller: FrameType) -> Entry:
+    """Makes `run` current. `caller` is the frame that called `__enter__` or `__aenter__`."""
     _propagate_to_threads()
-    _open_runs.add(run)
-    return _run.set(run)
+    if run not in _open_runs:
+        _open_runs[run] = _find_run()
+    previous = None
+    if generator := _enclosing_generator(caller):
+        previous = _generator_runs.get(generator)
+        _generator_runs[generator] = run
+    return Entry(_run.set(run), generator, previous)
 
 
-def leave(run: object, token: Token[Any]) -> None:
-    _open_runs.discard(run)
+def leave(run: object, entry: Entry) -> None:
+    token, generator, previous = entry
+    _open_runs.pop(run, None)
+    if generator and previous:
+        _generator_runs[generator] = previous
+    elif generator:
+        _generator_runs.pop(generator, None)
     try:
         _run.reset(token)
     except ValueError:
@@ -74,8 +102,45 @@ def leave(run: object, token: Token[Any]) -> None:
 
 
 def _find_run() -> Any:
+    """Returns the current run, `None` outside any run, or `_UNKNOWN`."""
     run = _run.get(_UNKNOWN)
-    return vars(threading.current_thread()).get("_haltgate_run", run) if run is _UNKNOWN else run
+    if run is _UNKNOWN:
+        run = vars(threading.current_thread()).get("_haltgate_run", _UNKNOWN)
+    frame = sys._getframe(1) if _generator_runs else None
+    while frame:
+        if generator_run := _generator_runs.get(frame):
+            return run if _is_within(run, generator_run) else generator_run
+        frame = frame.f_back
+    return run
+
+
+def _is_within(run: object, outer: object) -> bool:
+    """Returns whether `run` is `outer` or was entered inside it."""
+    # The loop is bounded, because entering runs again in another order can create a cycle.
+    for _ in range(len(_open_runs)):
+        if run is outer or run is None:
+            break
+        run = _open_runs.get(run)
+    return run is outer
+
+
+def _enclosing_generator(caller: FrameType) -> FrameType | None:
+    """Returns the frame that has the `with` statement, if it is that of a generator."""
+    frame = caller
+    # A function with `@contextmanager`, or an `ExitStack`, enters the run for its own caller.
+    while frame.f_back and (
+        _is_contextlib(frame) or (_is_generator(frame) and _is_contextlib(frame.f_back))
+    ):
+        frame = frame.f_back
+    return frame if _is_generator(frame) else None
+
+
+def _is_contextlib(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__") == "contextlib"
+
+
+def _is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR))
 
 
 @functools.cache
@@ -91,6 +156,9 @@ def _propagate_to_threads() -> None:
         # The package's own threads must not keep a session alive.
         is_internal = thread.name.startswith("haltgate-") and thread.name != "haltgate-halt"
         if run and run is not _UNKNOWN and not is_internal:
+            # The context follows work that the thread passes to an event loop. The attribute covers
+            # code on the thread that has an empty context, such as a greenlet.
+            vars(thread)["run"] = functools.partial(_call_in, run, thread.run)
             vars(thread)["_haltgate_run"] = run
         start(thread)
 

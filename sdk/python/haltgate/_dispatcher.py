@@ -1,8 +1,8 @@
 """Recognizes functions such as `call_tool(name, args)`, which run the tool that they are given.
 
 Mistaking a tool for a dispatcher would let a model choose the name under which it is evaluated. The
-opposite mistake only denies calls or evaluates them under the function's name. A function such as
-`create_user(name, params)` is therefore not a dispatcher unless its decorator says so.
+opposite mistake hides the tool's name and parameters from the rules. If the name of a function and
+its parameters disagree, as in `create_user(name, params)`, the developer is asked to decide.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from haltgate._client_logic import parse_strict_json
+from haltgate._http import log
 from haltgate._params import dump_json, encode_params
 from haltgate.verdict import Denied
 
@@ -66,11 +67,24 @@ def find_slots(
     parameters = inspect.signature(function).parameters.values()
     match [each for each in parameters if each.name not in skipped]:
         case [name, params, *_] if inspect.Parameter.VAR_POSITIONAL not in (name.kind, params.kind):
-            has_params = _PARAMS.fullmatch(params.name) or params.kind is params.VAR_KEYWORD
-            has_name = _FUNCTION.fullmatch(getattr(function, "__name__", ""))
-            is_named = _NAME.fullmatch(name.name) and (has_name or name.name == "tool_name")
-            if is_declared or (is_named and has_params):
+            if is_declared or _is_dispatcher(getattr(function, "__name__", ""), name, params):
                 return Slots(name.name, params.name)
     if is_declared:
         raise TypeError("a dispatcher must take a tool's name and arguments, as in f(name, args)")
     return None
+
+
+def _is_dispatcher(function: str, first: inspect.Parameter, second: inspect.Parameter) -> bool:
+    """Decides by the names of a function and its first two parameters, or raises `TypeError`."""
+    is_kwargs = second.kind is second.VAR_KEYWORD
+    if not (_NAME.fullmatch(first.name) and (is_kwargs or _PARAMS.fullmatch(second.name))):
+        return False
+    if _FUNCTION.fullmatch(function):
+        return True
+    advice = "pass dispatcher=True to haltgate.guard if it runs other tools, or dispatcher=False"
+    if first.name.lower() != "name":
+        raise TypeError(f"cannot tell whether {function} is a dispatcher; {advice}")
+    # Many ordinary tools have the form `f(name, **kwargs)`.
+    if not is_kwargs:
+        log.warning("%s is guarded as a single tool; %s", function, advice)
+    return False

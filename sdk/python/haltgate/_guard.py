@@ -21,6 +21,7 @@ from haltgate._dispatcher import Slots, find_slots
 from haltgate._edits import apply_edit, unusable_edit
 from haltgate._params import has_json_form, unrepresentable
 from haltgate._session import BaseSession, call_fields
+from haltgate.verdict import Denied
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -226,7 +227,21 @@ class _Dispatch(_Invocation):
         self._bound = signature.signature.bind(*args, **kwargs)
         self._bound.apply_defaults()
         self.tool, params = slots.read(self._bound.arguments)
-        self._excluded = {name: params[name] for name in params.keys() & signature.excluded}
+        self._excluded: dict[str, Any] = {}
+        for name, parameter in signature.parameters.items():
+            if parameter.kind is not Parameter.VAR_KEYWORD:
+                continue
+            keywords = self._bound.arguments[name]
+            if name == slots.params:
+                # Only keywords can be excluded, because a mapping of arguments is the model's.
+                self._excluded = {k: v for k, v in keywords.items() if k in signature.excluded}
+            elif name not in signature.excluded and (extra := keywords.keys() - signature.excluded):
+                raise Denied(
+                    f"the call did not run, because no rule would see the keyword {min(extra)}; "
+                    f"move it into `{slots.params}`, or name it in the `exclude` option of guard",
+                    reason="INVALID_REQUEST",
+                    model_message="The call did not run, because it has an unexpected argument.",
+                )
         self.params = {name: value for name, value in params.items() if name not in self._excluded}
 
     def run(self) -> Any:

@@ -9,7 +9,7 @@ from typing import Any, Literal, NoReturn
 
 from haltgate import _context
 from haltgate._http import StrPath
-from haltgate._limits import DEFAULT_RULES, collect_limits, dollars, with_max_repeats
+from haltgate._limits import DEFAULT_RULES, collect_limits, dollars, rules_of, with_max_repeats
 from haltgate._params import dump_json, encode_params
 from haltgate._private_node import LocalClient, run_command, try_command
 
@@ -55,12 +55,14 @@ def evaluate(
     max_repeats: int | None = None,
     max_calls: int | None = None,
     limits: Mapping[str, Any] | None = None,
+    default_rules: bool = True,
 ) -> Evaluation:
     """Evaluates a sequence of calls in one session, without running or recording anything.
 
     The result describes the first call with the strictest verdict, and its `calls` has the result
     of each call. An allowed call counts as successful. This function needs no `init`. The limits
-    are those of `init`, including the default rules, but here they replace the default limits.
+    have the same meaning as in `init`, with one exception: a guard file, or `limits` with both
+    `rules` and `tools`, is evaluated without the default rules.
 
     Args:
         calls: The calls in order. Each is a pair of a tool and its parameters, or a mapping with
@@ -82,8 +84,13 @@ def evaluate(
         merged |= each
     if guard_file is None:
         merged = with_max_repeats(merged, max_repeats)
-    if guard_file is None and "rules" not in merged:
-        merged |= DEFAULT_RULES | {"tools": [*merged.get("tools", ()), *DEFAULT_RULES["tools"]]}
+    # Everything becomes one guard here, in which the catalog of the default rules would disable a
+    # rule for `tool.unlisted`.
+    if default_rules and guard_file is None and not {"rules", "tools"} <= merged.keys():
+        own_ids = [rule.get("id") for rule in rules_of(merged)]
+        added = [rule for rule in DEFAULT_RULES["rules"] if rule["id"] not in own_ids]
+        merged["rules"] = [*(merged.get("rules") or ()), *added]
+        merged["tools"] = [*(merged.get("tools") or ()), *DEFAULT_RULES["tools"]]
     body = dump_json({"limits": merged, "calls": [*map(_call_fields, calls)]}, sort_keys=False)
     options = _option("guard", guard_file)
     result = run_command("policy", "evaluate", *options, "-", input=body.encode())

@@ -11,10 +11,11 @@ import math
 import os
 from collections.abc import Collection, Mapping
 from decimal import Decimal
+from fnmatch import fnmatch
 from typing import Any
 
 from haltgate._client_logic import Money, Wait, format_dollars, parse_wait
-from haltgate._http import StrPath
+from haltgate._http import StrPath, log
 from haltgate._private_node import run_command
 
 Limits = dict[str, Any]
@@ -35,14 +36,24 @@ _DENIED_SIGNALS = (
     "sql.delete_tautology",
     "sql.update_tautology",
 )
+_SHELL_PARAMETERS = ("command", "cmd", "commands")
+# The shell inspector gives up on a NUL character and on a list with items other than strings. For
+# those values every alternative is false or fails, which denies the call with `policy:error`.
+_IS_MALFORMED = (
+    "!(VALUE == null || !VALUE.contains('\0') || VALUE.all(item, !item.contains('\0'))"
+    # These accept a number, an object and a list of objects, which are not shell commands.
+    " || VALUE * 0 == 0 || !has(VALUE._) || VALUE.all(item, !has(item._)))"
+)
 DEFAULT_RULES: Limits = {
     "tools": [
         {
             "tool": "*",
             "inspect": [
                 # A command that another guard has allowlisted must remain `shell.listed`.
-                {"path": ["command"], "as": "shell", "optional": True, "allowlist": ["*"]},
-                {"path": ["cmd"], "as": "shell", "optional": True, "allowlist": ["*"]},
+                *(
+                    {"path": [name], "as": "shell", "optional": True, "allowlist": ["*"]}
+                    for name in _SHELL_PARAMETERS
+                ),
                 {"path": ["sql"], "as": "sql", "optional": True},
             ],
         }
@@ -50,6 +61,16 @@ DEFAULT_RULES: Limits = {
     "rules": [
         {"id": signal, "effect": "deny", "ignore_unresolved": True, "signals": [signal]}
         for signal in _DENIED_SIGNALS
+    ]
+    + [
+        {
+            "id": f"shell.malformed_{name}",
+            "effect": "deny",
+            "signals": ["shell.unresolved"],
+            "when": [{"path": [name], "op": "exists"}],
+            "expr": _IS_MALFORMED.replace("VALUE", f"args.{name}"),
+        }
+        for name in _SHELL_PARAMETERS
     ],
 }
 
@@ -81,9 +102,25 @@ def collect_limits(
     return [each for each in (named, copy_limits(limits)) if each]
 
 
-def default_rules(sets: list[Limits]) -> list[Limits]:
-    """Returns the default rules, unless one of the sets has rules of its own."""
-    return [] if any(each.get("rules") is not None for each in sets) else [DEFAULT_RULES]
+def rules_of(limits: Limits) -> list[Limits]:
+    """Returns the rules in a set of limits, which the server may not have validated yet."""
+    rules = limits.get("rules")
+    return [rule for rule in rules if isinstance(rule, dict)] if isinstance(rules, list) else []
+
+
+def has_prices(limits: Limits) -> bool:
+    """Returns whether the limits give a price to any tool."""
+    has_cost_rule = any("cost_usd" in rule for rule in rules_of(limits))
+    return has_cost_rule or bool(limits.get("tool_prices") or limits.get("default_cost_usd"))
+
+
+def warn_about_unused_rules(limits: Limits, allowed_tools: Collection[str] | None) -> None:
+    """Warns about each rule that names only tools that are not allowed, which suggests a typo."""
+    allowed = [name.lower() for name in allowed_tools or ()]
+    for rule in rules_of(limits) if allowed else ():
+        tools = [name.lower() for name in rule.get("tools") or ()]
+        if tools and not any(fnmatch(a, b) or fnmatch(b, a) for a in tools for b in allowed):
+            log.warning("the rule %s matches none of allowed_tools; check its `tools`", rule["id"])
 
 
 def with_max_repeats(limits: Limits, max_repeats: int | None) -> Limits:
@@ -101,17 +138,6 @@ def with_max_repeats(limits: Limits, max_repeats: int | None) -> Limits:
             **breakers,
         }
     return limits
-
-
-def has_prices(limits: Limits) -> bool:
-    """Returns whether the limits give a price to any tool."""
-    has_cost_rule = any("cost_usd" in rule for rule in _rules(limits))
-    return has_cost_rule or bool(limits.get("tool_prices") or limits.get("default_cost_usd"))
-
-
-def _rules(limits: Limits) -> list[dict[str, Any]]:
-    rules = limits.get("rules")
-    return [rule for rule in rules if isinstance(rule, dict)] if isinstance(rules, list) else []
 
 
 def guard_file_path(path: StrPath) -> str:

@@ -179,7 +179,10 @@ def find_binary() -> str:
         )
     if path := _wheel_binary() or shutil.which("haltgate"):
         return os.path.abspath(path)
-    raise FileNotFoundError(f"the haltgate executable was not found; {_INSTALL_HINT}")
+    raise FileNotFoundError(
+        f"the haltgate executable was not found; {_INSTALL_HINT}, "
+        "or build it and either add it to PATH or set HALTGATE_BIN to its path"
+    )
 
 
 def _wheel_binary() -> str | None:

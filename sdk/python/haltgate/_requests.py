@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from haltgate._client_logic import encode_json
 from haltgate._http import Request
-from haltgate.verdict import ApprovalPending, Denied, Verdict
+from haltgate.verdict import ApprovalPending, Denied, RunStopped, Verdict, stops_run
 
 
 @dataclass(slots=True)
@@ -49,13 +49,25 @@ def denial_error(verdict: Verdict) -> Denied:
     message = verdict.message or verdict.reason
     if verdict.verdict == "HITL" and verdict.approval and verdict.approval.id not in message:
         message = f"{message.rstrip('.')}; the call is waiting for approval {verdict.approval.id}"
-    error_type = ApprovalPending if verdict.verdict == "HITL" else Denied
+    error_type = RunStopped if ends_run(verdict) else Denied
+    if verdict.verdict == "HITL":
+        error_type = ApprovalPending
     return error_type(
         f"{message} ({verdict.reason})",
         reason=verdict.reason,
         model_message=verdict.model_message,
         verdict=verdict,
     )
+
+
+def ends_run(verdict: Verdict) -> bool:
+    """Returns whether the verdict of a tool call means that the run cannot continue."""
+    # The money may only be held by other calls, or a meter may cover only this tool. If the agent
+    # really cannot continue, its next model call ends the run.
+    is_transient = verdict.retry_after_ms > 0 or "#" in (verdict.blocked_by or "")
+    if verdict.reason == "budget_exhausted" and is_transient:
+        return False
+    return verdict.verdict == "DENY" and stops_run(verdict.reason)
 
 
 def already_allowed_error(id: str) -> Denied:

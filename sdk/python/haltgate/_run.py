@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import re
-from contextvars import ContextVar, Token
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from os import getpid
-from typing import TYPE_CHECKING, Any, TypeVar
+from time import monotonic
+from typing import TYPE_CHECKING, TypeVar
 
 from haltgate import _context
 from haltgate._approvals import Approver
@@ -26,9 +31,13 @@ T = TypeVar("T")
 
 # In seconds. An approval request expires long before this, which also ends the wait.
 _UNTIL_EXPIRY = 365 * 24 * 3600.0
+# In seconds. A sign-in link for the console expires after a minute, and is replaced just before.
+_LINK_INTERVAL = 55.0
 _REJECTIONS = ("INVALID_REQUEST", "MESSAGE_TOO_LARGE", "FAILED_PRECONDITION")
 # Whether the current steps run on an event loop, which they must not block.
 _is_async: ContextVar[bool] = ContextVar("haltgate_is_async", default=False)
+# The open runs whose key the application chose. Those with the same key share one session.
+_keyed_runs: set[Run] = set()
 
 
 class Run(Session):
@@ -42,9 +51,9 @@ class Run(Session):
         self, transport: Transport, key: str | None, limits: list[Limits], approver: Approver | None
     ) -> None:
         self._key, self._limits, self._approver = key or new_id(), limits, approver
-        super().__init__(transport, self._key, {"limits": limits[0] if limits else None})
+        super().__init__(transport, self._key, {})
         self._has_caller_key, self._owner_pid = bool(key), getpid()
-        self._tokens: list[Token[Any]] = []
+        self._entries: list[_context.Entry] = []
         # A cluster can have prices that this program does not know.
         is_priced = any(map(has_prices, limits))
         has_budget = any(each.get("budget_usd") for each in limits)
@@ -62,17 +71,18 @@ class Run(Session):
         return RunState(int(state["total_calls"]), state["budget"], state["circuit"])
 
     def __enter__(self) -> Self:
-        self._raise_if_invalid(self._transport._run(self._try_open()))
-        self._tokens.append(_context.enter(self))
+        self._start()
+        self._entries.append(_context.enter(self, sys._getframe(1)))
         return self
 
     def __exit__(self, *_: object) -> None:
-        _context.leave(self, self._tokens.pop())
+        _context.leave(self, self._entries.pop())
         self._exit()
 
     async def __aenter__(self) -> Self:
-        self._raise_if_invalid(await self._run_async(self._try_open()))
-        self._tokens.append(_context.enter(self))
+        with self._starting():
+            self._raise_if_invalid(await self._run_async(self._try_open()))
+        self._entries.append(_context.enter(self, sys._getframe(1)))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -80,11 +90,42 @@ class Run(Session):
 
     def _child(self, key: str | None, limits: list[Limits], guard_file: StrPath | None) -> Run:
         """Returns a new run that has this run's limits and further ones."""
+        return Run(self._transport, key, self._limits_with(limits, guard_file), self._approver)
+
+    def _tighten(self, limits: list[Limits], guard_file: StrPath | None) -> None:
+        """Adds limits to this run's session."""
+        self._limits = self._limits_with(limits, guard_file)
+        # Stopping the watcher makes `_open` register the session again.
+        self._watcher.stopped = True
+        self._start()
+
+    def _limits_with(self, limits: list[Limits], guard_file: StrPath | None) -> list[Limits]:
         from_file = [] if guard_file is None else [read_guard_file(guard_file)]
         # A catalog affects the sets after it. That of the default rules lists every tool, which
         # would disable a later rule for `tool.unlisted`, so it stays last.
-        sets = sorted([*self._limits, *limits, *from_file], key=lambda each: each == DEFAULT_RULES)
-        return Run(self._transport, key, sets, self._approver)
+        return sorted([*self._limits, *limits, *from_file], key=lambda each: each == DEFAULT_RULES)
+
+    def _start(self) -> None:
+        with self._starting():
+            self._raise_if_invalid(self._transport._run(self._try_open()))
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """Keeps other runs with the same key from ending the session, unless the block fails."""
+        if self._has_caller_key:
+            _keyed_runs.add(self)
+        try:
+            yield
+        except BaseException:
+            _keyed_runs.discard(self)
+            raise
+
+    def _exit(self) -> None:
+        _keyed_runs.discard(self)
+        if any(run._key == self._key for run in _keyed_runs.copy()):
+            self._detach()
+        else:
+            super()._exit()
 
     def _try_open(self) -> Steps[Unavailable | None]:
         """Opens the session, or returns the error. Each call tries again, or is denied."""
@@ -104,12 +145,12 @@ class Run(Session):
     def _register(self) -> Steps[str]:
         # Registering with the same key again tightens the limits. The session counts as open only
         # after the last request, so no call is evaluated with a part of them.
-        request = self._register_request
+        bodies = [{"session_key": self._key, "limits": each} for each in self._limits or [{}]]
+        requests = [Request("POST", "/v1/sessions", body=encode_json(body)) for body in bodies]
+        self._register_request = request = requests[0]
         try:
             id = yield from super()._register()
-            for limits in self._limits[1:]:
-                body = encode_json({"session_key": self._key, "limits": limits})
-                request = Request("POST", "/v1/sessions", body=body)
+            for request in requests[1:]:
                 id = yield from self._transport._cluster.send(request, lambda r: str(r["session"]))
         except Unavailable as error:
             error.args = (_with_field_name(str(error), request.body),)
@@ -128,14 +169,42 @@ class Run(Session):
     def _decide(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         verdict = yield from super()._decide(call, 0)
         approval = verdict.approval
-        if verdict.verdict != "HITL" or verdict.successor or not approval or wait <= 0:
+        if not approval or not _is_pending(verdict):
             return verdict
-        if not self._approver:
-            log.warning("a call is waiting for approval %s: %s", approval.id, verdict.message)
-        elif (yield from self._approver.ask(verdict, wait, _is_async.get())):
-            wait = 0
-        verdict = yield from super()._decide(call, wait)
+        tool = json.loads(call.body).get("tool") or "a model"
+        if self._approver and not self._approver.mode:
+            message = (
+                f"the call to {tool} needs approval {approval.id}, but there is no approver; run "
+                "the program in a terminal, or pass approvals= to haltgate.init"
+            )
+            log.warning("Haltgate: %s", message)
+            verdict = replace(verdict, message=message)
+        if wait <= 0:
+            return verdict
+        if self._approver:
+            verdict = yield from self._ask_approver(self._approver, call, verdict, wait)
+        else:
+            log.warning(
+                "Haltgate: a call to %s is waiting (%s); an approver can allow it with "
+                "`haltgate approvals approve %s`",
+                tool,
+                verdict.reason,
+                approval.id,
+            )
+            verdict = yield from super()._decide(call, wait)
         return replace(verdict, approval=approval) if verdict.successor else verdict
+
+    def _ask_approver(
+        self, approver: Approver, call: CallRequest, pending: Verdict, wait: float
+    ) -> Steps[Verdict]:
+        deadline = monotonic() + wait
+        # Only the console decides later. Asking again logs a new sign-in link.
+        while not (yield from approver.ask(pending, wait, _is_async.get())):
+            verdict = yield from super()._decide(call, min(wait, _LINK_INTERVAL))
+            wait = deadline - monotonic()
+            if wait <= 0 or not _is_pending(verdict):
+                return verdict
+        return (yield from super()._decide(call, 0))
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +217,10 @@ class RunState:
     """The remaining budget in US dollars, or `None` if the run has no budget."""
     stopped_by: str | None
     """The reason why the circuit breaker stopped the run, if it has."""
+
+
+def _is_pending(verdict: Verdict) -> bool:
+    return verdict.verdict == "HITL" and not verdict.successor
 
 
 def _with_field_name(message: str, body: bytes) -> str:

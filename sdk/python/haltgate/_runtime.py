@@ -18,15 +18,17 @@ from haltgate import _auto_metering, _context
 from haltgate._approvals import ApprovalCallback, Approver
 from haltgate._client_logic import Money, Wait, parse_wait
 from haltgate._guard import guard_decorator
-from haltgate._http import StrPath
+from haltgate._http import StrPath, log
 from haltgate._limits import (
+    DEFAULT_RULES,
     Limits,
     collect_limits,
     copy_limits,
-    default_rules,
     dollars,
+    guard_file_path,
     has_prices,
     read_guard_file,
+    warn_about_unused_rules,
 )
 from haltgate._local_guards import delete_guards, numeric_limits, store_guards
 from haltgate._private_node import LocalClient, NodeAddress, PrivateNode
@@ -40,8 +42,10 @@ Price = Money | float
 _node: PrivateNode | None = None
 # Whether any guarded function has an estimate.
 _has_priced_tool = False
-# Whether the warning about a budget without prices has been issued since `init`, or is needless.
-_has_warned = False
+# Whether a budget without prices still needs its warning, which is issued once for each `init`.
+_may_warn_about_prices = False
+# The limits that `init` received. A worker that passes the same ones has nothing to add.
+_init_limits: object = None
 # The callback that a spawned worker passed to `init` while it imported the main module.
 _worker_callback: ApprovalCallback | None = None
 
@@ -56,6 +60,7 @@ def init(
     timeout: Wait | None = None,
     guard_file: StrPath | None = None,
     limits: Mapping[str, Any] | None = None,
+    default_rules: bool = True,
     approvals: Literal["terminal", "console"] | ApprovalCallback | None = None,
     data_dir: StrPath | None = None,
     key: str | None = None,
@@ -67,12 +72,8 @@ def init(
     operator's guards. While the cluster is unreachable, every call is denied. Otherwise this
     function starts a private node, which exits with the program and is never restarted.
 
-    Unless the guard file or `limits` has its own `rules`, the default rules also apply. They deny
-    destructive shell commands in parameters named `command` or `cmd`, and destructive statements
-    in parameters named `sql`.
-
-    Worker processes share the limits and the budget. Calling `init` again shuts down the earlier
-    configuration and starts over.
+    Calling `init` again shuts down the earlier configuration and starts over. Worker processes
+    share their parent's session and budget, so `init` in a worker only tightens that session.
 
     Args:
         budget_usd: The most that the calls may spend in total, in US dollars, such as `"5.00"`.
@@ -85,6 +86,9 @@ def init(
         timeout: The time after the first call at which further calls are denied.
         guard_file: The path of a guard file with further limits and rules.
         limits: Further limits and rules, with the keys of a guard file.
+        default_rules: Whether the default rules apply in addition to your own. They deny
+            destructive shell commands in parameters named `command`, `cmd` or `commands`, and
+            destructive statements in parameters named `sql`.
         approvals: Who decides the calls that need approval in local mode: the person at the
             terminal, a person in the web console, or a function that receives an `ApprovalRequest`
             and returns `True` to approve it. The default is the terminal if standard input is one.
@@ -100,18 +104,19 @@ def init(
 
     Raises:
         TypeError: An option is unknown or has the wrong type.
-        ValueError: An option or the guard file is invalid, or `HALTGATE_REQUIRE_CLUSTER=1` is set
-            without `HALTGATE_URL`.
+        ValueError: An option or the guard file is invalid, `HALTGATE_URL` is empty, or
+            `HALTGATE_API_KEY` or `HALTGATE_REQUIRE_CLUSTER=1` is set without `HALTGATE_URL`.
         FileNotFoundError: The `haltgate` executable is needed and is not installed.
         RuntimeError: The private node cannot start.
     """
-    global _node, _has_warned, _worker_callback
+    global _node, _may_warn_about_prices, _init_limits, _worker_callback
     if not (approvals in (None, "terminal", "console") or callable(approvals)):
         raise ValueError(f'approvals must be "terminal", "console" or a function: {approvals!r}')
     if not isinstance(data_dir, (str, os.PathLike, type(None))) or data_dir == "":
         raise TypeError(f"data_dir must be the path of a directory, not {data_dir!r}")
-    if not isinstance(meter_models, bool):
-        raise TypeError(f"meter_models must be True or False, not {meter_models!r}")
+    for option, value in ("default_rules", default_rules), ("meter_models", meter_models):
+        if not isinstance(value, bool):
+            raise TypeError(f"{option} must be True or False, not {value!r}")
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         # A spawned worker is importing the main module again. It joins its parent in
         # `_join_parent`, because a node of its own would give it a second budget.
@@ -122,6 +127,13 @@ def init(
     )
     limits = copy_limits(limits)
     _check_key(key)
+    requested = (sets.copy(), limits, None if guard_file is None else guard_file_path(guard_file))
+    if (default := _context.default()) and default._owner_pid != os.getpid():
+        # This process is a worker that already shares its parent's session.
+        _worker_callback = approvals if callable(approvals) else _worker_callback
+        if requested != _init_limits:
+            _current(warns=False)._tighten([*sets, *filter(None, [limits])], guard_file)
+        return
     guards: list[Limits] = []
     if client := _cluster_client():
         sets += [limits] if limits else []
@@ -138,14 +150,16 @@ def init(
             guards = store_guards(_node.address, limits, guard_file, max_repeats)
             sets = [{k: v for k, v in each.items() if k != "max_repeat_calls"} for each in sets]
             sets += [numeric_limits(_node.address, each) for each in guards]
-        sets = [*filter(None, sets), *default_rules([*sets, *guards])]
+        sets = [*filter(None, sets), *([DEFAULT_RULES] if default_rules else [])]
         session = Run(client, key, sets, approver)
-        session._raise_if_invalid(client._run(session._try_open()))
+        session._start()
     except BaseException:
         _stop()
         raise
     _activate(session, meter_models)
-    _has_warned = any(map(has_prices, guards))
+    _init_limits = requested
+    _may_warn_about_prices = not any(map(has_prices, guards))
+    warn_about_unused_rules(limits, allowed_tools)
 
 
 def run(
@@ -167,7 +181,8 @@ def run(
     against the budget of `init` or of an enclosing run.
 
     The run covers the asyncio tasks, threads and processes that its block starts, and the work that
-    the block submits to a `ThreadPoolExecutor`. The arguments are those of `init`.
+    the block submits to a `ThreadPoolExecutor`. The arguments are those of `init`. Concurrent runs
+    with the same `key` share one session, which ends with the last of them.
 
     Raises:
         Unavailable: `init` has not been called (`not_initialized`).
@@ -208,7 +223,7 @@ def guard(
 
     A dispatcher such as `call_tool(name, args)` runs many tools. Its first argument is the name of
     the tool. Its second holds the parameters, as a mapping, as JSON text or as `**kwargs`. Further
-    arguments are not evaluated.
+    parameters are not evaluated. A call with further `**kwargs` is denied unless they are excluded.
 
     Args:
         tool: The name of the tool. The default is the name of the function.
@@ -222,6 +237,8 @@ def guard(
             `dispatch(tool, **kwargs)`.
 
     Raises:
+        TypeError: Only the parameters suggest a dispatcher, as in `install(tool_name, args)`, and
+            `dispatcher` is not set.
         ValueError: `estimate` or `wait` is invalid, or `exclude` names an unknown parameter.
     """
     global _has_priced_tool
@@ -259,12 +276,12 @@ def _current(warns: bool) -> Run:
 
 
 def _session_for_tool() -> Run:
-    global _has_warned
+    global _may_warn_about_prices
     session = current_session()
     if session._may_have_unused_budget:
         session._may_have_unused_budget = False
-        if not (_has_priced_tool or _has_warned or _auto_metering.has_clients()):
-            _has_warned = True
+        if _may_warn_about_prices and not (_has_priced_tool or _auto_metering.has_clients()):
+            _may_warn_about_prices = False
             warnings.warn(
                 "haltgate: a budget is set, but nothing has a price, so the budget cannot stop "
                 'anything; state the cost of a tool, as in @haltgate.guard(estimate="0.01")',
@@ -291,19 +308,28 @@ def _cluster_client() -> Haltgate | None:
     """Returns the client for the configured cluster, or `None` to select local mode."""
     if os.environ.get("HALTGATE_URL"):
         return Haltgate.from_env()
+    advice = "set it to a node's URL, such as https://HOST:8443"
     if os.environ.get("HALTGATE_REQUIRE_CLUSTER", "").lower() not in ("", "0", "false"):
+        raise ValueError(f"HALTGATE_REQUIRE_CLUSTER is set, but HALTGATE_URL is not; {advice}")
+    if "HALTGATE_URL" in os.environ:
+        raise ValueError(f"HALTGATE_URL is empty; {advice}, or unset it to use local mode")
+    if os.environ.get("HALTGATE_API_KEY"):
         raise ValueError(
-            "HALTGATE_REQUIRE_CLUSTER forbids local mode, but HALTGATE_URL is not set; "
-            "set it to a node's URL, such as https://HOST:8443"
+            f"HALTGATE_API_KEY is set, but HALTGATE_URL is not; {advice}, "
+            "or unset the key to use local mode"
         )
+    # An operator's shell has this variable for the CLI, so it is not an error.
+    if os.environ.get("HALTGATE_ENDPOINTS"):
+        log.warning("Haltgate uses local mode and not your cluster, because HALTGATE_URL is unset")
     return None
 
 
 def _activate(session: Run, meter_models: bool) -> None:
-    global _has_warned
-    _has_warned = False
     _context.set_default(session)
-    _auto_metering.enable() if meter_models else _auto_metering.disable()
+    if meter_models:
+        _auto_metering.enable()
+    else:
+        _auto_metering.disable()
     # multiprocessing copies this dictionary to every process that it starts.
     vars(multiprocessing.current_process())["_config"]["haltgate"] = _Inheritance()
 
@@ -334,20 +360,25 @@ class _Inheritance:
     """Gives a spawned worker the current session, when multiprocessing pickles its `Process`."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if not _context.is_initialized():
+        if not _context.default():
             return _Inheritance, ()
         session = _current(warns=False)
         approver = session._approver
         local = approver and (approver.node, approver.mode, approver.terminal)
-        return _join_parent, (session._key, session._limits, local, _auto_metering.is_enabled())
+        meter_models = _auto_metering.is_enabled()
+        return _join_parent, (session._key, session._limits, _init_limits, local, meter_models)
 
 
 def _join_parent(
     key: str,
-    sets: list[dict[str, Any]],
+    sets: list[Limits],
+    init_limits: object,
     local: tuple[NodeAddress, str, str | None] | None,
     meter_models: bool,
 ) -> _Inheritance:
+    """Makes the parent's session the default session of a spawned worker."""
+    global _init_limits
+    _init_limits = init_limits
     approver = None
     if local:
         node, mode, terminal = local
@@ -356,6 +387,7 @@ def _join_parent(
         # The main module may be imported only after this function has returned.
         approver.find_callback = lambda: _worker_callback
     session = Run(LocalClient(local[0]) if local else Haltgate.from_env(), key, sets, approver)
+    # Only the parent may end the session.
     session._owner_pid = -1
     session._may_have_unused_budget = False
     _activate(session, meter_models)

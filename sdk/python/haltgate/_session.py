@@ -173,6 +173,7 @@ class BaseSession(Generic[CallType]):
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
                 or `id` was already allowed and the tool may have run (`already_allowed`).
+            RunStopped: The call is denied, and further calls would also be denied.
             ApprovalPending: The call needs approval, and no approver decided within `wait`.
             Unavailable: No valid verdict arrived in time, or the request was invalid.
             TypeError: `estimate` is not a `str` or `Decimal`.
@@ -362,10 +363,14 @@ class BaseSession(Generic[CallType]):
         stays open if the caller can reopen it by its key.
         """
         if self._pending_ids and self._has_caller_key:
-            self._call_exit_listeners()
-            self._watcher.stopped = True
+            self._detach()
         else:
             self.end()
+
+    def _detach(self) -> None:
+        """Stops using the session without ending it."""
+        self._call_exit_listeners()
+        self._watcher.stopped = True
 
     @property
     def _is_open(self) -> bool:

@@ -44,6 +44,7 @@ def test_plain_tools_example_stops_four_mistakes() -> None:
 @pytest.fixture
 def local_mode(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.delenv("HALTGATE_URL", raising=False)
+    monkeypatch.delenv("HALTGATE_API_KEY", raising=False)
     yield
     haltgate.shutdown()
 

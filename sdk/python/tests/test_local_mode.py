@@ -29,7 +29,7 @@ ASK = {"rules": [{"id": "pay", "tools": ["pay"], "effect": "ask"}]}
 
 @pytest.fixture(autouse=True)
 def _isolate(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    for name in "HALTGATE_URL", "HALTGATE_REQUIRE_CLUSTER":
+    for name in "HALTGATE_URL", "HALTGATE_API_KEY", "HALTGATE_REQUIRE_CLUSTER":
         monkeypatch.delenv(name, raising=False)
     yield
     haltgate.shutdown()
@@ -212,7 +212,7 @@ def test_default_rules_do_not_weaken_the_rules_of_a_run() -> None:
 def test_missing_binary_gives_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("HALTGATE_BIN", raising=False)
     monkeypatch.setenv("PATH", "/missing")
-    with pytest.raises(FileNotFoundError, match=r'pip install "haltgate\[local\]"'):
+    with pytest.raises(FileNotFoundError, match=r'pip install "haltgate\[local\]".*HALTGATE_BIN'):
         haltgate.init()
 
 
@@ -317,7 +317,9 @@ def test_required_cluster_forbids_local_mode(monkeypatch: pytest.MonkeyPatch) ->
         haltgate.init()
 
 
-def test_cluster_keeps_its_budget_and_its_approvers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_keeps_its_budget_and_its_approvers(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     # The default timeout of one second is too short for slow CI machines.
     monkeypatch.setattr(client, "Cluster", lambda endpoints, timeout: Cluster(endpoints, timeout=8))
     with Node.dev(BINARY) as node:
@@ -330,6 +332,8 @@ def test_cluster_keeps_its_budget_and_its_approvers(monkeypatch: pytest.MonkeyPa
         haltgate.init(budget_usd=100, limits=ASK, approvals=lambda request: True)
         with pytest.raises(haltgate.ApprovalPending):
             haltgate.guard("pay", wait=0.5)(lambda: None)()
+        assert "a call to pay is waiting (policy:pay)" in caplog.text
+        assert "`haltgate approvals approve apr_" in caplog.text
         assert purchases() == 5
         haltgate.shutdown()
 

@@ -55,6 +55,30 @@ if __name__ == "__main__":
     assert (result.stdout, result.stderr) == ("2\n5 0\n", "")
 
 
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_init_in_a_worker_only_tightens(tmp_path: Path, method: str) -> None:
+    late = "import haltgate; haltgate.init(budget_usd=3, limits={'default_cost_usd': 1})"
+    (tmp_path / "late.py").write_text(late)
+    code = f"""
+def spend(item):
+    import late
+    return try_to_buy(item)
+
+def restrict():
+    haltgate.init(budget_usd=100, allowed_tools=["other"])
+    return try_to_buy("restricted")
+
+if __name__ == "__main__":
+    spend("first")
+    with multiprocessing.get_context({method!r}).Pool(1) as pool:
+        print(sum(pool.map(spend, range(5))))
+    with haltgate.run(), multiprocessing.get_context({method!r}).Pool(1) as pool:
+        print(pool.apply(restrict))
+"""
+    result = subprocess.run(command(tmp_path, code), capture_output=True, text=True, check=False)
+    assert (result.stdout, result.stderr) == ("2\n0\n", "")
+
+
 def test_exit_of_a_fork_leaves_the_node_running(tmp_path: Path) -> None:
     code = """
 haltgate.init(budget_usd=2)
@@ -128,3 +152,4 @@ def test_call_without_an_approver_does_not_wait(tmp_path: Path) -> None:
     program = command(tmp_path, 'haltgate.init(limits={"hitl_mode": "always"}); buy(1)')
     result = subprocess.run(program, input=b"y\n", capture_output=True, check=False)
     assert b"ApprovalPending" in result.stderr
+    assert b"pass approvals= to haltgate.init" in result.stderr.splitlines()[-1]
