@@ -21,7 +21,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 20] = [
+const LAYERS: [(&str, &[&str]); 21] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -37,6 +37,7 @@ const LAYERS: [(&str, &[&str]); 20] = [
     ("store", &["wire", "machine", "audit", "decision"]),
     ("cluster", &["store", "wire", "machine", "audit", "decision"]),
     ("outbound", &[]),
+    ("base2histogram", &[]),
     (
         "channels",
         &[

@@ -42,16 +42,7 @@ pub(crate) fn table_rows(document: &str, heading: &str) -> Vec<Vec<String>> {
 
 /// Returns the contents of all inline code spans. Fenced code blocks are skipped.
 pub(crate) fn code_spans(text: &str) -> impl Iterator<Item = String> {
-    let mut fenced = false;
-    let unfenced_lines: Vec<_> = text
-        .lines()
-        .filter(|line| {
-            let fence = line.trim_start().starts_with("```");
-            fenced ^= fence;
-            !fence && !fenced
-        })
-        .collect();
-    let parts: Vec<_> = unfenced_lines.join("\n").split('`').map(str::to_owned).collect();
+    let parts: Vec<_> = without_code_blocks(text).split('`').map(str::to_owned).collect();
     // After splitting at backticks, every second part is the content of a code span.
     parts.into_iter().skip(1).step_by(2)
 }
@@ -157,7 +148,7 @@ pub(crate) fn evaluate(text: &str) -> Option<u64> {
 
 /// Returns the targets of a document's relative links.
 pub(crate) fn links(document: &str) -> Vec<String> {
-    document
+    without_code_blocks(document)
         .split("](")
         .skip(1)
         .filter_map(|rest| rest.split(')').next())
@@ -196,4 +187,15 @@ pub(crate) fn anchors(document: &str) -> BTreeSet<String> {
             title.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
         })
         .collect()
+}
+
+/// Returns a Markdown document without its fenced code blocks.
+fn without_code_blocks(document: &str) -> String {
+    let mut fenced = false;
+    let lines = document.lines().filter(|line| {
+        let fence = line.trim_start().starts_with("```");
+        fenced ^= fence;
+        !fence && !fenced
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }
