@@ -37,6 +37,8 @@ def test_local_mode_gives_the_recorded_verdicts(monkeypatch: pytest.MonkeyPatch)
         haltgate.init(
             guard_file=DATA / "guard.toml",
             approvals=lambda request: (request.tool, request.params) in approved,
+            # The cluster has only the guard, which asks about some calls that these rules deny.
+            default_rules=False,
             meter_models=False,
         )
         stack.callback(haltgate.shutdown)
