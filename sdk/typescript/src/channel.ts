@@ -9,7 +9,7 @@
 import { randomBytes } from "node:crypto";
 import { Denied, isTemporary, notify, stoppedError, unavailable } from "./errors.js";
 import { dumpJson, type JsonObject } from "./json.js";
-import { allFinished, type Outbox, type Report } from "./outbox.js";
+import { type Outbox, type Report } from "./outbox.js";
 import type { ReportFields } from "./outcome.js";
 import type { PendingApproval } from "./session.js";
 import { resolvesWithin, sessionPath, sleep, type Transport } from "./transport.js";
@@ -254,11 +254,14 @@ export class Channel {
 
   /** Lets earlier outcomes arrive first, so that the next verdict takes them into account. */
   async #deliverReports(signal: AbortSignal | undefined): Promise<void> {
-    // Costs and result hashes get a short time. A report that has already failed gets none.
+    // Costs and result hashes get a short time. A report that fails gets no more.
     const fresh = this.outbox
       .pending(this.id)
       .filter(({ tries, timer, isRepeated }) => tries <= 1 && !timer && !isRepeated);
-    if (fresh.length > 0) await resolvesWithin(allFinished(fresh), this.transport.timeoutMs / 4);
+    if (fresh.length > 0) {
+      const tried = Promise.all(fresh.map((report) => report.tried));
+      await resolvesWithin(tried, this.transport.timeoutMs / 4);
+    }
     // Labels restrict the session, so no call is evaluated without them.
     for (const report of this.#labelReports) {
       try {

@@ -38,6 +38,9 @@ export class Report {
   /** Resolves when the report has been delivered or given up. */
   readonly finished: Promise<void>;
   finish!: () => void;
+  /** Resolves when the first try has ended, or when the report has finished without one. */
+  readonly tried: Promise<void>;
+  endTry!: () => void;
   isAccepted = false;
   /** The number of times that delivery has started. */
   tries = 0;
@@ -53,6 +56,8 @@ export class Report {
     public fields?: ReportFields,
   ) {
     this.finished = new Promise((resolve) => (this.finish = resolve));
+    const firstTry = new Promise<void>((resolve) => (this.endTry = resolve));
+    this.tried = Promise.race([firstTry, this.finished]);
   }
 
   get request(): Request {
@@ -174,6 +179,7 @@ export class Outbox {
       else {
         const delayMs = Math.min(MAX_RETRY_DELAY_MS, MIN_RETRY_DELAY_MS * 2 ** report.tries);
         this.#schedule(report, delayMs);
+        report.endTry();
       }
     }
     this.#sending--;
@@ -238,6 +244,6 @@ export class Outbox {
 }
 
 /** Resolves when all of `reports` have been delivered or given up. */
-export function allFinished(reports: Report[]): Promise<unknown> {
+function allFinished(reports: Report[]): Promise<unknown> {
   return Promise.all(reports.map((report) => report.finished));
 }

@@ -61,7 +61,8 @@ function driverWith(bug?: Bug) {
       let execution;
       try {
         const fullName = toolName(name, bug === "omits the namespace" ? {} : options);
-        execution = await new Authorizer(options).begin(fullName, { values, validate });
+        const authorizer = new Authorizer(options, ["namespace"]);
+        execution = await authorizer.begin(fullName, { values, validate });
       } catch (error) {
         if (bug === "fails open after an internal error") return run(values);
         throw error;
