@@ -448,7 +448,13 @@ def test_terminal_interrupts_suspends_and_resumes_the_command(user: User) -> Non
 signal.signal(signal.SIGINT, lambda *_: os.write(1, b"interrupted %d" % ask()[0]))
 signal.signal(signal.SIGCONT, lambda *_: os.write(1, b"resumed"))
 print("terminal", all(map(os.isatty, range(3))))
-while input() == "suspend":
+def read_line():
+    # Python defers a signal that arrives just before a blocking read until that read returns.
+    import select
+    while not select.select([0], [], [], 0.05)[0]:
+        pass
+    return input()
+while read_line() == "suspend":
     os.kill(os.getpid(), signal.SIGSTOP)
 sys.exit(5)
 """
