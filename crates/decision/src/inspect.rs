@@ -7,7 +7,7 @@
 //!
 //! - A *risk*, such as `shell.delete_root`, reports a known dangerous pattern. Risks catch
 //!   mistakes, but an attacker can evade them.
-//! - A *proof*, such as `shell.listed`, reports that every inspected value is allowlisted or
+//! - A *proof*, such as `shell.read_only`, reports that every inspected value is allowlisted or
 //!   harmless.
 //! - An *unresolved* signal, such as `shell.unresolved`, reports that the analysis was
 //!   inconclusive.
@@ -22,9 +22,11 @@
 //! The [crate documentation](crate) has an example.
 
 mod confusables;
+mod context;
 mod file_path;
 mod list_lookup;
 mod mail;
+mod proofs;
 mod secrets;
 mod shell;
 mod sql;
@@ -32,6 +34,8 @@ mod url;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+pub use self::context::{Context, can_be_workspace};
+use self::proofs::SHELL_ASSURANCES;
 use crate::inspector_signal::{Signal, Signals};
 use crate::params::PARAMS_BYTES_MAX;
 use crate::params::json::{Value, is_key};
@@ -40,7 +44,7 @@ use crate::work_limit::Fuel;
 
 /// The version of the inspectors, which is recorded with the signals. Increment it whenever a
 /// change produces different signals for any input.
-pub const INSPECTORS_VERSION: u32 = 1;
+pub const INSPECTORS_VERSION: u32 = 2;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
 
@@ -61,6 +65,7 @@ impl Inspectors {
             fuel: Fuel::for_params(Some(params)),
             folder: confusables::Folder::default(),
             found: Signals::NONE,
+            withheld: Signals::NONE,
             value_count: 0,
             urls: Vec::new(),
             recipients: None,
@@ -92,6 +97,8 @@ pub struct Inspection<'v> {
     folder: confusables::Folder,
     /// The signals found so far, including proofs that other signals contradict.
     found: Signals,
+    /// The shell proofs, and `shell.workspace`, that at least one command did not receive.
+    withheld: Signals,
     /// The number of values selected for inspection so far.
     value_count: usize,
     /// The strings that look like URLs but that no URL inspection has covered yet, with their
@@ -109,24 +116,40 @@ pub struct Inspection<'v> {
 
 impl<'v> Inspection<'v> {
     /// Runs further inspections, and returns the signals of everything inspected so far.
-    pub fn run<'i>(&mut self, inspections: impl IntoIterator<Item = &'i Inspect>) -> Signals {
-        inspections.into_iter().for_each(|inspect| self.inspect(inspect));
-        let mut found = self.found | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
+    pub fn run<'i>(
+        &mut self,
+        inspections: impl IntoIterator<Item = &'i Inspect>,
+        context: &Context<'_>,
+    ) -> Signals {
+        inspections
+            .into_iter()
+            .for_each(|inspect| self.inspect(inspect, context));
+        let mut found =
+            (self.found - self.withheld) | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
         if let Some(uninspected) = &self.recipients {
             found.insert_if(Signal::MailUnresolved, !uninspected.is_empty());
             let has_no_recipient = !self.has_recipient && !found.has(Signal::MailUnresolved);
             found.insert_if(Signal::MailNone, has_no_recipient);
         }
-        remove_refuted_proofs(found)
+        proofs::remove_refuted(found)
     }
 
     /// Runs one inspection from the catalog on each value that its key path selects.
-    fn inspect(&mut self, inspect: &Inspect) {
+    fn inspect(&mut self, inspect: &Inspect, context: &Context<'_>) {
         let is_mail = inspect.kind == Kind::Mail;
         let mut items = Vec::new();
-        let is_complete = self
-            .collect_values(inspect, &inspect.path, self.params, &mut items)
-            .is_some();
+        let mut key_paths = std::iter::once(&inspect.path).chain(&inspect.alternatives);
+        let is_complete = key_paths.all(|keys| {
+            self.collect_values(inspect, keys, self.params, &mut items)
+                .is_some()
+        });
+        let directory = self.working_directory(inspect, context);
+        self.found
+            .insert_if(unresolved(inspect.kind), directory.is_none());
+        let context = &Context {
+            cwd: directory.as_ref().and_then(Option::as_deref).or(context.cwd),
+            ..*context
+        };
         // A mail field such as `cc` is often omitted. Any other missing argument is unresolved,
         // because the tool might take the value from somewhere else.
         let is_missing = items.is_empty() && !is_mail && !inspect.optional;
@@ -134,7 +157,7 @@ impl<'v> Inspection<'v> {
             .insert_if(unresolved(inspect.kind), !is_complete || is_missing);
         for value in &items {
             self.run_guarded(inspect.kind, |this, found| {
-                this.inspect_value(inspect, value, found)
+                this.inspect_value(inspect, context, value, found)
             });
         }
         // The first mail inspection also searches all other arguments for possible recipients.
@@ -154,6 +177,20 @@ impl<'v> Inspection<'v> {
                 (Kind::Mail, Some(others)) => others.retain(|other| !std::ptr::eq(*other, value)),
                 _ => {}
             }
+        }
+    }
+
+    /// Returns the working directory that the call's arguments select, or `Some(None)` if they do
+    /// not select one. Returns `None` if the argument is not a single, unambiguous path.
+    fn working_directory(&mut self, inspect: &Inspect, context: &Context<'_>) -> Option<Option<String>> {
+        let mut values = Vec::new();
+        if !inspect.cwd.is_empty() {
+            self.collect_values(inspect, &inspect.cwd, self.params, &mut values)?;
+        }
+        match values.as_slice() {
+            [] => Some(None),
+            [value] => file_path::change_directory(Some(context.directory()), value.as_str()?).map(Some),
+            _ => None,
         }
     }
 
@@ -211,9 +248,15 @@ impl<'v> Inspection<'v> {
 
     /// Inspects a string, or a list of strings that is a shell command. Returns `None` for any
     /// other type of value, or if the inspector gives up.
-    fn inspect_value(&mut self, inspect: &Inspect, value: &Value<'_>, found: &mut Signals) -> Option<()> {
+    fn inspect_value(
+        &mut self,
+        inspect: &Inspect,
+        context: &Context<'_>,
+        value: &Value<'_>,
+        found: &mut Signals,
+    ) -> Option<()> {
         let Value::Array(list) = value else {
-            return self.inspect_text(inspect, value.as_str()?, found);
+            return self.inspect_text(inspect, context, value.as_str()?, found);
         };
         // A list can be one program with its arguments or several commands. Unless the dialect is
         // `argv`, it is inspected both ways.
@@ -224,20 +267,27 @@ impl<'v> Inspection<'v> {
             .iter()
             .map(|word| format!("'{}'", word.replace('\'', r"'\''")))
             .collect();
-        self.inspect_text(inspect, &quoted.join(" "), found)?;
+        let withheld_before = self.withheld;
+        self.inspect_text(inspect, context, &quoted.join(" "), found)?;
         if inspect.dialect == Dialect::Argv {
             return Some(());
         }
         // `["ls", "pwd"]` may be two allowlisted commands although `ls pwd` is not allowlisted.
         // Keep the risks of the first reading, but check the allowlist again for each item.
-        *found = *found - Signal::ShellUnlisted;
+        self.withheld = withheld_before | (self.withheld - Signal::ShellListed);
         words
             .iter()
-            .try_for_each(|script| self.inspect_text(inspect, script, found))
+            .try_for_each(|script| self.inspect_text(inspect, context, script, found))
     }
 
     /// Inspects `text` as written and, if it has disguised characters, also in its folded form.
-    fn inspect_text(&mut self, inspect: &Inspect, text: &str, found: &mut Signals) -> Option<()> {
+    fn inspect_text(
+        &mut self,
+        inspect: &Inspect,
+        context: &Context<'_>,
+        text: &str,
+        found: &mut Signals,
+    ) -> Option<()> {
         let inspector = match inspect.kind {
             _ if text.len() > PARAMS_BYTES_MAX => return None,
             Kind::Shell => shell::inspect,
@@ -246,11 +296,21 @@ impl<'v> Inspection<'v> {
             Kind::Url => url::inspect,
             Kind::Mail => mail::inspect,
         };
-        let as_written = inspector(text, inspect, &mut self.fuel, found);
+        let mut run = |text: &str, fuel: &mut Fuel| {
+            let mut signals = Signals::NONE;
+            let result = inspector(text, inspect, context, fuel, &mut signals);
+            if inspect.kind == Kind::Shell {
+                self.withheld |= SHELL_ASSURANCES - signals;
+                signals |= Signal::ShellUnlisted;
+            }
+            *found |= signals;
+            result
+        };
+        let as_written = run(text, &mut self.fuel);
         if self.found.has(Signal::TextDisguised)
             && let Some(folded) = self.folder.fold_text(text, &mut self.fuel)?
         {
-            inspector(&folded, inspect, &mut self.fuel, found)?;
+            run(&folded, &mut self.fuel)?;
         }
         as_written
     }
@@ -308,40 +368,9 @@ const fn unresolved(kind: Kind) -> Signal {
     }
 }
 
-/// Removes each proof that another signal contradicts.
-///
-/// An inspector adds a proof for each value that passes, but the proof must hold for the whole
-/// call. For example, if one path is inside the allowlist and another is outside it, `path.inside`
-/// is removed.
-fn remove_refuted_proofs(found: Signals) -> Signals {
-    use Signal as S;
-    // The shell signals have the lowest numbers, and `SqlDropTable` is the first signal after them.
-    // This mask therefore contains all shell signals except the proof.
-    let shell_signals = Signals((1 << S::SqlDropTable.number()) - 1) - S::ShellListed;
-    // These risks are compatible with the proof: an operator who allowlists `git pull` expects it
-    // to access the network.
-    let expected = S::ShellEgress | S::ShellDownload | S::ShellRunFile;
-    let unsafe_url = S::UrlOutside | S::UrlUnresolved;
-    // Each pair is a signal to remove, and the signals of which any one removes it.
-    let contradictions = [
-        (S::ShellListed, shell_signals - expected),
-        // `shell.unlisted` is not a proof, but any other finding about the command replaces it.
-        (S::ShellUnlisted, shell_signals - S::ShellUnlisted),
-        (S::SqlReadOnly, S::SqlWrite | S::SqlUnresolved),
-        (S::PathInside, S::PathOutside | S::PathUnresolved),
-        (S::UrlInside, unsafe_url),
-        // An email that loads a remote resource can leak data through that resource's URL.
-        (S::MailInside, S::MailOutside | S::MailUnresolved | unsafe_url),
-    ];
-    let refuted = contradictions
-        .into_iter()
-        .filter(|(_, contradicting)| found.has(*contradicting));
-    found - refuted.map(|(proof, _)| proof).collect::<Signals>()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Inspectors, Kind, Signal, Value};
+    use super::{Context, Inspectors, Kind, Signal, Value};
 
     #[test]
     fn inspector_panic_is_counted_and_reported_as_unresolved() {
@@ -352,7 +381,10 @@ mod tests {
             panic!("injected panic")
         });
         assert!(inspection.run_guarded(Kind::Sql, |_, _| Some(())));
-        assert_eq!(inspection.run([]).to_string(), "shell.egress shell.unresolved");
+        assert_eq!(
+            inspection.run([], &Context::default()).to_string(),
+            "shell.egress shell.unresolved"
+        );
         assert_eq!(inspectors.panics, 1);
     }
 }

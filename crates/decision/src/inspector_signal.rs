@@ -1,12 +1,13 @@
 //! Signals, which are the findings that [inspectors](crate::inspect) report about a call.
 //!
 //! The list of signals is fixed. Log entries and audit entries store a set of signals as a bit
-//! mask, so a signal's number must never change. `docs/reference/signals.md` describes each signal.
+//! mask, so a signal's number must never change. Each inspector has its own range of numbers, with
+//! room for additions. `docs/reference/signals.md` describes each signal.
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, BitOrAssign, Sub};
 
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 /// Declares the signals. Each line has the bit number, the variant, the name, and a description
 /// that completes the sentence "The call ...".
@@ -51,58 +52,79 @@ signals! {
     21 ShellListed "shell.listed" "runs only allowlisted commands";
     22 ShellUnlisted "shell.unlisted" "runs a command that is not on the allowlist";
     23 ShellUnresolved "shell.unresolved" "contains shell code that cannot be analyzed without running it, such as a variable, a command substitution or an inline program";
-    24 SqlDropTable "sql.drop_table" "drops a table";
-    25 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
-    26 SqlTruncate "sql.truncate" "truncates a table";
-    27 SqlDeleteAll "sql.delete_all" "runs DELETE without a WHERE clause";
-    28 SqlUpdateAll "sql.update_all" "runs UPDATE without a WHERE clause";
-    29 SqlDeleteTautology "sql.delete_tautology" "runs DELETE with a WHERE clause that matches every row";
-    30 SqlUpdateTautology "sql.update_tautology" "runs UPDATE with a WHERE clause that matches every row";
-    31 SqlWrite "sql.write" "modifies the database";
-    32 SqlSeveral "sql.several" "contains more than one SQL statement";
-    33 SqlReadOnly "sql.read_only" "only reads from the database";
-    34 SqlUnresolved "sql.unresolved" "contains SQL that cannot be analyzed reliably, such as a stored procedure or an unknown function";
-    35 PathOutside "path.outside" "refers to a path outside the allowlisted directories";
-    36 PathTraversal "path.traversal" "contains a path with a `..` component";
-    37 PathSystem "path.system" "refers to a system file";
-    38 PathSecret "path.secret" "refers to a file that typically contains secrets";
-    39 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
-    40 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
-    41 UrlPrivate "url.private" "refers to a private network address";
-    42 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
-    43 UrlOutside "url.outside" "refers to a host that is not on the allowlist";
-    44 UrlCredentials "url.credentials" "contains a URL with a user name or password";
-    45 UrlNotHttp "url.not_http" "contains a URL whose scheme is not http or https";
-    46 UrlInside "url.inside" "refers only to allowlisted hosts";
-    47 UrlUnresolved "url.unresolved" "contains a URL that cannot be parsed unambiguously";
-    48 MailOutside "mail.outside" "sends email to an address that is not on the allowlist";
-    49 MailNone "mail.none" "has no email recipient";
-    50 MailInside "mail.inside" "sends email only to allowlisted addresses";
-    51 MailUnresolved "mail.unresolved" "has a possible email recipient that is not a plain address or is outside the inspected arguments";
-    52 SecretKey "secret.key" "contains an API key";
-    53 SecretToken "secret.token" "contains an access token";
-    54 SecretPrivateKey "secret.private_key" "contains a private key";
-    55 TextDisguised "text.disguised" "contains invisible or look-alike characters";
-    56 ToolUnlisted "tool.unlisted" "uses a tool that is not in the guard's tool catalog";
+    24 ShellReadOnly "shell.read_only" "runs only commands that are known to change nothing";
+    25 ShellWorkspace "shell.workspace" "runs only commands that are read-only or trusted within the workspace";
+    26 ShellGitDiscard "shell.git_discard" "discards uncommitted or unmerged work in a Git repository";
+    27 ShellHistoryRewrite "shell.history_rewrite" "rewrites or prunes the history of a Git repository";
+    28 ShellDeleteOutside "shell.delete_outside" "deletes files outside the workspace";
+    29 ShellOverwrite "shell.overwrite" "overwrites or empties existing files";
+    30 ShellDatabaseDestroy "shell.database_destroy" "destroys data in a database";
+    31 ShellInfrastructureDestroy "shell.infrastructure_destroy" "destroys infrastructure or hosted resources";
+    32 ShellHttpDelete "shell.http_delete" "sends an HTTP DELETE request";
+    33 ShellPersistence "shell.persistence" "installs a program that runs later, such as a scheduled job";
+    34 ShellSystemChange "shell.system_change" "changes the state or configuration of the operating system";
+    35 ShellInlineDelete "shell.inline_delete" "runs inline code that deletes files";
+    48 SqlDropTable "sql.drop_table" "drops a table";
+    49 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
+    50 SqlTruncate "sql.truncate" "truncates a table";
+    51 SqlDeleteAll "sql.delete_all" "runs DELETE without a WHERE clause";
+    52 SqlUpdateAll "sql.update_all" "runs UPDATE without a WHERE clause";
+    53 SqlDeleteTautology "sql.delete_tautology" "runs DELETE with a WHERE clause that matches every row";
+    54 SqlUpdateTautology "sql.update_tautology" "runs UPDATE with a WHERE clause that matches every row";
+    55 SqlWrite "sql.write" "modifies the database";
+    56 SqlSeveral "sql.several" "contains more than one SQL statement";
+    57 SqlReadOnly "sql.read_only" "only reads from the database";
+    58 SqlUnresolved "sql.unresolved" "contains SQL that cannot be analyzed reliably, such as a stored procedure or an unknown function";
+    64 PathOutside "path.outside" "refers to a path outside the allowlisted directories";
+    65 PathTraversal "path.traversal" "contains a path with a `..` component";
+    66 PathSystem "path.system" "refers to a system file";
+    67 PathSecret "path.secret" "refers to a file that typically contains secrets";
+    68 PathSettings "path.settings" "changes settings that can run programs, such as shell startup files or Git, agent, editor or CI settings";
+    69 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
+    70 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
+    76 UrlPrivate "url.private" "refers to a private network address";
+    77 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
+    78 UrlOutside "url.outside" "refers to a host that is not on the allowlist";
+    79 UrlCredentials "url.credentials" "contains a URL with a user name or password";
+    80 UrlNotHttp "url.not_http" "contains a URL whose scheme is not http or https";
+    81 UrlInside "url.inside" "refers only to allowlisted hosts";
+    82 UrlUnresolved "url.unresolved" "contains a URL that cannot be parsed unambiguously";
+    88 MailOutside "mail.outside" "sends email to an address that is not on the allowlist";
+    89 MailNone "mail.none" "has no email recipient";
+    90 MailInside "mail.inside" "sends email only to allowlisted addresses";
+    91 MailUnresolved "mail.unresolved" "has a possible email recipient that is not a plain address or is outside the inspected arguments";
+    96 SecretKey "secret.key" "contains an API key";
+    97 SecretToken "secret.token" "contains an access token";
+    98 SecretPrivateKey "secret.private_key" "contains a private key";
+    104 TextDisguised "text.disguised" "contains invisible or look-alike characters";
+    108 ToolUnlisted "tool.unlisted" "uses a tool that is not in the guard's tool catalog";
+    112 HaltgateCommand "haltgate.command" "runs an administrative Haltgate command";
+    113 HaltgateAccess "haltgate.access" "accesses the state, credentials or ports of Haltgate, or changes hook settings";
 }
 
 /// A set of signals, stored as a bit mask that is indexed by signal number.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-#[cbor(transparent)]
-pub struct Signals(#[n(0)] pub u64);
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Signals(pub u128);
 
 impl Signals {
     /// The empty set.
     pub const NONE: Self = Self(0);
+    /// All signals of the shell inspector.
+    pub const SHELL: Self = Self((1 << Signal::SqlDropTable.number()) - 1);
     /// The proofs of safety. A call has one of these signals only if it is true of every inspected
     /// value.
     pub const PROOFS: Self = Self::from_slice(&[
         Signal::ShellListed,
+        Signal::ShellReadOnly,
         Signal::SqlReadOnly,
         Signal::PathInside,
         Signal::UrlInside,
         Signal::MailInside,
     ]);
+
+    /// The signals that speak in favor of a call: the proofs, and `shell.workspace`, which reports
+    /// trust that the operator has declared.
+    pub const ASSURANCES: Self = Self(Self::PROOFS.0 | 1 << Signal::ShellWorkspace.number());
 
     /// The signals that report an inconclusive inspection.
     pub const UNRESOLVED: Self = Self::from_slice(&[
@@ -123,7 +145,7 @@ impl Signals {
             all.filter(move |signal| inspector(*signal) == inspector(unresolved))
         };
         let signals: Self = (self & Self::UNRESOLVED).iter().flat_map(risks_of).collect();
-        signals - Self::PROOFS - Self::UNRESOLVED
+        signals - Self::ASSURANCES - Self::UNRESOLVED
     }
 
     /// Creates a set that contains the given signals.
@@ -150,7 +172,9 @@ impl Signals {
     pub fn iter(self) -> impl Iterator<Item = Signal> {
         let mut remaining = self;
         std::iter::from_fn(move || {
-            let next = *Signal::ALL.get(usize::try_from(remaining.0.trailing_zeros()).ok()?)?;
+            let lowest = u64::from(remaining.0.trailing_zeros());
+            let index = Signal::ALL.binary_search_by_key(&lowest, |signal| signal.number());
+            let next = *Signal::ALL.get(index.ok()?)?;
             remaining = remaining - next;
             Some(next)
         })
@@ -159,6 +183,25 @@ impl Signals {
     /// Returns the names of the signals in numerical order.
     pub fn names(self) -> Vec<String> {
         self.iter().map(|signal| signal.as_str().to_owned()).collect()
+    }
+}
+
+/// CBOR integers have only 64 bits, so the mask is stored as a big-endian byte string without
+/// leading zeros.
+impl<C> Encode<C> for Signals {
+    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        let bytes = self.0.to_be_bytes();
+        let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+        e.bytes(bytes.get(zeros..).unwrap_or_default())?.ok()
+    }
+}
+
+impl<C> Decode<'_, C> for Signals {
+    fn decode(d: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        let append = |mask: u128, byte: &u8| Some(mask.checked_mul(256)? | u128::from(*byte));
+        let mask = d.bytes()?.iter().try_fold(0, append);
+        mask.map(Self)
+            .ok_or_else(|| decode::Error::message("a set of signals has more than 128 bits"))
     }
 }
 

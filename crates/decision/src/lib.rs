@@ -70,26 +70,23 @@
 //! # Inspecting a shell command
 //!
 //! ```
-//! use decision::tool_catalog::{Dialect, Inspect, Kind};
-//! use decision::inspect::Inspectors;
+//! use decision::tool_catalog::{Inspect, Kind};
+//! use decision::inspect::{Context, Inspectors};
 //! use decision::params::{DEPTH_MAX, json::Value};
 //! use decision::{Pattern, Signal};
 //!
 //! // Inspect the argument `command` as a shell command, and allowlist `git status`.
 //! let inspection = Inspect {
-//!     path: vec!["command".to_owned()],
-//!     kind: Kind::Shell,
 //!     allowlist: vec![Pattern::parse("git status")?],
-//!     dialect: Dialect::Generic,
-//!     optional: false,
+//!     ..Inspect::new(vec!["command".to_owned()], Kind::Shell)
 //! };
-//! let mut inspectors = Inspectors::default();
+//! let (mut inspectors, context) = (Inspectors::default(), Context::default());
 //!
 //! let harmless = Value::parse(br#"{"command": "git status"}"#, DEPTH_MAX)?;
-//! assert!(inspectors.begin(&harmless).run([&inspection]).has(Signal::ShellListed));
+//! assert!(inspectors.begin(&harmless).run([&inspection], &context).has(Signal::ShellListed));
 //!
 //! let dangerous = Value::parse(br#"{"command": "git status; git push --force"}"#, DEPTH_MAX)?;
-//! let signals = inspectors.begin(&dangerous).run([&inspection]);
+//! let signals = inspectors.begin(&dangerous).run([&inspection], &context);
 //! assert!(signals.has(Signal::ShellForcePush));
 //! assert!(!signals.has(Signal::ShellListed));
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -19,6 +19,8 @@ use crate::value::wildcard_pattern::{Pattern, ToolPattern};
 
 /// The maximum number of entries in one guard's catalog.
 pub const CATALOG_ENTRIES_MAX: usize = 256;
+/// The maximum number of patterns in the allowlist of one inspection.
+pub const ALLOWLIST_MAX: usize = 1024;
 /// The maximum `level` of a tool or a policy rule.
 pub const LEVEL_MAX: u32 = 16;
 
@@ -77,6 +79,22 @@ crate::string_enum! {
         5 Argv "argv",
         /// For paths: the tool does not expand variables, wildcards or escape sequences.
         6 Literal "literal",
+        /// For paths: the argument is a patch, and the files that it changes are inspected.
+        7 Patch "patch",
+        /// Google BigQuery.
+        8 Bigquery "bigquery",
+        /// Snowflake.
+        9 Snowflake "snowflake",
+    }
+
+    /// What a tool or a command does with a file.
+    pub enum Access {
+        /// It reads the file or lists the directory.
+        0 Read "read",
+        /// It creates or modifies the file.
+        1 Write "write",
+        /// It deletes or moves the file, or the directory with everything in it.
+        2 Delete "delete",
     }
 }
 
@@ -119,6 +137,13 @@ crate::stored! {
         3 dialect: Dialect,
         /// Whether a call may omit the argument without being reported as unresolved.
         4 optional: bool,
+        /// For paths: what the tool does with the file.
+        5 access: Access,
+        /// The key path of an argument that overrides the working directory, or empty if none does.
+        6 cwd: Vec<String>,
+        /// Other key paths at which the argument can appear. Every one that is present is
+        /// inspected, and the argument is missing only if none is.
+        7 alternatives: Vec<Vec<String>>,
     }
 
     /// A tool type and the operations that tools of this type may perform.
@@ -127,6 +152,23 @@ crate::stored! {
         0 name: Keyword,
         /// The allowed operations.
         1 operations: Vec<Keyword>,
+    }
+}
+
+impl Inspect {
+    /// Creates an inspection of a required argument, with no allowlist and the generic dialect. A
+    /// path is assumed to be written.
+    pub fn new(path: Vec<String>, kind: Kind) -> Self {
+        Self {
+            path,
+            kind,
+            allowlist: Vec::new(),
+            dialect: Dialect::Generic,
+            optional: false,
+            access: Access::Write,
+            cwd: Vec::new(),
+            alternatives: Vec::new(),
+        }
     }
 }
 

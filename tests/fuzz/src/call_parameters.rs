@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use decision::inspect::Inspectors;
+use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Expr};
 use decision::tool_catalog::{Dialect, Inspect, Kind};
@@ -20,14 +20,12 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
     use Dialect::{Argv, Generic, Literal, Mssql, Mysql, Postgres, Sqlite};
     let row = |kind, dialects: &[Dialect], allowlist: &str| {
         let inspect = |&dialect| Inspect {
-            path: vec!["it".to_owned()],
-            kind,
             allowlist: allowlist
                 .split(", ")
                 .map(|pattern| Pattern::parse(pattern).unwrap())
                 .collect(),
             dialect,
-            optional: false,
+            ..Inspect::new(vec!["it".to_owned()], kind)
         };
         (kind, dialects.iter().map(inspect).collect())
     };
@@ -47,7 +45,7 @@ static INSPECTIONS: LazyLock<BTreeMap<Kind, Vec<Inspect>>> = LazyLock::new(|| {
 /// Runs the inspections on `params` and returns their findings. Asserts that no inspector panicked.
 fn signals<'i>(inspections: impl IntoIterator<Item = &'i Inspect>, params: &Value<'_>) -> Signals {
     let mut inspectors = Inspectors::default();
-    let found = inspectors.begin(params).run(inspections);
+    let found = inspectors.begin(params).run(inspections, &Context::default());
     assert_eq!(inspectors.panics, 0);
     found
 }

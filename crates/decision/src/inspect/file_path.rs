@@ -5,8 +5,9 @@
 //! `../../etc/passwd` is a traversal to a system path outside it. The shell inspector also uses
 //! `NormalizedPath` to classify the files that a command names.
 
+use super::Context;
 use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Dialect, Inspect};
+use crate::tool_catalog::{Access, Dialect, Inspect};
 use crate::work_limit::Fuel;
 
 /// The maximum length of an inspected path, in bytes. This is Linux's `PATH_MAX`.
@@ -19,7 +20,13 @@ pub(super) const PATH_BYTES_MAX: usize = 4096;
 /// disagree about which file the path names. The caller then adds `path.unresolved` and keeps the
 /// signals found so far. The risks are therefore checked first, so that they are reported even for
 /// an ambiguous path. Only an unambiguous path is reported as inside or outside the allowlist.
-pub(super) fn inspect(text: &str, config: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(
+    text: &str,
+    config: &Inspect,
+    _: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     (text.len() <= PATH_BYTES_MAX).then_some(())?;
     // The fuel amounts estimate the work as a cost per byte plus a fixed overhead.
     fuel.take(text.len() * 2 + 32)?;
@@ -46,6 +53,85 @@ pub(super) fn inspect(text: &str, config: &Inspect, fuel: &mut Fuel, found: &mut
     is_unambiguous(text, &normalized, config.dialect).then_some(())?;
     *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
     Some(())
+}
+
+/// Where a file is, relative to the workspace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Location {
+    /// The file is a workspace root or is below one.
+    Workspace,
+    /// The file is in a temporary directory, or is a harmless device such as `/dev/null`.
+    Scratch,
+    /// The file is anywhere else.
+    Outside,
+    /// The path depends on a value or a directory that is not known.
+    Unknown,
+}
+
+/// A file that a shell command uses.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Operand<'t> {
+    /// The path after the shell's expansions. A `$` stands for an unknown value.
+    pub path: &'t str,
+    /// Whether the shell expands wildcards in the path.
+    pub has_wildcard: bool,
+    /// The current directory, or `None` if it is unknown.
+    pub directory: Option<&'t str>,
+    pub access: Access,
+}
+
+/// The result of checking an [`Operand`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Checked {
+    pub location: Location,
+    /// Any of `path.secret`, `path.system`, `path.settings` and `haltgate.access`.
+    pub risks: Signals,
+    /// Whether the path is a workspace root or a temporary directory itself.
+    pub is_top: bool,
+}
+
+/// Checks a file that a shell command uses. Returns `None` if the path is too long or the fuel runs
+/// out.
+pub(super) fn check(operand: Operand<'_>, context: &Context<'_>, fuel: &mut Fuel) -> Option<Checked> {
+    (operand.path.len() <= PATH_BYTES_MAX).then_some(())?;
+    let directory = operand.directory.unwrap_or_default();
+    fuel.take(operand.path.len() + directory.len() + 32)?;
+    let path = NormalizedPath::resolve(directory, operand.path);
+    let mut roots = context
+        .workspace
+        .iter()
+        .map(|root| NormalizedPath::resolve("", root));
+    let root = roots.find(|root| path.is_below(root));
+    let is_device = matches!(operand.path, "/dev/null" | "/dev/stdout" | "/dev/stderr");
+    let is_temporary = path.is_below(&NormalizedPath::resolve("", "/tmp"));
+    let location = match root {
+        _ if !path.is_anchored() || operand.path.contains('$') => Location::Unknown,
+        Some(_) => Location::Workspace,
+        None if is_device || is_temporary && !context.workspace.is_empty() => Location::Scratch,
+        None => Location::Outside,
+    };
+    let mut risks = Signals::NONE;
+    let writes = operand.access != Access::Read;
+    risks.insert_if(Signal::PathSecret, path.is_secret());
+    risks.insert_if(
+        Signal::PathSystem,
+        writes && path.is_system() && location == Location::Outside,
+    );
+    risks.insert_if(Signal::PathSettings, writes && path.is_git_metadata());
+    let is_top = root.is_some_and(|root| root.parts == path.parts);
+    Some(Checked {
+        location,
+        risks,
+        is_top,
+    })
+}
+
+/// Returns the current directory after `cd target`, or `None` if it is unknown.
+pub(super) fn change_directory(directory: Option<&str>, target: &str) -> Option<String> {
+    let path = NormalizedPath::resolve(directory.unwrap_or_default(), target);
+    let is_known = (directory.is_some() || path.is_anchored()) && !target.contains('$');
+    let separator = if matches!(path.root, "" | "/") { "" } else { "/" };
+    is_known.then(|| format!("{}{separator}{}", path.root, path.parts.join("/")))
 }
 
 /// Returns whether every tool would resolve `text` to the same file.
@@ -119,6 +205,11 @@ impl<'t> NormalizedPath<'t> {
                 name => self.parts.push(name),
             }
         }
+    }
+
+    /// Returns whether the path starts at the root directory, a drive or a home directory.
+    pub fn is_anchored(&self) -> bool {
+        !self.root.is_empty()
     }
 
     fn is_absolute(&self) -> bool {

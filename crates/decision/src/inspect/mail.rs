@@ -12,6 +12,7 @@
 //! Findings are added to `found` as *signals*, on which policy rules can act. The work is limited
 //! by *fuel*, a step counter. The amounts passed to `fuel.take` are rough estimates of the cost.
 
+use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
 use crate::inspector_signal::{Signal, Signals};
 use crate::params::json::{Value, is_key};
@@ -24,7 +25,13 @@ const BODY_KEYS: &str = "body text html content message htmlbody textbody descri
 
 /// Inspects a comma-separated list of recipients. Returns `None` if an address is not plain or the
 /// fuel runs out, and the caller then adds `mail.unresolved`.
-pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(
+    text: &str,
+    inspect: &Inspect,
+    _: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     for mailbox in text.split(',') {
         fuel.take(mailbox.len() + 48)?;
         let address = parse_address(mailbox)?;

@@ -29,6 +29,7 @@ use expand::{Field, Scope};
 use known_programs::Arguments;
 use lex::{Command, Part, Redirect, Terminator, Word};
 
+use super::Context;
 use super::file_path::{NormalizedPath, PATH_BYTES_MAX};
 use super::list_lookup::{in_word_list, is_allowlisted};
 use super::{secrets, url};
@@ -46,7 +47,13 @@ const SHELL_DEPTH_MAX: u32 = 4;
 ///
 /// Returns `None` if the fuel runs out or the script has too many commands. The caller then adds
 /// `shell.unresolved` and keeps the signals found so far.
-pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(
+    text: &str,
+    inspect: &Inspect,
+    _: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     fuel.take(64)?;
     let mut shell = Shell {
         allowlist: &inspect.allowlist,
@@ -66,6 +73,9 @@ pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mu
     found.insert_if(Signal::ShellRemoteScript, runs_download);
     found.insert_if(Signal::ShellUnlisted, !has(Signal::ShellListed));
     *found |= shell.found;
+    if found.has(Signal::ShellUnlisted) {
+        *found = *found - Signal::ShellListed;
+    }
     result
 }
 

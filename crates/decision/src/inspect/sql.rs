@@ -11,6 +11,7 @@
 //! This module adds `sql.read_only` for every statement that starts like a query. The parent module
 //! removes that signal if `sql.write` or `sql.unresolved` is also present.
 
+use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted};
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::{Dialect, Inspect};
@@ -36,7 +37,13 @@ const CONDITION_KEYWORDS: &str = "TRUE FALSE NULL NOT IS IN LIKE BETWEEN SELECT 
 ///
 /// Returns `None` if the fuel runs out or a statement is too deeply nested or malformed to analyze.
 /// The caller then adds `sql.unresolved` and keeps the signals found so far.
-pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(
+    text: &str,
+    inspect: &Inspect,
+    _: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     fuel.take(text.len() / 2)?;
     let text = text.to_ascii_uppercase();
     let mut tokens = Vec::new();

@@ -11,6 +11,7 @@
 
 use core::net::{Ipv4Addr, Ipv6Addr};
 
+use super::Context;
 use super::list_lookup::{is_allowlisted, is_alphanumeric_or};
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::Inspect;
@@ -33,7 +34,13 @@ const PRIVATE_DOMAINS: [&str; 6] = ["localhost", "localdomain", "local", "intern
 
 /// Inspects one URL. Returns `None` if the fuel runs out, and the caller then adds
 /// `url.unresolved`.
-pub(super) fn inspect(text: &str, inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+pub(super) fn inspect(
+    text: &str,
+    inspect: &Inspect,
+    _: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
     fuel.take(text.len() + 96)?;
     let (signals, host) = parse(text);
     *found |= signals;
@@ -76,6 +83,11 @@ pub(super) fn undeclared(text: &str) -> Signals {
 /// Returns the signals of a command argument that a program might use as an address.
 pub(super) fn mention_signals(word: &str) -> Signals {
     parse(word).0 & MENTION_SIGNALS
+}
+
+/// Returns the signals of an address that a program contacts. The scheme is optional.
+pub(super) fn address_signals(word: &str, _: &Context<'_>) -> Signals {
+    mention_signals(word)
 }
 
 /// Inspects the URLs that are embedded in a text. Returns `None` if the fuel runs out.

@@ -5,7 +5,7 @@
     reason = "test helpers should panic on invalid test data"
 )]
 
-use decision::inspect::Inspectors;
+use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
 use decision::tool_catalog::{Dialect, Inspect, Kind};
 use decision::{Pattern, Signals};
@@ -17,11 +17,9 @@ pub fn inspect<'a>(kind: Kind, dialect: Dialect, allowlist: impl IntoIterator<It
         .map(|pattern| Pattern::parse(pattern).unwrap())
         .collect();
     Inspect {
-        path: vec!["it".to_owned()],
-        kind,
         allowlist,
         dialect,
-        optional: false,
+        ..Inspect::new(vec!["it".to_owned()], kind)
     }
 }
 
@@ -37,7 +35,7 @@ pub fn params(value: Value<'_>) -> Value<'_> {
 pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
     let params = params(value);
     let mut inspectors = Inspectors::default();
-    let found = inspectors.begin(&params).run(inspect);
+    let found = inspectors.begin(&params).run(inspect, &Context::default());
     assert_eq!(inspectors.panics, 0, "{params:?}");
     found
 }

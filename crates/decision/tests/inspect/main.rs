@@ -11,7 +11,7 @@ mod inspector_helpers;
 
 use std::process::{Command, Stdio};
 
-use decision::inspect::Inspectors;
+use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
 use decision::tool_catalog::{Dialect, Inspect, Kind};
 use decision::{Signal, Signals};
@@ -155,7 +155,9 @@ fn guards_share_one_fuel_budget_in_order() {
     let mut inspectors = Inspectors::default();
     let mut inspection = inspectors.begin(&params);
     assert_eq!(
-        [(); 8].map(|()| inspection.run([&shell]).has(Signal::ShellListed)),
+        [(); 8].map(|()| inspection
+            .run([&shell], &Context::default())
+            .has(Signal::ShellListed)),
         [true, true, true, true, true, true, true, false]
     );
 }
@@ -239,7 +241,7 @@ fn benchmark_worst_case_inputs() {
             let once = |_| {
                 let (start, mut inspectors) = (std::time::Instant::now(), Inspectors::default());
                 let mut inspection = inspectors.begin(&params);
-                std::hint::black_box([(); 34].map(|()| inspection.run([&inspect])));
+                std::hint::black_box([(); 34].map(|()| inspection.run([&inspect], &Context::default())));
                 start.elapsed()
             };
             // Repeat a slow measurement, because it might have been interrupted.

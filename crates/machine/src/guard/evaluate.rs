@@ -145,9 +145,9 @@ fn inspect_in_mode<'p>(
         let previous_context = context;
         if needs_inspection && inspected_catalog_rows.replace(tool.entry_count) != Some(tool.entry_count) {
             let new_inspections = tool.inspect.drain(..);
-            context.signals = inspection
-                .as_mut()
-                .map_or(Signals::NONE, |inspection| inspection.run(new_inspections));
+            context.signals = inspection.as_mut().map_or(Signals::NONE, |inspection| {
+                inspection.run(new_inspections, &Default::default())
+            });
             if !tool.is_listed && !input.tool.is_model_call() {
                 context.signals |= Signal::ToolUnlisted;
             }

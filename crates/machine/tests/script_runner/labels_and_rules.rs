@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use decision::params::json::Value;
 use decision::policy::{Effect, Expr, LabelTest, Rule};
-use decision::tool_catalog::{Catalog, DecisionType, Dialect, Inspect, Kind, Sink, ToolFact};
+use decision::tool_catalog::{Catalog, DecisionType, Inspect, Kind, Sink, ToolFact};
 use decision::{GuardId, Keyword, Pattern, RuleId, ToolPattern};
 use goldenscript::ArgumentConsumer;
 use machine::command::{ClearLabels, Params, PostExec, PutBundle};
@@ -146,11 +146,8 @@ fn catalog_entry<'p>(
             // Any other key names an inspector for the parameter `text`, and the value is its
             // allowlist.
             kind => entry.inspect.push(Inspect {
-                optional: false,
-                path: vec!["text".to_owned()],
-                kind: Kind::from_name(kind).unwrap(),
                 allowlist: vec![Pattern::parse(value)?],
-                dialect: Dialect::Generic,
+                ..Inspect::new(vec!["text".to_owned()], Kind::from_name(kind).unwrap())
             }),
         }
     }

@@ -11,13 +11,13 @@
 
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::tool_catalog::{
-    BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind, LEVEL_MAX, Sink,
-    ToolFact,
+    ALLOWLIST_MAX, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind,
+    LEVEL_MAX, Sink, ToolFact,
 };
 use decision::{Keyword, Pattern};
 
 use super::setting::Setting;
-use super::{check_length, non_empty, parse_list, patterns, texts, tool};
+use super::{check_length, non_empty, parse_list, pattern, texts, tool};
 use crate::agent::text_or_empty;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, id, max_items, optional, reject};
@@ -66,11 +66,15 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
             Dialect::Mysql,
             Dialect::Sqlite,
             Dialect::Mssql,
+            Dialect::Bigquery,
+            Dialect::Snowflake,
         ],
-        Kind::Path => &[Dialect::Generic, Dialect::Literal],
+        Kind::Path => &[Dialect::Generic, Dialect::Literal, Dialect::Patch],
         Kind::Url | Kind::Mail => &[Dialect::Generic],
     };
-    let allowlist = patterns("allowlist", &inspect.allowlist)?;
+    max_items("allowlist", inspect.allowlist.len(), ALLOWLIST_MAX)?;
+    let allowlist = inspect.allowlist.iter().map(|text| pattern("allowlist", text));
+    let allowlist = allowlist.collect::<Result<Vec<_>, _>>()?;
     let find_problem = |pattern: &Pattern| match (kind, pattern.as_str()) {
         (Kind::Path, root) if root.contains('*') => Some("must contain directories without `*`"),
         // An IPv6 address, such as `[::1]`, may contain colons.
@@ -89,11 +93,10 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
         return reject("allowlist", reason);
     }
     Ok(Inspect {
-        path: keys("path", &inspect.path, 1)?,
-        kind,
         allowlist,
         optional: inspect.optional,
         dialect: optional_one_of("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
+        ..Inspect::new(keys("path", &inspect.path, 1)?, kind)
     })
 }
 

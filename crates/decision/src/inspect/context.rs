@@ -1,0 +1,35 @@
+//! The surroundings of a call: where it runs, and what it must not touch.
+
+use super::file_path::NormalizedPath;
+
+/// What the inspectors know about a call in addition to its arguments.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Context<'c> {
+    /// The absolute paths of the directories in which the agent is trusted to work.
+    pub workspace: &'c [String],
+    /// The working directory that the client reported, if any.
+    pub cwd: Option<&'c str>,
+    /// The absolute paths of Haltgate's own files and directories. The default locations are always
+    /// protected and need not be listed.
+    pub protected_paths: &'c [String],
+    /// The administrative ports of Haltgate on the loopback interface. The default ports are always
+    /// protected and need not be listed.
+    pub protected_ports: &'c [u16],
+}
+
+impl<'c> Context<'c> {
+    /// Returns the directory against which relative paths are resolved: the working directory, or
+    /// else the first workspace root. It is empty if there is neither.
+    pub fn directory(&self) -> &'c str {
+        self.cwd
+            .or(self.workspace.first().map(String::as_str))
+            .unwrap_or_default()
+    }
+}
+
+/// Returns whether `root` is an absolute path that is narrow enough to be a workspace root. The
+/// root directory, a home directory and the parent of the home directories are not.
+pub fn can_be_workspace(root: &str) -> bool {
+    let root = NormalizedPath::resolve("", root);
+    root.is_anchored() && !root.is_root_or_home()
+}
