@@ -1,6 +1,7 @@
 //! The implementations of the commands, grouped by topic.
 
 mod access;
+mod agent_connection;
 mod approvals;
 mod audit;
 mod budget;

@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::{Client, Credentials, attempt_token};
-use daemon::identity::Identity;
 use decision::NanoUsd;
 use proxy::{Proxy, SingleRun};
 use tokio::process::Command;
@@ -33,15 +32,12 @@ use self::base_urls::{Upstreams, variable};
 use self::child::Signals;
 use self::opencode::OpenCode;
 use crate::args::Run;
-use crate::command::development::local_node::LocalNode;
+use crate::command::agent_connection::{AgentConnection, RunRecord, is_agent};
 use crate::command::guard;
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
 use crate::output;
 
-/// The timeout of each request to the cluster. It is long enough for a leader election or a restart
-/// of the local node, and short compared to a model's response.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long requests may continue after the command has exited. Only processes that it left behind
 /// can still be waiting for them.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,7 +53,8 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         .budget_usd
         .map(|usd| wire::money::dollars("budget_usd", usd));
     let budget = budget.transpose().map_err(CliError::usage)?;
-    let (client, local_node) = connect().await?;
+    let mut connection = AgentConnection::open_for_run().await?;
+    let (client, is_local) = (connection.client.clone(), connection.is_local());
     let registration = sp::RegisterRequest {
         session_key: format!("run-{}", attempt_token()),
         framework: "haltgate-run".to_owned(),
@@ -95,15 +92,17 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     variables.extend(base_urls::no_proxy(&variable));
     variables.push(opencode.variable(&proxy));
     variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
+    // A run on a cluster also works without a writable home directory, but then it has no record.
+    let record = connection.record_run(&registration.session_key).ok();
+    variables.extend(record.as_ref().map(RunRecord::variable));
     let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
     let settings_dir = settings_dir.transpose()?.flatten();
     let mut command = command(&words, variables);
 
     // Register now, so that the command does not start if its limits cannot be enforced.
     let session = client.register_request(registration.clone()).await;
-    let is_local = local_node.is_some();
     let session = session.map_err(|status| registration_error(status, is_local))?;
-    let _supervisor = local_node.map(|node| tokio::spawn(node.keep_running()));
+    connection.keep_node_running();
     let (totals, (stop, stopped)) = (proxy.totals(), oneshot::channel::<()>());
     let serving = tokio::spawn(proxy.serve(async { drop(stopped.await) }));
     let mut signals = Signals::listen().map_err(CliError::failure)?;
@@ -111,7 +110,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         result = child::run(&mut command, &mut signals) => result,
         never = summary::warn_about_new_unpriced_models(&totals, is_local) => match never {},
     };
-    drop((stop, settings_dir));
+    drop((stop, settings_dir, record));
     let finish = async {
         let _ = serving.await;
         end_session(&client, registration).await;
@@ -148,74 +147,6 @@ fn limits(args: &Run) -> Result<sp::GuardConfig, CliError> {
         limits.budget_usd = Some(in_file.map_or(budget, |usd| usd.min(budget)));
     }
     Ok(limits)
-}
-
-/// Returns a client for the configured cluster, or else for the local node.
-async fn connect() -> Result<(Client, Option<LocalNode>), CliError> {
-    let list = |name| variable(name).map(|text| text.split(',').map(|item| item.trim().to_owned()).collect());
-    let (urls, endpoints): (Option<Vec<_>>, Option<Vec<_>>) =
-        (list("HALTGATE_URL"), list("HALTGATE_ENDPOINTS"));
-    let path = |name: &str| {
-        let missing = || CliError::usage(format!("a cluster is configured, but {name} is not set"));
-        variable(name)
-            .map(PathBuf::from)
-            .ok_or_else(|| missing().with_hint(CREDENTIALS_HINT))
-    };
-    let (client, local_node) = match (urls, variable("HALTGATE_API_KEY"), endpoints) {
-        (Some(urls), Some(key), _) => {
-            let needs_ca = urls.iter().any(|url| url.starts_with("https://"));
-            let ca = if needs_ca {
-                path("HALTGATE_CA")?
-            } else {
-                PathBuf::new()
-            };
-            let client = Client::connect(&urls, &ca);
-            let client = client.map_err(|error| CliError::usage(error).with_hint(CREDENTIALS_HINT))?;
-            (client.with_api_key(key.trim()), None)
-        }
-        (_, _, Some(endpoints)) => {
-            let credentials = Credentials {
-                ca: path("HALTGATE_CA")?,
-                cert: path("HALTGATE_CERT")?,
-                key: path("HALTGATE_KEY")?,
-            };
-            let (_, name) = credentials.name()?;
-            if !is_agent(&credentials) {
-                let message =
-                    format!("HALTGATE_CERT identifies {name}, but a run needs an agent's credentials");
-                return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
-            }
-            (Client::open(&endpoints, &credentials)?, None)
-        }
-        (Some(_), None, None) => {
-            let message = "HALTGATE_URL is set, but HALTGATE_API_KEY is not";
-            return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
-        }
-        // Falling back to the local node would silently bypass the cluster's budgets.
-        (None, Some(_), None) => {
-            let message = "HALTGATE_API_KEY is set, but HALTGATE_URL is not";
-            return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
-        }
-        (None, None, None) => {
-            let node = LocalNode::attach(None).await?;
-            (node.agent_client()?, Some(node))
-        }
-    };
-    Ok((client.timeout(CLUSTER_TIMEOUT), local_node))
-}
-
-const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
-    api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
-    HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
-
-fn is_agent(credentials: &Credentials) -> bool {
-    credentials.name().is_ok_and(|(domain, name)| {
-        let uri = format!("spiffe://{domain}/{name}");
-        matches!(
-            Identity::from_uris(&domain, std::iter::once(uri.as_str())),
-            Ok(Identity::Agent(..))
-        )
-    })
 }
 
 fn registration_error(status: Status, is_local: bool) -> CliError {

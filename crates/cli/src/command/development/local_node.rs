@@ -305,7 +305,8 @@ impl LocalNode {
         Ok(())
     }
 
-    fn admin_pool(&self) -> Result<Pool, CliError> {
+    /// Returns a connection pool for the node's admin.
+    pub fn admin_pool(&self) -> Result<Pool, CliError> {
         let _setup = self.lock_setup()?;
         Ok(Pool::open(&[self.endpoint()?], &self.credentials("admin"))?)
     }
@@ -392,7 +393,7 @@ async fn wait_until_idle(users: &File, timeout: Duration) {
 }
 
 /// Returns the node's directory, according to the XDG Base Directory Specification.
-fn state_dir() -> Result<PathBuf, CliError> {
+pub fn state_dir() -> Result<PathBuf, CliError> {
     let configured = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
     let default = std::env::home_dir().map(|home| home.join(".local/state"));
     let base = configured

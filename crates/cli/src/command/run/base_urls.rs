@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use proxy::api::Provider;
 use proxy::{Proxy, Upstream};
 
+pub use crate::command::agent_connection::variable;
+
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -23,11 +25,6 @@ const VARIABLES: [(&str, Provider, &str); 7] = [
     ("GEMINI_API_BASE", Provider::Gemini, "/v1beta"),
 ];
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
-
-/// Reads this process's environment.
-pub fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
-}
 
 /// Returns the directory in the variable `name`, or else `default` in the home directory.
 pub fn directory(name: &str, default: &str) -> PathBuf {

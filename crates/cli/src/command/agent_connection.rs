@@ -1,0 +1,256 @@
+//! The connection through which `haltgate hook`, `haltgate mcp` and `haltgate run` act as an agent.
+//!
+//! They use the configured cluster, or else the local node. They also choose the same session key,
+//! so that one set of limits applies to everything that a coding agent does.
+
+mod run_record;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use client::{Client, Credentials, attempt_token, request_id};
+use daemon::identity::Identity;
+use decision::Digest;
+use serde::{Deserialize, Serialize};
+use tonic::Code;
+use wire::proto::haltgate::admin::v1 as admin;
+
+pub use self::run_record::{EnclosingRun, RunRecord, enclosing_run};
+use crate::args::AgentConnectionArgs;
+use crate::command::development::local_node::{AGENT_SCOPE, LocalNode};
+use crate::command::guard;
+use crate::error::CliError;
+use crate::input_file;
+
+/// The timeout of each request to the cluster. It is long enough for a leader election or a restart
+/// of the local node, and short compared to a model's response.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The guard that the local agent receives if it has none.
+const DEFAULT_GUARD: &str = "extends = [\"solo\"]\nworkspace = [\".\"]\n";
+/// The variables in which coding agents pass their session ID to an MCP server.
+const SESSION_ID_VARIABLES: [&str; 2] = ["CLAUDE_CODE_SESSION_ID", "COPILOT_AGENT_SESSION_ID"];
+const SESSION_KEY_BYTES_MAX: usize = 128;
+const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
+    api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
+    HALTGATE_URL, HALTGATE_API_KEY and HALTGATE_ENDPOINTS";
+
+/// A client for the configured cluster or the local node.
+pub struct AgentConnection {
+    pub client: Client,
+    /// The claim that keeps the local node from exiting. `keep_node_running` takes it.
+    pub local_node: Option<LocalNode>,
+    cluster: Option<Cluster>,
+    run_session_key: Option<String>,
+}
+
+impl AgentConnection {
+    /// Connects to the cluster that the flags or variables name, or else to that of the enclosing
+    /// `haltgate run`, or else to the local node, which is started if necessary.
+    pub async fn open(args: &AgentConnectionArgs) -> Result<Self, CliError> {
+        let (run_session_key, run_cluster) =
+            enclosing_run().map(|run| (run.session_key, run.cluster)).unzip();
+        // A coding agent may have removed some or all of the run's variables.
+        let cluster = match (Cluster::configured(args), run_cluster.flatten()) {
+            (Ok(None), inherited) => inherited,
+            (Err(_), Some(inherited)) if inherited.has_urls(&args.url) => Some(inherited),
+            (configured, _) => configured?,
+        };
+        Self::connect(cluster, run_session_key).await
+    }
+
+    /// Connects a new run to the cluster that the variables name, or else to the local node.
+    pub async fn open_for_run() -> Result<Self, CliError> {
+        let args = AgentConnectionArgs {
+            url: list("HALTGATE_URL").unwrap_or_default(),
+            ca: variable("HALTGATE_CA").map(PathBuf::from),
+            api_key: variable("HALTGATE_API_KEY"),
+            api_key_file: variable("HALTGATE_API_KEY_FILE").map(PathBuf::from),
+        };
+        Self::connect(Cluster::configured(&args)?, None).await
+    }
+
+    async fn connect(cluster: Option<Cluster>, run_session_key: Option<String>) -> Result<Self, CliError> {
+        let (client, local_node) = if let Some(cluster) = &cluster {
+            (cluster.client()?, None)
+        } else {
+            let node = LocalNode::attach(None).await?;
+            (node.agent_client()?, Some(node))
+        };
+        Ok(Self {
+            client: client.timeout(CLUSTER_TIMEOUT),
+            local_node,
+            cluster,
+            run_session_key,
+        })
+    }
+
+    pub const fn is_local(&self) -> bool {
+        self.cluster.is_none()
+    }
+
+    /// Stores the default guard for the local agent if it has no guard, and returns whether it did.
+    /// This does nothing on a cluster, whose guards belong to its administrator. Call it before
+    /// `keep_node_running`.
+    pub async fn ensure_guard(&self) -> Result<bool, CliError> {
+        let Some(node) = &self.local_node else {
+            return Ok(false);
+        };
+        let (pool, scope) = (node.admin_pool()?, AGENT_SCOPE.to_owned());
+        let get = admin::GuardsGetRequest {
+            scope: scope.clone(),
+            ..Default::default()
+        };
+        let stored = match pool.call(&get, CLUSTER_TIMEOUT).await {
+            Err(status) if status.code() == Code::NotFound => None,
+            response => response?.guard.and_then(|guard| guard.config),
+        };
+        if stored.is_some() {
+            return Ok(false);
+        }
+        let put = admin::GuardsPutRequest {
+            request_id: request_id(),
+            scope,
+            config: Some(guard::files::parse(DEFAULT_GUARD).map_err(CliError::failure)?),
+            justification: "the default guard for coding agents".to_owned(),
+            signature: Vec::new(),
+        };
+        pool.call(&put, CLUSTER_TIMEOUT).await?;
+        Ok(true)
+    }
+
+    /// Restarts the local node whenever it stops, until this process exits.
+    pub fn keep_node_running(&mut self) {
+        if let Some(node) = self.local_node.take() {
+            tokio::spawn(node.keep_running());
+        }
+    }
+
+    /// Returns the session key of the enclosing run, or else the one for the coding agent's session.
+    /// If the session ID is neither given nor in the environment, each call returns a new key.
+    pub fn session_key(&self, client_session_id: Option<&str>) -> String {
+        if let Some(key) = &self.run_session_key {
+            return key.clone();
+        }
+        let from_environment = || SESSION_ID_VARIABLES.into_iter().find_map(variable);
+        match client_session_id.map(str::to_owned).or_else(from_environment) {
+            Some(id)
+                if id.len() <= SESSION_KEY_BYTES_MAX && id.bytes().all(|byte| byte.is_ascii_graphic()) =>
+            {
+                id
+            }
+            Some(id) => Digest::sha256(id.as_bytes()).to_string(),
+            None => format!("mcp-{}", attempt_token()),
+        }
+    }
+
+    /// Makes the descendants of this process use this cluster and `session_key`, for as long as the
+    /// record exists.
+    pub fn record_run(&self, session_key: &str) -> Result<RunRecord, CliError> {
+        RunRecord::create(&EnclosingRun {
+            session_key: session_key.to_owned(),
+            cluster: self.cluster.clone(),
+        })
+    }
+}
+
+/// The addresses of a cluster, and an agent's credentials for it. The paths are absolute.
+#[derive(Clone, Serialize, Deserialize)]
+enum Cluster {
+    ApiKey {
+        urls: Vec<String>,
+        ca: PathBuf,
+        key: String,
+    },
+    Certificate {
+        endpoints: Vec<String>,
+        ca: PathBuf,
+        cert: PathBuf,
+        key: PathBuf,
+    },
+}
+
+impl Cluster {
+    /// Returns the cluster that the flags and variables name. An incomplete configuration is an
+    /// error, because falling back to the local node would silently bypass the cluster's guards.
+    fn configured(args: &AgentConnectionArgs) -> Result<Option<Self>, CliError> {
+        let incomplete = |message: &str| CliError::usage(message).with_hint(CREDENTIALS_HINT);
+        let required = |name: &str, path: Option<PathBuf>| {
+            path.and_then(|path| std::path::absolute(path).ok())
+                .ok_or_else(|| incomplete(&format!("a cluster is configured, but {name} is not set")))
+        };
+        let path = |name: &str| required(name, variable(name).map(PathBuf::from));
+        let urls = args.url.iter().map(|url| url.trim().to_owned());
+        let urls = Vec::from_iter(urls.filter(|url| !url.is_empty()));
+        let key = match &args.api_key_file {
+            Some(file) => Some(input_file::read_text(file)?),
+            None => args.api_key.clone().filter(|key| !key.is_empty()),
+        };
+        match (urls.is_empty(), key, list("HALTGATE_ENDPOINTS")) {
+            (false, Some(key), _) => Ok(Some(Self::ApiKey {
+                ca: match urls.iter().any(|url| url.starts_with("https://")) {
+                    true => required("HALTGATE_CA", args.ca.clone())?,
+                    false => PathBuf::new(),
+                },
+                urls,
+                key: key.trim().to_owned(),
+            })),
+            (_, _, Some(endpoints)) => Ok(Some(Self::Certificate {
+                endpoints,
+                ca: required("HALTGATE_CA", args.ca.clone())?,
+                cert: path("HALTGATE_CERT")?,
+                key: path("HALTGATE_KEY")?,
+            })),
+            (false, None, None) => Err(incomplete("HALTGATE_URL is set, but HALTGATE_API_KEY is not")),
+            (true, Some(_), None) => Err(incomplete("HALTGATE_API_KEY is set, but HALTGATE_URL is not")),
+            (true, None, None) => Ok(None),
+        }
+    }
+
+    /// Returns whether `expected` is empty or names this cluster.
+    fn has_urls(&self, expected: &[String]) -> bool {
+        expected.is_empty() || matches!(self, Self::ApiKey { urls, .. } if urls == expected)
+    }
+
+    fn client(&self) -> Result<Client, CliError> {
+        match self.clone() {
+            Self::ApiKey { urls, ca, key } => Client::connect(&urls, &ca)
+                .map(|client| client.with_api_key(&key))
+                .map_err(|error| CliError::usage(error).with_hint(CREDENTIALS_HINT)),
+            Self::Certificate {
+                endpoints,
+                ca,
+                cert,
+                key,
+            } => {
+                let credentials = Credentials { ca, cert, key };
+                let (_, name) = credentials.name()?;
+                if !is_agent(&credentials) {
+                    let message =
+                        format!("HALTGATE_CERT identifies {name}, but a run needs an agent's credentials");
+                    return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
+                }
+                Ok(Client::open(&endpoints, &credentials)?)
+            }
+        }
+    }
+}
+
+/// Returns whether a certificate identifies an agent.
+pub fn is_agent(credentials: &Credentials) -> bool {
+    credentials.name().is_ok_and(|(domain, name)| {
+        let uri = format!("spiffe://{domain}/{name}");
+        matches!(
+            Identity::from_uris(&domain, std::iter::once(uri.as_str())),
+            Ok(Identity::Agent(..))
+        )
+    })
+}
+
+/// Returns the value of an environment variable, unless it is empty.
+pub fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.trim().is_empty())
+}
+
+fn list(name: &str) -> Option<Vec<String>> {
+    variable(name).map(|text| text.split(',').map(|item| item.trim().to_owned()).collect())
+}
