@@ -20,7 +20,7 @@ const FILES: [&str; 5] = [
 ];
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
-const GUARD_MESSAGES: [(&str, MissingKeys); 17] = [
+const GUARD_MESSAGES: [(&str, MissingKeys); 18] = [
     ("GuardConfig", MissingKeys::Zero),
     ("Breakers", MissingKeys::Zero),
     ("ToolPrice", MissingKeys::Rejected),
@@ -39,6 +39,7 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 17] = [
     ("ToolList", MissingKeys::Transparent),
     ("RuleList", MissingKeys::Transparent),
     ("ModelList", MissingKeys::Transparent),
+    ("KeyPath", MissingKeys::Transparent),
 ];
 
 /// The handling of keys that a guard file omits.

@@ -22,6 +22,8 @@ pub struct Call {
     pub(crate) subagent: String,
     pub(crate) model: String,
     pub(crate) tags: HashMap<String, String>,
+    pub(crate) cwd: String,
+    pub(crate) project_dir: String,
 }
 
 impl Call {
@@ -37,6 +39,8 @@ impl Call {
             subagent: String::new(),
             model: String::new(),
             tags: HashMap::new(),
+            cwd: String::new(),
+            project_dir: String::new(),
         }
     }
 
@@ -91,6 +95,26 @@ impl Call {
     pub fn model(self, model: impl Into<String>) -> Self {
         Self {
             model: model.into(),
+            ..self
+        }
+    }
+
+    /// Sets the working directory of the tool, which must be an absolute path. Relative paths in
+    /// the parameters are resolved against it, and an approval is valid only in this directory.
+    #[must_use]
+    pub fn cwd(self, directory: impl Into<String>) -> Self {
+        Self {
+            cwd: directory.into(),
+            ..self
+        }
+    }
+
+    /// Sets the directory of the agent's project, which must be an absolute path. It is the
+    /// workspace of guards that have `workspace = ["."]`.
+    #[must_use]
+    pub fn project_dir(self, directory: impl Into<String>) -> Self {
+        Self {
+            project_dir: directory.into(),
             ..self
         }
     }

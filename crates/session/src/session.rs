@@ -92,6 +92,8 @@ impl GuardedSession {
                 subagent: call.subagent,
                 model: call.model,
                 tags: call.tags,
+                cwd: call.cwd,
+                project_dir: call.project_dir,
                 params_json: call.params.to_string().into_bytes(),
                 secret_params: call.secret_params,
                 estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),

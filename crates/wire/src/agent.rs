@@ -47,6 +47,8 @@ use crate::validate::{
 
 /// The maximum length of a descriptive name, such as a framework or a model, in bytes.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
+/// The maximum length of a directory's path in bytes, which is Linux's `PATH_MAX`.
+pub(crate) const DIRECTORY_BYTES_MAX: usize = 4096;
 /// The maximum number of holds that one heartbeat renews, which bounds the work of its command.
 const RENEWED_HOLDS_MAX: usize = 256;
 
@@ -163,6 +165,10 @@ pub struct RuleInput<'m> {
     /// The parsed parameters, or `None` if they are malformed or the request contains only their
     /// digest.
     pub params: Option<Value<'m>>,
+    /// The working directory of the tool, as an absolute path.
+    pub cwd: Option<&'m str>,
+    /// The directory of the agent's project, as an absolute path.
+    pub project_dir: Option<&'m str>,
 }
 
 /// Parses a PreExec request, in which an agent requests permission to call a tool, and inspects its
@@ -216,7 +222,9 @@ pub fn pre_exec(
             .number(message.estimated_tokens)
             .flag(params == Params::HashOnly)
             .optional_text("model", &message.model)
-            .optional_text("subagent", &message.subagent);
+            .optional_text("subagent", &message.subagent)
+            .optional_text("cwd", &message.cwd)
+            .optional_text("project_dir", &message.project_dir);
         let fingerprint = model_call::fingerprint(fingerprint, message.model_call.as_ref());
         match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
@@ -243,7 +251,7 @@ pub fn pre_exec(
         rules: None,
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
-        tags: (!message.tags.is_empty()).then(|| Fingerprint::new("tags").pairs(&message.tags).digest()),
+        tags: attributes_digest(message),
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,
@@ -256,8 +264,33 @@ pub fn pre_exec(
         rule_input: RuleInput {
             tags: &message.tags,
             params: value,
+            cwd: optional_directory("cwd", &message.cwd)?,
+            project_dir: optional_directory("project_dir", &message.project_dir)?,
         },
     })
+}
+
+/// Returns the digest of a call's tags and directories, to which an approval is bound. The same
+/// command can be harmless in one directory and destructive in another.
+fn attributes_digest(message: &proto::PreExecRequest) -> Option<Digest> {
+    let is_empty = message.tags.is_empty() && message.cwd.is_empty() && message.project_dir.is_empty();
+    (!is_empty).then(|| {
+        Fingerprint::new("tags")
+            .pairs(&message.tags)
+            .optional_text("cwd", &message.cwd)
+            .optional_text("project_dir", &message.project_dir)
+            .digest()
+    })
+}
+
+/// Parses an optional absolute path. Returns `None` for an empty string.
+fn optional_directory<'m>(field: &'static str, path: &'m str) -> Result<Option<&'m str>, ValidationError> {
+    bounded(field, path, 0, DIRECTORY_BYTES_MAX)?;
+    match path {
+        "" => Ok(None),
+        _ if path.starts_with('/') => Ok(Some(path)),
+        _ => reject(field, "must be an absolute path, which starts with `/`"),
+    }
 }
 
 /// Checks the size of a call's parameters.

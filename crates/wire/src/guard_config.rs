@@ -63,7 +63,7 @@ macro_rules! settings {
         /// Fails if a field is invalid. The error contains the path of that field.
         pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
             let proto::GuardConfig {
-                breakers, tool_prices, model_prices, other_models, $($field_name $(, $main_field)?),*
+                extends: _, breakers, tool_prices, model_prices, other_models, $($field_name $(, $main_field)?),*
             } = config.clone();
             let defaults = Guard::default();
             let mut explicit = SettingSet::EMPTY;
@@ -159,6 +159,7 @@ settings! {
     max_stopped_runs = max_stopped_runs;
     max_labeled_runs = max_labeled_runs;
     error_signals_in_params = error_signals_in_params;
+    workspace = workspace;
 }
 
 /// The keys that apply only to an organization's guards, and not to the default guard.

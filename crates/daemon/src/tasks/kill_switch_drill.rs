@@ -247,6 +247,8 @@ fn call(probe: &Principal, session: &SessionId, number: u64) -> Result<PreExec, 
 /// apply to the probe session.
 fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
     let no_params = RuleInput {
+        cwd: None,
+        project_dir: None,
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };

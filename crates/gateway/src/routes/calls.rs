@@ -59,6 +59,14 @@ pub struct Call {
     /// detected separately for each value, and an approval is valid only for the same `NAME`.
     #[serde(default)]
     subagent: String,
+    /// The working directory of the tool, as an absolute path. Relative paths in `params` are
+    /// resolved against it, and an approval is valid only for the same directory.
+    #[serde(default)]
+    cwd: String,
+    /// The directory of the agent's project, as an absolute path. It is the workspace of guards that
+    /// have `workspace = ["."]`.
+    #[serde(default)]
+    project_dir: String,
     /// Up to 32 tags. Tags can only make the verdict stricter.
     #[serde(default, deserialize_with = "deserialize_unique_map")]
     tags: HashMap<String, String>,
@@ -235,6 +243,8 @@ impl Call {
             model_call: self.model_call.map(Into::into),
             follow_approval: self.follow_approval,
             subagent: self.subagent,
+            cwd: self.cwd,
+            project_dir: self.project_dir,
             attempt: self.attempt,
             ..proto::PreExecRequest::default()
         }

@@ -63,7 +63,7 @@ decision::stored! {
         20 calls_before: u64,
         /// The name of the subagent that made the call, without its instance.
         21 subagent: Option<String>,
-        /// The digest of the call's tags, or `None` if it has none.
+        /// The digest of the call's tags and directories, or `None` if it has none.
         22 tags: Option<Digest>,
     }
 

@@ -37,6 +37,9 @@ use crate::row::price::{Prices, TokenPrice};
 /// The maximum length of a list in a guard. Guards are read for every call.
 pub const LIST_MAX: usize = 64;
 
+/// The workspace root that stands for the project directory that a call reports.
+pub const PROJECT_DIRECTORY: &str = ".";
+
 /// The maximum number of policy keys in one guard. Every node tries each key on a signature.
 pub const POLICY_KEYS_MAX: usize = 4;
 
@@ -277,6 +280,9 @@ guard! {
     62 error_signals_in_params: bool = false, either;
     /// The models that may be called. `None` allows every model, and an empty list allows none.
     64 allowed_models: Option<Vec<Pattern>> = None, not_merged, bounded_optional_list;
+    /// The directories in which the agent may change files and run project code. The item `.`
+    /// stands for the project directory that a call reports.
+    65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     63 deleted: bool = false, not_merged;

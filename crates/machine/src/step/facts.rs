@@ -229,8 +229,9 @@ impl CallApproval {
     }
 }
 
-/// Returns whether the decision on `approval` applies to the subagent and the tags of `call`. A
-/// rejection applies to all of them, so that an agent cannot ask again by delegating the call.
+/// Returns whether the decision on `approval` applies to the subagent, tags and directories of
+/// `call`. A rejection applies to all of them, so that an agent cannot ask again by delegating the
+/// call.
 fn applies_to_caller(approval: &Approval, call: &PreExec) -> bool {
     approval.status == ApprovalStatus::Rejected
         || (approval.subagent.as_deref() == call.subagent_name() && approval.tags == call.tags)

@@ -9,18 +9,24 @@
 //! session that has, for example, read untrusted data. In the `Setting` trait, `read` parses a
 //! message field and `write` produces one.
 
+use decision::inspect::can_be_workspace;
 use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
 use decision::tool_catalog::{
-    ALLOWLIST_MAX, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind,
+    ALLOWLIST_MAX, Access, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind,
     LEVEL_MAX, Sink, ToolFact,
 };
 use decision::{Keyword, Pattern};
 
+use machine::row::guard::PROJECT_DIRECTORY;
+
 use super::setting::Setting;
 use super::{check_length, non_empty, parse_list, pattern, texts, tool};
-use crate::agent::text_or_empty;
+use crate::agent::{DIRECTORY_BYTES_MAX, text_or_empty};
 use crate::proto::shackle::v1 as proto;
-use crate::validate::{ValidationError, id, max_items, optional, reject};
+use crate::validate::{ValidationError, bounded, id, max_items, optional, reject};
+
+/// The maximum number of other key paths of one inspected argument.
+const ALTERNATIVES_MAX: usize = 8;
 
 impl Setting<Vec<proto::ToolFact>> for Option<Catalog> {
     fn read(field: &'static str, wire: Vec<proto::ToolFact>, _: Self) -> Result<Self, ValidationError> {
@@ -92,8 +98,21 @@ fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     if let Some(reason) = allowlist.iter().find_map(find_problem) {
         return reject("allowlist", reason);
     }
+    if !inspect.access.is_empty() && kind != Kind::Path {
+        return reject("access", "is valid only when `as` is `path`");
+    }
+    if !inspect.cwd.is_empty() && !matches!(kind, Kind::Shell | Kind::Path) {
+        return reject("cwd", "is valid only when `as` is `shell` or `path`");
+    }
+    max_items("alternatives", inspect.alternatives.len(), ALTERNATIVES_MAX)?;
+    let alternatives = inspect.alternatives.iter();
     Ok(Inspect {
         allowlist,
+        access: optional_one_of("access", &inspect.access, Access::ALL)?.unwrap_or(Access::Write),
+        cwd: keys("cwd", &inspect.cwd, 0)?,
+        alternatives: alternatives
+            .map(|path| keys("alternatives", &path.keys, 1))
+            .collect::<Result<_, _>>()?,
         optional: inspect.optional,
         dialect: optional_one_of("dialect", &inspect.dialect, dialects)?.unwrap_or(Dialect::Generic),
         ..Inspect::new(keys("path", &inspect.path, 1)?, kind)
@@ -107,6 +126,11 @@ fn tool_fact_message(row: &ToolFact) -> proto::ToolFact {
         allowlist: texts(&inspect.allowlist),
         optional: inspect.optional,
         dialect: text_or_empty(Some(inspect.dialect).filter(|dialect| *dialect != Dialect::Generic)),
+        access: text_or_empty(Some(inspect.access).filter(|access| *access != Access::Write)),
+        cwd: inspect.cwd.clone(),
+        alternatives: (inspect.alternatives.iter().cloned())
+            .map(|keys| proto::KeyPath { keys })
+            .collect(),
     };
     proto::ToolFact {
         tool: row.tool.to_string(),
@@ -153,6 +177,31 @@ impl Setting<Vec<String>> for Option<Vec<Keyword>> {
 
     fn write(&self) -> Vec<String> {
         texts(self.iter().flatten())
+    }
+}
+
+/// The roots of the workspace.
+impl Setting<Vec<String>> for Option<Vec<String>> {
+    fn read(field: &'static str, wire: Vec<String>, _: Self) -> Result<Self, ValidationError> {
+        check_length(field, wire.len())?;
+        for root in wire.iter().filter(|root| *root != PROJECT_DIRECTORY) {
+            bounded(field, root, 1, DIRECTORY_BYTES_MAX)?;
+            let problem = if !root.starts_with(['/', '~']) {
+                "is not an absolute path; use `.` for the project directory that the client reports"
+            } else if root.contains(['*', '$']) {
+                "has a wildcard or a variable; list each directory by its name"
+            } else if !can_be_workspace(root) {
+                "is the root directory or a home directory; name the directory of the project"
+            } else {
+                continue;
+            };
+            return reject(field, format!("contains {root:?}, which {problem}"));
+        }
+        Ok(non_empty(wire))
+    }
+
+    fn write(&self) -> Vec<String> {
+        self.clone().unwrap_or_default()
     }
 }
 

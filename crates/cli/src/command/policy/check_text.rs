@@ -139,6 +139,7 @@ fn decide(
                 .clone()
                 .filter(|_| kind == "sql")
                 .unwrap_or_default(),
+            ..Inspect::default()
         };
         guard.tools.push(ToolFact {
             tool: kind.to_owned(),
