@@ -112,6 +112,7 @@ pub enum Command {
     /// The node exits when it has been idle for 30 minutes. `haltgate local stop` stops it sooner.
     #[command(after_help = examples![
         "haltgate local console",
+        "haltgate local approvals list",
         "haltgate local kill engage global --reason 'runaway spend'",
         "haltgate local stop",
     ])]

@@ -197,6 +197,10 @@ pub struct SetCommandSigning {
 pub struct Console {
     #[command(flatten)]
     pub remote: Option<RemoteArgs>,
+    /// Sign in to the local node as its approver instead of its admin, in order to decide approval
+    /// requests.
+    #[arg(long)]
+    pub approver: bool,
     #[command(subcommand)]
     pub command: Option<ConsoleCommand>,
 }

@@ -15,8 +15,13 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             sign_out(&remote.connect()?, name, reason, output).await
         }
         (None, Some(remote)) => {
-            create_link(&remote.connect_as_approver()?, output).await?;
-            if output == Output::Table && local_node::is_admin_certificate(&remote.cert) {
+            let is_local = local_node::is_admin_certificate(&remote.cert);
+            let user = match is_local && !console.approver {
+                true => remote.connect()?,
+                false => remote.connect_as_approver()?,
+            };
+            create_link(&user, output).await?;
+            if output == Output::Table && is_local {
                 output::note(
                     "your browser will warn about the certificate, because the local node created its own",
                 );

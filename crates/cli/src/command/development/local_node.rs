@@ -32,16 +32,19 @@ use crate::atomic_file::AtomicFile;
 use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
 use crate::command::development::dev_node::{DEV_SETTINGS, STARTUP_TIMEOUT};
 use crate::command::development::local_cluster::{self, CERTIFICATE_LIFETIME, Node};
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use crate::error::{CliError, file_error};
 use crate::output;
 
 const ORGANIZATION_SCOPE: &str = "org/local";
 /// The scope of the agent as which all runs act.
 pub const AGENT_SCOPE: &str = "org/local/agent/run";
-/// The base name of the files of each certificate, and its identity.
-const CERTIFICATES: [(&str, &str); 3] = [
+/// The base name of the files of each certificate, and its identity. An admin may not decide
+/// approvals, so the owner of the node has two identities.
+const CERTIFICATES: [(&str, &str); 4] = [
     ("node-1", "node/1"),
     ("admin", "cluster/admin/root"),
+    ("approver", "org/local/approver/owner"),
     ("agent", AGENT_SCOPE),
 ];
 /// A certificate is replaced if it has less than this time left, so that it outlasts any run.
@@ -62,7 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// check and the start.
 const STARTS_MAX: u32 = 3;
 
-/// Runs a `haltgate` command as the local node's admin.
+/// Runs a `haltgate` command as the local node's admin, or as its approver if it needs that role.
 pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
     if let Some(dir) = &args.serve {
         return Box::pin(serve(dir, args.idle_timeout)).await;
@@ -72,6 +75,7 @@ pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
     }
     let node = LocalNode::attach(Some(args.idle_timeout)).await?;
     let (endpoint, admin) = (node.endpoint()?, node.credentials("admin"));
+    let approver = node.credentials("approver");
     // The command inherits the lock, which keeps the node running until the command exits.
     rustix::io::fcntl_setfd(&node.users, rustix::io::FdFlags::empty()).map_err(CliError::failure)?;
     let error = std::process::Command::new(executable()?)
@@ -82,6 +86,8 @@ pub async fn run(args: Local, output: Output) -> Result<(), CliError> {
             ("HALTGATE_CA", admin.ca),
             ("HALTGATE_CERT", admin.cert),
             ("HALTGATE_KEY", admin.key),
+            (APPROVER_CERT_VARIABLE, approver.cert),
+            (APPROVER_KEY_VARIABLE, approver.key),
         ])
         .exec();
     Err(CliError::failure(error).context("cannot run the command"))
@@ -307,8 +313,17 @@ impl LocalNode {
 
     /// Returns a connection pool for the node's admin.
     pub fn admin_pool(&self) -> Result<Pool, CliError> {
+        self.pool("admin")
+    }
+
+    /// Returns a connection pool for the node's approver.
+    pub fn approver_pool(&self) -> Result<Pool, CliError> {
+        self.pool("approver")
+    }
+
+    fn pool(&self, name: &str) -> Result<Pool, CliError> {
         let _setup = self.lock_setup()?;
-        Ok(Pool::open(&[self.endpoint()?], &self.credentials("admin"))?)
+        Ok(Pool::open(&[self.endpoint()?], &self.credentials(name))?)
     }
 
     fn endpoint(&self) -> Result<String, CliError> {
