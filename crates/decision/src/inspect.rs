@@ -35,7 +35,7 @@ mod url;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use self::context::{Context, can_be_workspace};
-use self::proofs::SHELL_ASSURANCES;
+use self::list_lookup::in_word_list;
 use crate::inspector_signal::{Signal, Signals};
 use crate::params::PARAMS_BYTES_MAX;
 use crate::params::json::{Value, is_key};
@@ -47,6 +47,11 @@ use crate::work_limit::Fuel;
 pub const INSPECTORS_VERSION: u32 = 2;
 /// The maximum number of values in one call that are inspected as shell, SQL, path, URL or email.
 pub const STRINGS_MAX: usize = 256;
+
+/// The names of the arguments in which file tools receive the text of a file, in lowercase and
+/// without underscores.
+const CONTENT_KEYS: &str = "content contents filetext newstring oldstring newstr oldstr newtext oldtext newsource \
+    inserttext pattern";
 
 /// The entry point for inspecting calls.
 #[derive(Debug, Default)]
@@ -68,12 +73,14 @@ impl Inspectors {
             withheld: Signals::NONE,
             value_count: 0,
             urls: Vec::new(),
+            in_content: Signals::NONE,
+            is_file_tool: false,
             recipients: None,
             has_recipient: false,
             is_partial: false,
         };
         inspection.is_partial =
-            !inspection.run_guarded(Kind::Url, |this, found| this.scan_value(params, found));
+            !inspection.run_guarded(Kind::Url, |this, found| this.scan_value(params, false, found));
         // The inspections get their own fuel, so that padding one argument cannot exhaust the fuel
         // for inspecting another.
         inspection.fuel = Fuel::for_params(Some(params));
@@ -97,14 +104,19 @@ pub struct Inspection<'v> {
     folder: confusables::Folder,
     /// The signals found so far, including proofs that other signals contradict.
     found: Signals,
-    /// The shell proofs, and `shell.workspace`, that at least one command did not receive.
+    /// The assurances that at least one inspected value did not receive.
     withheld: Signals,
     /// The number of values selected for inspection so far.
     value_count: usize,
-    /// The strings that look like URLs but that no URL inspection has covered yet, with their
-    /// signals. They are reported as outside the allowlist, so that an undeclared argument cannot
-    /// bypass it.
-    urls: Vec<(&'v Value<'v>, Signals)>,
+    /// The strings that look like URLs but that no URL inspection has covered yet, and whether each
+    /// may be the text of a file. They are reported as outside the allowlist, so that an undeclared
+    /// argument cannot bypass it.
+    urls: Vec<(&'v Value<'v>, bool)>,
+    /// The signals for the URLs and example secrets in arguments that may be the text of a file.
+    in_content: Signals,
+    /// Whether a path inspection has found its argument. Such a tool stores the text of a file and
+    /// does not open the URLs in it, so `in_content` is not reported.
+    is_file_tool: bool,
     /// The possible email recipients that no inspection has covered yet, or `None` if no mail
     /// inspection has run. Any that remain are reported as `mail.unresolved`.
     recipients: Option<Vec<&'v Value<'v>>>,
@@ -124,8 +136,17 @@ impl<'v> Inspection<'v> {
         inspections
             .into_iter()
             .for_each(|inspect| self.inspect(inspect, context));
-        let mut found =
-            (self.found - self.withheld) | self.urls.iter().map(|(_, signals)| *signals).collect::<Signals>();
+        let mut found = self.found - self.withheld;
+        if !self.is_file_tool {
+            found |= self.in_content;
+        }
+        let opened = self
+            .urls
+            .iter()
+            .filter(|(_, is_content)| !(*is_content && self.is_file_tool));
+        for text in opened.filter_map(|(url, _)| url.as_str()) {
+            found |= url::undeclared(text, context);
+        }
         if let Some(uninspected) = &self.recipients {
             found.insert_if(Signal::MailUnresolved, !uninspected.is_empty());
             let has_no_recipient = !self.has_recipient && !found.has(Signal::MailUnresolved);
@@ -167,6 +188,7 @@ impl<'v> Inspection<'v> {
                 mail::search(this.params, false, recipients, &mut this.fuel, found)
             });
         }
+        self.is_file_tool |= inspect.kind == Kind::Path && !items.is_empty();
         self.has_recipient |= is_mail && !items.is_empty();
         // These values have now been inspected, so remove them from the lists of uninspected
         // values. They are compared by address, because another argument could contain the same
@@ -299,10 +321,9 @@ impl<'v> Inspection<'v> {
         let mut run = |text: &str, fuel: &mut Fuel| {
             let mut signals = Signals::NONE;
             let result = inspector(text, inspect, context, fuel, &mut signals);
-            if inspect.kind == Kind::Shell {
-                self.withheld |= SHELL_ASSURANCES - signals;
-                signals |= Signal::ShellUnlisted;
-            }
+            self.withheld |= assurances(inspect.kind) - signals;
+            // This marks the call as having a shell command until the proofs have been decided.
+            signals.insert_if(Signal::ShellUnlisted, inspect.kind == Kind::Shell);
             *found |= signals;
             result
         };
@@ -315,8 +336,9 @@ impl<'v> Inspection<'v> {
         as_written
     }
 
-    /// Scans every string in `value`, including object keys.
-    fn scan_value(&mut self, value: &'v Value<'v>, found: &mut Signals) -> Option<()> {
+    /// Scans every string in `value`, including object keys. `is_content` is true if the value may
+    /// be the text of a file.
+    fn scan_value(&mut self, value: &'v Value<'v>, is_content: bool, found: &mut Signals) -> Option<()> {
         self.fuel.take(1)?;
         match value {
             Value::Null | Value::Bool(_) | Value::Number(_) => Some(()),
@@ -324,23 +346,29 @@ impl<'v> Inspection<'v> {
                 if url::looks_like_url(text) {
                     self.fuel.take(32)?;
                     if self.urls.len() < STRINGS_MAX {
-                        self.urls.push((value, url::undeclared(text)));
+                        self.urls.push((value, is_content));
                     } else {
                         *found |= Signal::UrlOutside | Signal::UrlUnresolved;
                     }
                 }
-                self.scan_text(text, found)
+                self.scan_text(text, is_content, found)
             }
-            Value::Array(list) => list.iter().try_for_each(|item| self.scan_value(item, found)),
+            Value::Array(list) => list
+                .iter()
+                .try_for_each(|item| self.scan_value(item, false, found)),
             Value::Object(fields) => fields.iter().try_for_each(|(key, field)| {
-                self.scan_text(key, found)?;
-                self.scan_value(field, found)
+                self.scan_text(key, false, found)?;
+                self.scan_value(
+                    field,
+                    field.as_str().is_some_and(|text| is_content_field(key, text)),
+                    found,
+                )
             }),
         }
     }
 
     /// Scans one string, as written and in its folded form, for secrets and embedded URLs.
-    fn scan_text(&mut self, text: &str, found: &mut Signals) -> Option<()> {
+    fn scan_text(&mut self, text: &str, is_content: bool, found: &mut Signals) -> Option<()> {
         // A byte order mark at the start of a multiline text is normal for a file.
         let text = text
             .strip_prefix('\u{feff}')
@@ -350,10 +378,35 @@ impl<'v> Inspection<'v> {
         found.insert_if(Signal::TextDisguised, folded.is_some());
         for form in std::iter::once(text).chain(folded.as_deref()) {
             self.fuel.take(form.len() / 2 + 4)?;
-            *found |= secrets::detect(form);
-            url::scan_embedded(form, &mut self.fuel, found)?;
+            let secrets = secrets::detect(form);
+            if is_content && secrets != Signals::NONE {
+                *found |= secrets::detect_except_examples(form);
+            }
+            let mentions = if is_content {
+                &mut self.in_content
+            } else {
+                &mut *found
+            };
+            *mentions |= secrets;
+            url::scan_embedded(form, &mut self.fuel, mentions)?;
         }
         Some(())
+    }
+}
+
+/// Returns whether an argument would be the text of a file if the tool were a file tool.
+fn is_content_field(key: &str, text: &str) -> bool {
+    let is_content_key = || in_word_list(&key.to_ascii_lowercase().replace('_', ""), CONTENT_KEYS);
+    text.trim_start().starts_with("*** Begin Patch") || key.len() <= 16 && is_content_key()
+}
+
+/// Returns the assurances that every value of this kind must receive for the call to have them.
+fn assurances(kind: Kind) -> Signals {
+    match kind {
+        Kind::Shell => Signals::SHELL & Signals::ASSURANCES,
+        Kind::Path => Signal::PathInside.into(),
+        // For these kinds, a value without the proof always has a signal that refutes it.
+        Kind::Sql | Kind::Url | Kind::Mail => Signals::NONE,
     }
 }
 

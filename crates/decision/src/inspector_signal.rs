@@ -64,9 +64,9 @@ signals! {
     33 ShellPersistence "shell.persistence" "installs a program that runs later, such as a scheduled job";
     34 ShellSystemChange "shell.system_change" "changes the state or configuration of the operating system";
     35 ShellInlineDelete "shell.inline_delete" "runs inline code that deletes files";
-    48 SqlDropTable "sql.drop_table" "drops a table";
+    48 SqlDropTable "sql.drop_table" "drops or replaces a table";
     49 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
-    50 SqlTruncate "sql.truncate" "truncates a table";
+    50 SqlTruncate "sql.truncate" "removes all rows of a table or a partition";
     51 SqlDeleteAll "sql.delete_all" "runs DELETE without a WHERE clause";
     52 SqlUpdateAll "sql.update_all" "runs UPDATE without a WHERE clause";
     53 SqlDeleteTautology "sql.delete_tautology" "runs DELETE with a WHERE clause that matches every row";
@@ -75,9 +75,10 @@ signals! {
     56 SqlSeveral "sql.several" "contains more than one SQL statement";
     57 SqlReadOnly "sql.read_only" "only reads from the database";
     58 SqlUnresolved "sql.unresolved" "contains SQL that cannot be analyzed reliably, such as a stored procedure or an unknown function";
+    59 SqlDropObject "sql.drop_object" "drops a column, a view, a user or another database object";
     64 PathOutside "path.outside" "refers to a path outside the allowlisted directories";
     65 PathTraversal "path.traversal" "contains a path with a `..` component";
-    66 PathSystem "path.system" "refers to a system file";
+    66 PathSystem "path.system" "changes a system file";
     67 PathSecret "path.secret" "refers to a file that typically contains secrets";
     68 PathSettings "path.settings" "changes settings that can run programs, such as shell startup files or Git, agent, editor or CI settings";
     69 PathInside "path.inside" "refers only to paths inside the allowlisted directories";

@@ -1,11 +1,19 @@
-//! The path inspector, which checks file system paths against allowlisted directories.
+//! The path inspector, which reports where a file is and whether it is dangerous to use.
 //!
 //! The analysis is purely lexical. It does not access the file system or follow symbolic links. For
 //! example, if `/srv/app` is allowlisted, `logs/today.txt` is inside the allowlist, and
-//! `../../etc/passwd` is a traversal to a system path outside it. The shell inspector also uses
-//! `NormalizedPath` to classify the files that a command names.
+//! `../../etc/passwd` is a traversal to a system path outside it.
+//!
+//! [`inspect`] handles the path arguments of tools, and [`check`] handles the files that a shell
+//! command uses. Both take their risks from the list in `file_path/locations.txt`.
 
-use super::Context;
+mod locations;
+mod normalized;
+
+use self::locations::{KNOWN, Pattern, Target, matches_glob};
+pub(super) use self::normalized::NormalizedPath;
+use self::normalized::{has_wildcard, split_variable};
+use super::{Context, STRINGS_MAX};
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::{Access, Dialect, Inspect};
 use crate::work_limit::Fuel;
@@ -13,45 +21,85 @@ use crate::work_limit::Fuel;
 /// The maximum length of an inspected path, in bytes. This is Linux's `PATH_MAX`.
 pub(super) const PATH_BYTES_MAX: usize = 4096;
 
-/// Inspects one path and adds its signals to `found`. A relative path is resolved against the first
-/// allowlisted directory.
+/// The lines of an `apply_patch` text that name a file, and what happens to that file.
+const PATCH_HEADERS: [(&str, Access); 4] = [
+    ("*** Add File:", Access::Write),
+    ("*** Update File:", Access::Write),
+    ("*** Move to:", Access::Write),
+    ("*** Delete File:", Access::Delete),
+];
+
+/// Inspects one path, or all paths in a patch, and adds the signals to `found`.
 ///
-/// Returns `None` if the path is too long, the work limit (`fuel`) is exhausted, or tools could
-/// disagree about which file the path names. The caller then adds `path.unresolved` and keeps the
-/// signals found so far. The risks are therefore checked first, so that they are reported even for
-/// an ambiguous path. Only an unambiguous path is reported as inside or outside the allowlist.
+/// Returns `None` if a path is too long, the work limit (`fuel`) is exhausted, or tools could
+/// disagree about which file a path names. The caller then adds `path.unresolved` and keeps the
+/// signals found so far.
 pub(super) fn inspect(
     text: &str,
     config: &Inspect,
-    _: &Context<'_>,
+    context: &Context<'_>,
     fuel: &mut Fuel,
     found: &mut Signals,
 ) -> Option<()> {
-    (text.len() <= PATH_BYTES_MAX).then_some(())?;
-    // The fuel amounts estimate the work as a cost per byte plus a fixed overhead.
-    fuel.take(text.len() * 2 + 32)?;
-    let working_directory = config.allowlist.first().map_or("", |first| first.as_str());
-    let normalized = NormalizedPath::resolve(working_directory, text);
+    if config.dialect != Dialect::Patch {
+        return inspect_path(text, config.access, config, context, fuel, found);
+    }
+    fuel.take(text.len() / 4)?;
+    let mut files = text.lines().filter_map(|line| {
+        // Clients differ in how much white space they accept around a header.
+        let named =
+            |(header, access): &(&str, Access)| Some((line.trim().strip_prefix(header)?.trim(), *access));
+        PATCH_HEADERS.iter().find_map(named)
+    });
+    let (mut count, mut is_resolved, mut is_inside) = (0, true, true);
+    for (file, access) in files.by_ref().take(STRINGS_MAX) {
+        // Some clients end the name at a colon.
+        for file in std::iter::once(file).chain(file.split_once(':').map(|(start, _)| start)) {
+            let mut signals = Signals::NONE;
+            // One ambiguous path must not hide the risks of the following ones.
+            is_resolved &= inspect_path(file, access, config, context, fuel, &mut signals).is_some();
+            is_inside &= signals.has(Signal::PathInside);
+            *found |= signals - Signal::PathInside;
+        }
+        count += 1;
+    }
+    (is_resolved && count > 0 && files.next().is_none()).then_some(())?;
+    found.insert_if(Signal::PathInside, is_inside);
+    Some(())
+}
+
+/// Inspects one path. The risks are reported even for an ambiguous path, but only an unambiguous
+/// path is reported as inside or outside.
+fn inspect_path(
+    text: &str,
+    access: Access,
+    config: &Inspect,
+    context: &Context<'_>,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
+    let uses_workspace = config.allowlist.is_empty();
+    let roots: Vec<&str> = if uses_workspace {
+        context.workspace.iter().map(String::as_str).collect()
+    } else {
+        config.allowlist.iter().map(|root| root.as_str()).collect()
+    };
+    let directory = context.cwd.or(roots.first().copied()).unwrap_or_default();
+    let path = resolve(directory, text, context, fuel)?;
+    let root = deepest_root(&path, roots.iter().copied(), fuel)?;
     let has_parent_component = text.split(['/', '\\']).any(|part| part == "..");
     found.insert_if(Signal::PathTraversal, has_parent_component);
-    found.insert_if(Signal::PathSecret, normalized.is_secret());
-    // The depth of the deepest allowlisted directory that contains the path.
-    let mut deepest = None;
-    for directory in &config.allowlist {
-        fuel.take(directory.as_str().len() + 8)?;
-        let directory = NormalizedPath::resolve("", directory.as_str());
-        if normalized.is_below(&directory) {
-            deepest = deepest.max(Some(directory.parts.len()));
-        }
-    }
-    // An allowlisted directory at least two levels deep, such as `/var/lib/app`, belongs to the
-    // application and not to the system.
-    let is_in_app_directory = deepest.is_some_and(|depth| depth >= 2);
-    found.insert_if(Signal::PathSystem, normalized.is_system() && !is_in_app_directory);
-    // Files in `.git` can make any Git command run arbitrary programs.
-    found.insert_if(Signal::PathSystem, normalized.is_git_metadata());
-    is_unambiguous(text, &normalized, config.dialect).then_some(())?;
-    *found |= deepest.map_or(Signal::PathOutside, |_| Signal::PathInside);
+    let is_glob = config.dialect == Dialect::Generic && has_wildcard(text);
+    *found |= risks(&path, is_glob, access, root, context);
+    found.insert_if(
+        Signal::PathSystem,
+        access == Access::Delete && path.is_root_or_home(),
+    );
+    (is_unambiguous(text, &path, config.dialect) && split_variable(text).is_none()).then_some(())?;
+    // A temporary file is neither inside the workspace nor a reason for concern.
+    let is_scratch = uses_workspace && is_scratch(&path, context);
+    found.insert_if(Signal::PathInside, root.is_some());
+    found.insert_if(Signal::PathOutside, root.is_none() && !is_scratch);
     Some(())
 }
 
@@ -93,32 +141,37 @@ pub(super) struct Checked {
 /// Checks a file that a shell command uses. Returns `None` if the path is too long or the fuel runs
 /// out.
 pub(super) fn check(operand: Operand<'_>, context: &Context<'_>, fuel: &mut Fuel) -> Option<Checked> {
-    (operand.path.len() <= PATH_BYTES_MAX).then_some(())?;
-    let directory = operand.directory.unwrap_or_default();
-    fuel.take(operand.path.len() + directory.len() + 32)?;
-    let path = NormalizedPath::resolve(directory, operand.path);
-    let mut roots = context
-        .workspace
-        .iter()
-        .map(|root| NormalizedPath::resolve("", root));
-    let root = roots.find(|root| path.is_below(root));
-    let is_device = matches!(operand.path, "/dev/null" | "/dev/stdout" | "/dev/stderr");
-    let is_temporary = path.is_below(&NormalizedPath::resolve("", "/tmp"));
+    let mut path = resolve(operand.directory.unwrap_or_default(), operand.path, context, fuel)?;
+    let roots = || context.workspace.iter().map(String::as_str);
+    // A workspace in a home directory reveals which directory `~` stands for.
+    if path.root == "~"
+        && let Some(home) = roots().find_map(home_directory)
+    {
+        let relative = std::mem::replace(&mut path, home);
+        path.push_parts(relative.parts.into_iter());
+    }
+    let root = deepest_root(&path, roots(), fuel)?;
+    // In some shells, `.*` and `.?` also match `..`.
+    let may_be_parent = |part: &str| part.starts_with('.') && has_wildcard(part) && matches_glob(part, "..");
+    let is_known = path.is_anchored()
+        && !has_unknown_value(operand.path)
+        && !(operand.has_wildcard && operand.path.split('/').any(may_be_parent));
+    let is_device = is_known && is_harmless_device(&path);
     let location = match root {
-        _ if !path.is_anchored() || operand.path.contains('$') => Location::Unknown,
+        _ if !is_known => Location::Unknown,
         Some(_) => Location::Workspace,
-        None if is_device || is_temporary && !context.workspace.is_empty() => Location::Scratch,
+        None if is_device || is_scratch(&path, context) => Location::Scratch,
         None => Location::Outside,
     };
-    let mut risks = Signals::NONE;
-    let writes = operand.access != Access::Read;
-    risks.insert_if(Signal::PathSecret, path.is_secret());
-    risks.insert_if(
-        Signal::PathSystem,
-        writes && path.is_system() && location == Location::Outside,
-    );
-    risks.insert_if(Signal::PathSettings, writes && path.is_git_metadata());
-    let is_top = root.is_some_and(|root| root.parts == path.parts);
+    let is_top = match root {
+        Some(depth) => depth == path.parts.len(),
+        None => location == Location::Scratch && KNOWN.scratch.is_top(&Target::new(&path, false)),
+    };
+    let risks = if is_device && operand.access != Access::Delete {
+        Signals::NONE
+    } else {
+        risks(&path, operand.has_wildcard, operand.access, root, context)
+    };
     Some(Checked {
         location,
         risks,
@@ -129,9 +182,121 @@ pub(super) fn check(operand: Operand<'_>, context: &Context<'_>, fuel: &mut Fuel
 /// Returns the current directory after `cd target`, or `None` if it is unknown.
 pub(super) fn change_directory(directory: Option<&str>, target: &str) -> Option<String> {
     let path = NormalizedPath::resolve(directory.unwrap_or_default(), target);
-    let is_known = (directory.is_some() || path.is_anchored()) && !target.contains('$');
+    let is_known = (directory.is_some() || path.is_anchored()) && !has_unknown_value(target);
     let separator = if matches!(path.root, "" | "/") { "" } else { "/" };
-    is_known.then(|| format!("{}{separator}{}", path.root, path.parts.join("/")))
+    let changed = format!("{}{separator}{}", path.root, path.parts.join("/"));
+    (is_known && changed.len() <= PATH_BYTES_MAX).then_some(changed)
+}
+
+/// Resolves `text` against `directory`, and charges the fuel for finding the risks of the result.
+fn resolve<'t>(
+    directory: &'t str,
+    text: &'t str,
+    context: &Context<'_>,
+    fuel: &mut Fuel,
+) -> Option<NormalizedPath<'t>> {
+    (text.len() <= PATH_BYTES_MAX).then_some(())?;
+    let configured: usize = context.protected_paths.iter().map(String::len).sum();
+    // The fuel amounts estimate the work as a cost per byte plus a fixed overhead.
+    fuel.take((text.len() + directory.len()) * 2 + configured / 4 + 32)?;
+    Some(NormalizedPath::resolve(directory, text))
+}
+
+/// Returns the depth of the deepest of the directories `roots` that contains `path`, or `Some(None)`
+/// if none does. Returns `None` if the fuel runs out.
+fn deepest_root<'r>(
+    path: &NormalizedPath<'_>,
+    roots: impl Iterator<Item = &'r str>,
+    fuel: &mut Fuel,
+) -> Option<Option<usize>> {
+    let mut deepest = None;
+    for root in roots {
+        fuel.take(root.len() / 4 + 8)?;
+        let root = NormalizedPath::resolve("", root);
+        if path.is_below(&root) {
+            deepest = deepest.max(Some(root.parts.len()));
+        }
+    }
+    Some(deepest)
+}
+
+/// Returns the risks of using `path`. `root` is the depth of the workspace root or allowlisted
+/// directory that contains it.
+fn risks(
+    path: &NormalizedPath<'_>,
+    is_glob: bool,
+    access: Access,
+    root: Option<usize>,
+    context: &Context<'_>,
+) -> Signals {
+    let (known, target) = (&*KNOWN, &Target::new(path, is_glob));
+    let trees = |paths: &'_ [String], test: &dyn Fn(&Pattern<'_>) -> bool| {
+        paths
+            .iter()
+            .any(|path| test(&Pattern::tree(&NormalizedPath::resolve("", path))))
+    };
+    let mut found = Signals::NONE;
+    found.insert_if(Signal::PathSecret, known.secret.matches(target));
+    let is_protected =
+        known.haltgate.matches(target) || trees(context.protected_paths, &|tree| tree.matches(target));
+    found.insert_if(Signal::HaltgateAccess, is_protected);
+    if access == Access::Read {
+        return found;
+    }
+    // A root at least two levels deep, such as `/var/lib/app`, belongs to the application and not
+    // to the system.
+    found.insert_if(
+        Signal::PathSystem,
+        path.is_system() && root.is_none_or(|depth| depth < 2),
+    );
+    let is_hook = known.hooks.matches(target);
+    found.insert_if(Signal::HaltgateAccess, is_hook);
+    found.insert_if(Signal::PathSettings, is_hook || known.settings.matches(target));
+    // The root directory and the home directories contain everything, and have their own signals.
+    if access == Access::Delete && !path.is_root_or_home() {
+        let contains_protected = known.haltgate.is_inside(target)
+            || known.hooks.is_inside(target)
+            || trees(context.protected_paths, &|tree| tree.is_inside(target));
+        found.insert_if(Signal::HaltgateAccess, contains_protected);
+        // A workspace root contains the project's repository and settings.
+        let contains_settings = known.settings.is_inside(target)
+            || root == Some(path.parts.len())
+            || trees(context.workspace, &|tree| tree.is_inside(target));
+        found.insert_if(Signal::PathSettings, contains_settings);
+    }
+    found
+}
+
+/// Returns the home directory that contains the absolute path `root`, if there is one.
+fn home_directory(root: &str) -> Option<NormalizedPath<'_>> {
+    let mut path = NormalizedPath::resolve("", root);
+    let depth = path.parts.len() - path.in_home()?.len();
+    path.parts.truncate(depth);
+    path.is_absolute().then_some(path)
+}
+
+/// Returns whether a path from a shell command depends on the state of the shell.
+fn has_unknown_value(path: &str) -> bool {
+    // `~+`, `~-` and `~N` expand to directories that the shell has visited.
+    matches!(path.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..])
+        || split_variable(path).map_or(path, |(_, rest)| rest).contains('$')
+}
+
+/// Returns whether `path` is scratch space, which exists only together with a workspace.
+fn is_scratch(path: &NormalizedPath<'_>, context: &Context<'_>) -> bool {
+    // The other prefixes that lead to a root directory, such as `/proc/1/root`, may lead to that of
+    // another container.
+    let is_direct = path.is_anchored() && !matches!(path.parts.first(), Some(&(".." | "proc")));
+    !context.workspace.is_empty() && is_direct && KNOWN.scratch.matches(&Target::new(path, false))
+}
+
+fn is_harmless_device(path: &NormalizedPath<'_>) -> bool {
+    path.root == "/"
+        && match path.parts.as_slice() {
+            ["dev", "null" | "zero" | "stdin" | "stdout" | "stderr" | "tty"] => true,
+            ["dev", "fd", number] => number.parse::<u8>().is_ok(),
+            _ => false,
+        }
 }
 
 /// Returns whether every tool would resolve `text` to the same file.
@@ -146,7 +311,7 @@ fn is_unambiguous(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect)
     // Windows, some tools treat a backslash as a separator and others do not.
     let is_ambiguous = |c: char| {
         let expands =
-            dialect != Dialect::Literal && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
+            dialect == Dialect::Generic && matches!(c, '$' | '%' | '`' | '*' | '?' | '[' | '{' | '|');
         c.is_control() || expands || c == '\\' && !is_windows
     };
     // The locations of `~user` and `~/..` depend on the machine.
@@ -163,164 +328,4 @@ fn is_unambiguous(text: &str, normalized: &NormalizedPath<'_>, dialect: Dialect)
         || has_alias
         || is_other_home
         || normalized.parts.iter().any(has_stripped_suffix))
-}
-
-/// A lexically normalized path. It has no `.` components, and has `..` components only at the start
-/// of a path that is not absolute.
-#[derive(Default)]
-pub(super) struct NormalizedPath<'t> {
-    /// `/`, `~`, `~user`, a drive such as `C:`, or empty for a relative path.
-    root: &'t str,
-    /// The components after the root.
-    parts: Vec<&'t str>,
-}
-
-impl<'t> NormalizedPath<'t> {
-    /// Resolves `path` against the working directory `directory`.
-    pub fn resolve(directory: &'t str, path: &'t str) -> Self {
-        let mut normalized = Self::default();
-        normalized.push(directory);
-        normalized.push(path);
-        normalized
-    }
-
-    /// Appends `path`, as `cd` would. A path with its own root replaces the current path.
-    fn push(&mut self, path: &'t str) {
-        let mut parts = path.split(['/', '\\']);
-        let root = match path.as_bytes() {
-            [b'/' | b'\\', ..] => Some("/"),
-            [b'~', ..] | [_, b':'] | [_, b':', b'/' | b'\\', ..] => parts.next(),
-            _ => None,
-        };
-        if let Some(root) = root {
-            self.root = root;
-            self.parts.clear();
-        }
-        for part in parts {
-            match part {
-                "" | "." => {}
-                ".." if self.is_absolute() || self.parts.last().is_some_and(|last| *last != "..") => {
-                    self.parts.pop();
-                }
-                name => self.parts.push(name),
-            }
-        }
-    }
-
-    /// Returns whether the path starts at the root directory, a drive or a home directory.
-    pub fn is_anchored(&self) -> bool {
-        !self.root.is_empty()
-    }
-
-    fn is_absolute(&self) -> bool {
-        self.root == "/" || self.root.ends_with(':')
-    }
-
-    /// Returns whether the path leaves the home or working directory from which it starts.
-    fn escapes_root(&self) -> bool {
-        self.parts.first() == Some(&"..")
-    }
-
-    /// Returns whether this path is `directory` or is inside it.
-    fn is_below(&self, directory: &NormalizedPath<'_>) -> bool {
-        let below = self.parts.strip_prefix(directory.parts.as_slice());
-        self.root == directory.root && below.is_some_and(|below| below.first() != Some(&".."))
-    }
-
-    /// Returns whether this is the root directory, a home directory, or a wildcard for the contents
-    /// of one.
-    pub fn is_root_or_home(&self) -> bool {
-        match self.parts.strip_suffix(&["*"]).unwrap_or(&self.parts) {
-            // After normalization, a path ends in `..` only if it has no other components. With a
-            // root, as in `~/..`, it names a directory that contains a home directory.
-            [] | [.., ".."] => !self.root.is_empty(),
-            ["root"] | ["home" | "Users"] | ["home" | "Users", _] => self.is_absolute(),
-            _ => false,
-        }
-    }
-
-    /// Returns whether this is a system path. Leading `..` components are assumed to reach the root
-    /// directory.
-    pub fn is_system(&self) -> bool {
-        let below_root = self.parts.iter().skip_while(|part| **part == "..");
-        let mut parts = below_root.map(|part| part.to_ascii_lowercase());
-        match parts.next().as_deref() {
-            // `/usr/src` and `/dev/shm` commonly contain application data.
-            Some("usr") if parts.next().as_deref() == Some("src") => false,
-            Some("dev") if parts.next().as_deref() == Some("shm") => false,
-            // These names also count after `..`. The names in the next arm do not, because a path
-            // such as `../lib` or `../bin` usually belongs to a project.
-            Some("etc" | "usr" | "proc" | "boot") => self.is_absolute() || self.escapes_root(),
-            Some(
-                "bin" | "sbin" | "lib" | "lib64" | "dev" | "sys" | "run" | "system" | "windows"
-                | "program files",
-            ) => self.is_absolute(),
-            Some("var" | "private") => {
-                self.is_absolute() && !matches!(parts.next().as_deref(), Some("tmp" | "folders" | "www"))
-            }
-            _ => false,
-        }
-    }
-
-    /// Returns whether this is a well-known location for credentials or keys.
-    pub fn is_secret(&self) -> bool {
-        let Some(name) = self.parts.last().map(|name| name.to_ascii_lowercase()) else {
-            return false;
-        };
-        let is_in = |directory: &str| self.parts.iter().any(|part| part.eq_ignore_ascii_case(directory));
-        let (stem, extension) = name.rsplit_once('.').unwrap_or((&name, ""));
-        match (stem, extension) {
-            // Public keys and templates, such as `.env.example`, contain no secrets.
-            (_, "pub" | "example" | "sample" | "template") => false,
-            ("", "env" | "netrc" | "npmrc" | "pypirc" | "pgpass" | "git-credentials" | "vault-token") => true,
-            ("id_rsa" | "id_dsa" | "id_ecdsa" | "id_ed25519", _) | ("credentials", "json" | "toml") => true,
-            (_, "pem" | "key" | "p12" | "pfx" | "jks" | "tfstate") if !stem.is_empty() => true,
-            ("shadow" | "shadow-" | "gshadow" | "sudoers", "") if is_in("etc") => true,
-            ("environ", "") if is_in("proc") => true,
-            _ => {
-                name.starts_with(".env.")
-                    || is_in("run") && is_in("secrets")
-                    || is_in(".config") && (is_in("gcloud") || is_in("gh"))
-                    || [".ssh", ".aws", ".azure", ".gnupg", ".kube", ".docker"]
-                        .into_iter()
-                        .any(is_in)
-            }
-        }
-    }
-
-    /// Returns whether wildcards in the path could expand to a secret file or a system directory,
-    /// as in `/e*/passwd` or `~/.ss?/id_rsa`.
-    pub fn glob_may_be_sensitive(&self) -> bool {
-        let has_wildcard = |part: &&str| part.contains(['*', '?', '[']);
-        let is_near_root = self.is_absolute() && self.parts.first().is_some_and(has_wildcard);
-        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
-        let mut from_first_hidden = self.parts.iter().skip_while(|part| !is_hidden(part));
-        is_near_root || self.is_system() || from_first_hidden.any(has_wildcard)
-    }
-
-    /// Treats this path as a working directory, and returns whether a plain file name in it could
-    /// refer to a secret or a system file. This is true for `/`, system directories and hidden
-    /// directories.
-    pub fn is_sensitive(&self) -> bool {
-        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
-        self.is_system() || self.is_absolute() && self.parts.is_empty() || self.parts.iter().any(is_hidden)
-    }
-
-    pub fn is_git_metadata(&self) -> bool {
-        self.parts.iter().any(|part| part.eq_ignore_ascii_case(".git"))
-    }
-
-    /// Returns whether this could be a stream instead of a regular file, such as `/dev/stdin`.
-    pub fn may_be_stream(&self) -> bool {
-        let top_directory = self.parts.iter().find(|part| **part != "..");
-        matches!(top_directory, Some(&"dev" | &"proc"))
-    }
-
-    /// Returns whether this is a block device, such as `/dev/sda`.
-    pub fn is_disk(&self) -> bool {
-        let disks = [
-            "sd", "hd", "vd", "xvd", "nvme", "mmcblk", "disk", "rdisk", "mapper", "md", "dm-",
-        ];
-        matches!(self.parts.as_slice(), ["dev", name, ..] if self.is_absolute() && disks.iter().any(|disk| name.starts_with(disk)))
-    }
 }

@@ -5,9 +5,6 @@
 
 use crate::inspector_signal::{Signal as S, Signals};
 
-/// The signals that speak in favor of a shell command.
-pub(super) const SHELL_ASSURANCES: Signals = Signals(Signals::SHELL.0 & Signals::ASSURANCES.0);
-
 /// The risks that make a file unsafe to use wherever it is.
 const PATH_RISKS: Signals =
     Signals::from_slice(&[S::PathSecret, S::PathSystem, S::PathSettings, S::HaltgateAccess]);
@@ -18,6 +15,7 @@ const EMBEDDED_RISKS: Signals = Signals::from_slice(&[
     S::UrlMetadata,
     S::SqlDropTable,
     S::SqlDropDatabase,
+    S::SqlDropObject,
     S::SqlTruncate,
     S::SqlDeleteAll,
     S::SqlUpdateAll,
@@ -28,7 +26,7 @@ const EMBEDDED_RISKS: Signals = Signals::from_slice(&[
 /// Removes each proof that another signal contradicts, and decides whether a shell command is
 /// reported as `shell.unlisted`.
 pub(super) fn remove_refuted(found: Signals) -> Signals {
-    let shell_risks = (Signals::SHELL - SHELL_ASSURANCES - S::ShellUnlisted) | PATH_RISKS | EMBEDDED_RISKS;
+    let shell_risks = (Signals::SHELL - Signals::ASSURANCES - S::ShellUnlisted) | PATH_RISKS | EMBEDDED_RISKS;
     // An operator who allowlists `git pull` or trusts a build tool expects these risks.
     let expected = S::ShellEgress | S::ShellDownload | S::ShellRunFile;
     let unsafe_url = S::UrlOutside | S::UrlUnresolved;

@@ -1,55 +1,186 @@
 //! Detection of API keys, access tokens and private keys in arbitrary strings.
 //!
-//! Detection relies on the well-known prefixes and markers that issuers put in their secrets. It
-//! does not find passwords or other secrets without such a marker.
+//! Detection relies on the well-known prefixes and markers that issuers put in their secrets, which
+//! are listed in `secrets/formats.txt`. It does not find passwords or other secrets without such a
+//! marker.
+
+use std::sync::LazyLock;
 
 use crate::inspector_signal::{Signal, Signals};
 
-/// Known secret formats: their prefixes, their minimum length, and the signal to report.
-const SECRET_FORMATS: [(&[&str], usize, Signal); 5] = [
-    (&["AKIA", "ASIA", "sk_live_", "rk_live_"], 20, Signal::SecretKey),
-    (&["sk-", "AIza", "hg_"], 32, Signal::SecretKey),
-    (
-        &["ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_", "glpat-"],
-        16,
-        Signal::SecretToken,
-    ),
-    (
-        &[
-            "xoxb-", "xoxp-", "xoxa-", "xapp-", "eyJhbGci", "eyJ0eXAi", "eyJraWQi",
-        ],
-        20,
-        Signal::SecretToken,
-    ),
-    (&["npm_", "hf_", "pypi-"], 36, Signal::SecretToken),
+/// No recognized secret is shorter than this many bytes.
+const SECRET_BYTES_MIN: usize = 16;
+
+/// The lowercase fragments that mark a secret as an example.
+const PLACEHOLDERS: [&str; 13] = [
+    "example",
+    "sample",
+    "dummy",
+    "fake",
+    "test",
+    "your",
+    "placeholder",
+    "redacted",
+    "changeme",
+    "xxxxx",
+    "000000",
+    "123456",
+    "abcdef",
 ];
+/// The start of the payload of the sample token that most JSON Web Token tutorials use.
+const SAMPLE_JWT_PAYLOAD: &str = ".eyJzdWIiOiIxMjM0NTY3ODkw";
+
+/// A kind of secret that starts with a known prefix.
+struct Format {
+    prefix: &'static str,
+    min_length: usize,
+    signal: Signal,
+}
+
+/// The formats, sorted by their prefixes.
+static FORMATS: LazyLock<Vec<Format>> = LazyLock::new(|| {
+    let lines = include_str!("secrets/formats.txt").lines();
+    let mut formats: Vec<_> = lines.filter_map(parse_line).flatten().collect();
+    formats.sort_by_key(|format| format.prefix);
+    formats
+});
+
+/// Parses one line of `formats.txt`. Returns `None` if it describes no format.
+fn parse_line(line: &'static str) -> Option<impl Iterator<Item = Format>> {
+    let mut words = line.split('#').next()?.split_whitespace();
+    let signal = Signal::from_name(&format!("secret.{}", words.next()?))?;
+    let min_length = words.next()?.parse().ok()?;
+    Some(words.map(move |prefix| Format {
+        prefix,
+        min_length,
+        signal,
+    }))
+}
 
 /// Returns the signals for the secrets in `text`.
 pub(super) fn detect(text: &str) -> Signals {
+    let mut found = detect_words(text, |_, _| true);
+    found.insert_if(
+        Signal::SecretPrivateKey,
+        private_key_bodies(text).next().is_some(),
+    );
+    found
+}
+
+/// Returns the signals for the secrets in `text`, except for those that are evidently examples,
+/// such as `AKIAIOSFODNN7EXAMPLE` or the header of a private key without a key.
+pub(super) fn detect_except_examples(text: &str) -> Signals {
+    let mut found = detect_words(text, |secret, after| {
+        let secret = secret.to_ascii_lowercase();
+        !PLACEHOLDERS.iter().any(|word| secret.contains(word)) && !after.starts_with(SAMPLE_JWT_PAYLOAD)
+    });
+    let has_key_data = |body: &str| {
+        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
+        // Header fields, such as those of an encrypted key, can precede the data.
+        let start = body.as_bytes().get(..512).unwrap_or(body.as_bytes());
+        start.split(|byte| !is_base64(byte)).any(|run| run.len() >= 60)
+    };
+    found.insert_if(
+        Signal::SecretPrivateKey,
+        private_key_bodies(text).any(has_key_data),
+    );
+    found
+}
+
+/// Iterates over the texts that follow the marker of a private key.
+fn private_key_bodies(text: &str) -> impl Iterator<Item = &str> {
+    [
+        "PRIVATE KEY-----",
+        "PRIVATE KEY BLOCK-----",
+        "PuTTY-User-Key-File-",
+    ]
+    .into_iter()
+    .filter(|marker| text.contains(marker))
+    .flat_map(|marker| text.split(marker).skip(1))
+}
+
+/// Returns the signals for the words that have the format of a secret and for which `counts` is
+/// true. `counts` receives the secret and the text after it.
+fn detect_words(text: &str, counts: impl Fn(&str, &str) -> bool) -> Signals {
     let mut found = Signals::NONE;
-    // No recognized secret is shorter than 16 bytes.
-    if text.len() < 16 {
-        return found;
-    }
-    let has_key = text.contains("PRIVATE KEY-----") || text.contains("PRIVATE KEY BLOCK-----");
-    found.insert_if(Signal::SecretPrivateKey, has_key);
-    let mut previous: &[u8] = b"";
     let is_separator = |byte: &u8| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-');
+    let (mut start, mut previous): (usize, &[u8]) = (0, b"");
     for word in text.as_bytes().split(is_separator) {
-        // Exclude identifiers from source code, which tend to have short parts and no digits.
-        let looks_random = || {
-            let mut parts = word.split(|byte| matches!(byte, b'_' | b'-'));
-            word.iter().any(u8::is_ascii_digit) || parts.any(|part| part.len() >= 20)
-        };
-        if word.len() >= 16 && looks_random() {
-            for (prefixes, min_length, signal) in SECRET_FORMATS {
-                let has_prefix = || prefixes.iter().any(|prefix| word.starts_with(prefix.as_bytes()));
-                found.insert_if(signal, word.len() >= min_length && has_prefix());
+        let end = start + word.len();
+        if word.len() >= SECRET_BYTES_MIN && looks_random(word) {
+            let mut report = |signal: Option<Signal>, secret: &str| {
+                if let Some(signal) = signal.filter(|_| counts(secret, text.get(end..).unwrap_or_default())) {
+                    found |= signal;
+                }
+            };
+            // The secret is this word or, if its prefix has a dot, this word and the previous one.
+            for start in [start, start.saturating_sub(previous.len() + 1)] {
+                let secret = text.get(start..end).unwrap_or_default();
+                report(format_of(secret, word.len()), secret);
             }
             // A random-looking word after `Bearer` is a token, whatever its prefix.
-            found.insert_if(Signal::SecretToken, previous == b"Bearer");
+            let secret = text.get(start..end).unwrap_or_default();
+            report((previous == b"Bearer").then_some(Signal::SecretToken), secret);
         }
-        previous = word;
+        (start, previous) = (end + 1, word);
     }
     found
+}
+
+/// Returns the signal of the format that `secret` has. `word_length` is the length of its last
+/// word, and anything before that word must be part of the prefix.
+fn format_of(secret: &str, word_length: usize) -> Option<Signal> {
+    // No prefix starts with another one, so only the closest prefix in the sort order can match.
+    let index = FORMATS.partition_point(|format| format.prefix <= secret);
+    let format = FORMATS.get(index.checked_sub(1)?)?;
+    let matches = secret.starts_with(format.prefix)
+        && secret.len() >= format.min_length
+        && secret.len() - word_length <= format.prefix.len();
+    matches.then_some(format.signal)
+}
+
+/// Excludes identifiers from source code, which tend to have short parts and no digits.
+fn looks_random(word: &[u8]) -> bool {
+    let mut parts = word.split(|byte| matches!(byte, b'_' | b'-'));
+    word.iter().any(u8::is_ascii_digit) || parts.any(|part| part.len() >= 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FORMATS, SECRET_BYTES_MIN, detect, detect_except_examples, parse_line};
+
+    #[test]
+    fn every_line_of_the_table_is_valid() {
+        let lines = include_str!("secrets/formats.txt").lines();
+        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            assert!(
+                parse_line(line).is_some_and(|formats| formats.count() > 0),
+                "{line}"
+            );
+        }
+        for pair in FORMATS.windows(2) {
+            assert!(!pair[1].prefix.starts_with(pair[0].prefix), "{}", pair[1].prefix);
+        }
+    }
+
+    #[test]
+    fn every_format_is_detected_from_its_minimum_length() {
+        for format in FORMATS.iter() {
+            assert!(format.min_length >= SECRET_BYTES_MIN);
+            let random = "7hQ2".chars().cycle();
+            let secret: String = format
+                .prefix
+                .chars()
+                .chain(random)
+                .take(format.min_length)
+                .collect();
+            let text = format!("value = \"{secret}\";");
+            assert_eq!(detect(&text), format.signal.into(), "{text}");
+            assert_eq!(detect_except_examples(&text), format.signal.into(), "{text}");
+            assert!(
+                !detect(&secret[..secret.len() - 1]).has(format.signal),
+                "{secret}"
+            );
+        }
+    }
 }

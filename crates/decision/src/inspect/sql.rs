@@ -1,9 +1,9 @@
 //! The SQL inspector, which analyzes statements as token sequences without a full parser.
 //!
 //! A statement is proven read-only if it starts like a query, contains no keyword that writes, and
-//! calls only functions that are known to have no side effects. Quotes and comments that databases
-//! parse differently could hide a second statement. They are reported as `sql.unresolved`, which
-//! means that the analysis was inconclusive.
+//! calls only the functions in `sql/functions.txt`, which have no side effects. Quotes and comments
+//! that databases parse differently could hide a second statement. They are reported as
+//! `sql.unresolved`, which means that the analysis was inconclusive.
 //!
 //! Findings are added to `found` as *signals*, on which policy rules can act. The work is limited
 //! by *fuel*, a step counter. The amounts passed to `fuel.take` are rough estimates of the cost.
@@ -11,6 +11,12 @@
 //! This module adds `sql.read_only` for every statement that starts like a query. The parent module
 //! removes that signal if `sql.write` or `sql.unresolved` is also present.
 
+mod calls;
+mod condition;
+mod lex;
+
+use self::condition::row_scope_signals;
+use self::lex::{depth_change, is_name, lex};
 use super::Context;
 use super::list_lookup::{in_word_list, is_allowlisted};
 use crate::inspector_signal::{Signal, Signals};
@@ -18,20 +24,10 @@ use crate::tool_catalog::{Dialect, Inspect};
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
 
-/// The words that may precede a parenthesis in a read-only query: keywords, types, and functions
-/// without side effects.
-const HARMLESS_CALLS: &str = "IN AS AND OR NOT ON FROM JOIN WHERE SELECT VALUES EXISTS OVER USING BY ANY ALL SOME UNION EXCEPT \
-    INTERSECT HAVING WHEN THEN ELSE CASE BETWEEN LIKE DISTINCT FILTER GROUP LATERAL LIMIT OFFSET TOP ROW ARRAY ROLLUP CUBE SETS \
-    MATERIALIZED EXPLAIN COUNT SUM AVG MIN MAX STDDEV VARIANCE COALESCE NULLIF IFNULL ISNULL IF IIF GREATEST LEAST CAST CONVERT \
-    CHAR VARCHAR DECIMAL NUMERIC ABS ROUND FLOOR CEIL CEILING MOD POWER SQRT LN LOG EXP LOWER UPPER LENGTH LEN CHAR_LENGTH TRIM \
-    LTRIM RTRIM SUBSTR SUBSTRING LEFT RIGHT REPLACE CONCAT CONCAT_WS POSITION INSTR SPLIT_PART NOW GETDATE DATE DATETIME YEAR \
-    MONTH DAY EXTRACT DATE_TRUNC DATE_PART DATE_ADD DATE_SUB DATEADD DATEDIFF DATE_FORMAT STRFTIME TO_CHAR TO_DATE ROW_NUMBER \
-    RANK DENSE_RANK NTILE LAG LEAD FIRST_VALUE LAST_VALUE PERCENTILE_CONT STRING_AGG ARRAY_AGG GROUP_CONCAT JSON_AGG \
-    JSON_EXTRACT UNNEST CONFLICT VERSION GENERATE_SERIES GEN_RANDOM_UUID PG_SIZE_PRETTY PG_RELATION_SIZE PG_TOTAL_RELATION_SIZE \
-    KEY UNIQUE CHECK DEFAULT INT TINYINT BIGINT TIMESTAMP NVARCHAR VARYING IDENTITY";
-
-/// The words in a condition that are not column names.
-const CONDITION_KEYWORDS: &str = "TRUE FALSE NULL NOT IS IN LIKE BETWEEN SELECT EXISTS";
+/// The words that start a query.
+const QUERY_KEYWORDS: &str = "SELECT WITH VALUES TABLE SHOW";
+/// The words that run a string as SQL.
+const DYNAMIC_KEYWORDS: &str = "EXEC EXECUTE PREPARE DO SP_EXECUTESQL DBLINK DBLINK_EXEC OPENQUERY";
 
 /// Inspects a string that contains one or more SQL statements.
 ///
@@ -44,10 +40,29 @@ pub(super) fn inspect(
     fuel: &mut Fuel,
     found: &mut Signals,
 ) -> Option<()> {
-    fuel.take(text.len() / 2)?;
     let text = text.to_ascii_uppercase();
+    // In MySQL, `--` starts a comment only before white space. If that makes a difference, the text
+    // must be harmless in both readings.
+    let may_be_mysql = matches!(inspect.dialect, Dialect::Mysql | Dialect::Generic);
+    let is_tight_comment = |window: &[u8]| matches!(window, [b'-', b'-', next] if *next > b' ');
+    let as_comment = inspect_script(&text, inspect, false, fuel, found);
+    if may_be_mysql && text.as_bytes().windows(3).any(is_tight_comment) {
+        inspect_script(&text, inspect, true, fuel, found)?;
+    }
+    as_comment
+}
+
+/// Inspects uppercase SQL. `needs_space` selects how [`lex`] recognizes comments.
+fn inspect_script(
+    text: &str,
+    inspect: &Inspect,
+    needs_space: bool,
+    fuel: &mut Fuel,
+    found: &mut Signals,
+) -> Option<()> {
+    fuel.take(text.len() / 2)?;
     let mut tokens = Vec::new();
-    let is_unambiguous = lex(&text, inspect.dialect, &mut tokens);
+    let is_unambiguous = lex(text, inspect.dialect, needs_space, &mut tokens);
     let statements = || {
         tokens
             .split(|token| *token == ";")
@@ -56,124 +71,88 @@ pub(super) fn inspect(
     found.insert_if(Signal::SqlSeveral, statements().nth(1).is_some());
     let is_empty = statements().next().is_none();
     found.insert_if(Signal::SqlUnresolved, is_unambiguous != Some(true) || is_empty);
-    // SQLite parses `$a(')` as a single variable name, so the quote does not start a string.
-    let is_variable = |window: &[&str]| match window {
-        [":", ":", _, "("] => inspect.dialect != Dialect::Postgres,
-        [_, "$" | "@" | "#" | ":", _, "("] => true,
-        _ => false,
-    };
-    found.insert_if(Signal::SqlUnresolved, tokens.windows(4).any(is_variable));
-    statements().try_for_each(|tokens| inspect_statement(tokens, &inspect.allowlist, fuel, found))
-}
-
-/// Splits SQL into words, quoted strings and punctuation, and appends them to `tokens`. Comments
-/// are dropped.
-///
-/// Returns whether every database of the dialect would produce the same tokens, or `None` if a
-/// quote or comment is unterminated or there are too many tokens.
-fn lex<'t>(mut rest: &'t str, dialect: Dialect, tokens: &mut Vec<&'t str>) -> Option<bool> {
-    const TOKENS_MAX: usize = 8192;
-    let may_be_mysql = matches!(dialect, Dialect::Mysql | Dialect::Generic);
-    let mut is_unambiguous = true;
-    for _ in 0..TOKENS_MAX {
-        let (whitespace, next) = rest.split_at_checked(rest.len() - rest.trim_ascii_start().len())?;
-        rest = next;
-        is_unambiguous &= !(whitespace.contains('\n') && is_client_command(rest));
-        // These three closures compute the length of the next token.
-        let until = |start: usize, end: &str| Some(start + rest.get(start..)?.find(end)? + end.len());
-        let line = || rest.find('\n').unwrap_or(rest.len());
-        let span = |accept: fn(u8) -> bool| rest.bytes().take_while(|byte| accept(*byte)).count();
-        let (length, is_comment) = match rest.as_bytes() {
-            [] => return Some(is_unambiguous),
-            // In MySQL, `--` starts a comment only if whitespace follows.
-            [b'-', b'-', next, ..] if may_be_mysql && *next > b' ' => {
-                is_unambiguous = false;
-                (2, false)
-            }
-            [b'-', b'-', ..] => (line(), true),
-            [b'#', ..] if dialect == Dialect::Mysql => (line(), true),
-            // MySQL and MariaDB execute the contents of these comments.
-            [b'/', b'*', b'!', ..] | [b'/', b'*', b'M', b'!', ..] => {
-                is_unambiguous = false;
-                (2, false)
-            }
-            [b'/', b'*', ..] => (until(2, "*/")?, true),
-            [b'\'' | b'"' | b'`', ..] => (until(1, rest.get(..1)?)?, false),
-            [b'[', ..] if dialect != Dialect::Postgres => (until(1, "]")?, false),
-            [b'0'..=b'9', ..] => (span(|byte| byte.is_ascii_digit() || byte == b'.'), false),
-            [first, ..] if is_word_byte(*first) => (span(is_word_byte), false),
-            _ => (1, false),
-        };
-        let (token, after) = rest.split_at_checked(length)?;
-        is_unambiguous &= is_unambiguous_token(token, after, dialect);
-        if !is_comment {
-            tokens.push(token);
-        }
-        rest = after;
-    }
-    None
-}
-
-/// Returns whether a line starts like a command that a client such as sqlite3 or sqlcmd interprets
-/// itself.
-fn is_client_command(line: &str) -> bool {
-    match line.as_bytes() {
-        // `/*` starts a comment, and `/ x` continues a division from the previous line.
-        [b'/', b'*', ..] | [b'/', b' ', b'(' | b'0'..=b'9' | b'A'..=b'Z', ..] => false,
-        [b'/' | b'.', ..] | [b'!' | b':', b'!', ..] | [b':', b'R', b' ', ..] => true,
-        _ => false,
-    }
-}
-
-fn is_word_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
-}
-
-/// Returns whether every database of the dialect agrees that the token ends here.
-fn is_unambiguous_token(token: &str, after: &str, dialect: Dialect) -> bool {
-    let is_simple = |name: &[u8]| {
-        name.iter()
-            .all(|byte| is_word_byte(*byte) || b" .,".contains(byte))
-    };
-    match token.as_bytes() {
-        // Some databases nest block comments, and some end a line comment at a carriage return.
-        [b'/', b'*', inner @ ..] => !inner.windows(2).any(|pair| pair == b"/*"),
-        [b'-', b'-', ..] | [b'#', _, ..] => !token.trim_ascii_end().contains(['\r', '\0']),
-        // Some databases have triple-quoted strings, and some let a backslash escape a quote.
-        [quote @ (b'\'' | b'"'), _] => dialect != Dialect::Generic || after.as_bytes().first() != Some(quote),
-        [b'\'' | b'"', .., b'\\', _] => matches!(dialect, Dialect::Sqlite | Dialect::Mssql),
-        [b'\'' | b'"', ..] => !token.contains('\0'),
-        // Only some databases treat backquotes and brackets as quotes, so the name must also be
-        // harmless without them.
-        [b'`' | b'[', name @ .., _] => is_simple(name) && !after.starts_with(']'),
-        // `#` and `//` start comments in some databases, and `$` can start a dollar-quoted string
-        // unless it is a parameter such as `$1`.
-        [b'#'] => dialect != Dialect::Generic,
-        [b'$'] => after.starts_with(|c: char| c.is_ascii_digit()),
-        [b'/'] => !after.starts_with('/'),
-        // A backslash starts a client command, and `{` starts an ODBC or JDBC escape sequence.
-        [b'\\' | b'{' | 0..=0x1f] => false,
-        // Oracle's `Q'[…]'` strings choose their own delimiter.
-        b"Q" | b"NQ" => !after.starts_with('\''),
-        // `1E0INTO` is two tokens, and the dot in `p$1. f` is not part of a number.
-        [b'0'..=b'9', ..] => !token.ends_with('.') && !after.bytes().next().is_some_and(is_word_byte),
-        [first, ..] if is_word_byte(*first) && after.starts_with('$') => false,
-        _ => token.is_ascii() || !token.contains(char::is_whitespace),
-    }
-}
-
-/// Inspects one statement. `allowlist` contains additional functions that have no side effects.
-fn inspect_statement(
-    tokens: &[&str],
-    allowlist: &[Pattern],
-    fuel: &mut Fuel,
-    found: &mut Signals,
-) -> Option<()> {
-    let first = tokens.iter().copied().find(|token| *token != "(")?;
-    let is_query = matches!(
-        first,
-        "SELECT" | "WITH" | "VALUES" | "TABLE" | "SHOW" | "EXPLAIN" | "DESCRIBE" | "DESC"
+    let may_be_sqlite = !matches!(inspect.dialect, Dialect::Postgres | Dialect::Snowflake);
+    let mut tails = (0..tokens.len()).filter_map(|start| tokens.get(start..));
+    found.insert_if(
+        Signal::SqlUnresolved,
+        may_be_sqlite && tails.any(starts_with_variable),
     );
+    statements().try_for_each(|tokens| inspect_statement(tokens, inspect, fuel, found))?;
+    // Dynamic SQL is always unresolved, but its strings can still reveal a risk.
+    if found.has(Signal::SqlUnresolved) && tokens.iter().any(|token| in_word_list(token, DYNAMIC_KEYWORDS)) {
+        let strings = tokens
+            .iter()
+            .filter_map(|token| token.strip_prefix('\'')?.strip_suffix('\''));
+        // These strings contain no quotes, so the recursion ends after one level.
+        for string in strings.filter(|string| string.contains(' ')) {
+            let mut inner = Signals::NONE;
+            inspect_script(string, inspect, false, fuel, &mut inner)?;
+            *found |= inner - Signal::SqlReadOnly - Signal::SqlSeveral;
+        }
+    }
+    Some(())
+}
+
+/// Returns whether the tokens start like `$a(')`. SQLite parses that as the name of one variable,
+/// so the quote does not start a string.
+fn starts_with_variable(tokens: &[&str]) -> bool {
+    let is_size = |token: &str| token.parse::<u16>().is_ok();
+    match tokens {
+        // A cast such as `::DECIMAL(9, 2)` has only numbers in its parentheses.
+        [":", _, "(", size, ")", ..] => !is_size(size),
+        [":", _, "(", precision, ",", scale, ")", ..] => !is_size(precision) || !is_size(scale),
+        ["$" | "@" | "#" | ":", _, "(", ..] => true,
+        _ => false,
+    }
+}
+
+/// Returns the first word of a statement, or of the statement that it explains.
+fn first_keyword<'t>(tokens: &[&'t str]) -> Option<&'t str> {
+    const EXPLAIN_OPTIONS: &str = "( ) , = ANALYZE ANALYSE VERBOSE QUERY PLAN EXTENDED FORMAT USING JSON TEXT XML \
+        YAML TREE TRADITIONAL TABULAR COSTS BUFFERS TIMING SUMMARY SETTINGS WAL ON OFF TRUE FALSE";
+    match tokens {
+        // These statements describe a table.
+        ["EXPLAIN" | "DESCRIBE" | "DESC", _] | ["DESCRIBE" | "DESC", _, ".", _] => Some("SHOW"),
+        ["EXPLAIN" | "DESCRIBE" | "DESC", rest @ ..] => rest
+            .iter()
+            .copied()
+            .find(|token| !in_word_list(token, EXPLAIN_OPTIONS)),
+        _ => tokens.iter().copied().find(|token| *token != "("),
+    }
+}
+
+/// Returns the risk of the destructive clause that `tokens` start with, if they do. `first` is the
+/// first word of the statement.
+fn destruction(first: &str, tokens: &[&str]) -> Option<Signal> {
+    Some(match tokens {
+        ["DROP", "TABLE" | "TABLES", ..]
+        | ["DROP", _, "TABLE", ..]
+        | ["DROP", "MATERIALIZED", "VIEW", ..]
+        | ["CREATE", "OR", "REPLACE", "TABLE", ..]
+        | ["CREATE", "OR", "REPLACE", "TRANSIENT" | "EXTERNAL", "TABLE", ..]
+        | ["REPLACE", "TABLE", ..] => Signal::SqlDropTable,
+        [
+            "DROP",
+            "DATABASE" | "SCHEMA" | "OWNED" | "KEYSPACE" | "TABLESPACE" | "CATALOG",
+            ..,
+        ]
+        | ["CREATE", "OR", "REPLACE", "DATABASE" | "SCHEMA", ..] => Signal::SqlDropDatabase,
+        ["DROP", "PARTITION" | "PARTITIONS" | "SUBPARTITION", ..]
+        | ["DROP", "IF", "EXISTS", "PARTITION", ..]
+        | ["INSERT", "OVERWRITE", ..]
+        | ["DISCARD", "TABLESPACE", ..] => Signal::SqlTruncate,
+        // Dropping an index, or a property of a column, loses no data.
+        ["DROP", "INDEX" | "KEY" | "DEFAULT" | "NOT" | "PREPARE", ..] => return None,
+        ["DROP", _, ..] if matches!(first, "DROP" | "ALTER") => Signal::SqlDropObject,
+        _ => return None,
+    })
+}
+
+/// Inspects one statement. The allowlist contains additional functions that have no side effects.
+fn inspect_statement(tokens: &[&str], inspect: &Inspect, fuel: &mut Fuel, found: &mut Signals) -> Option<()> {
+    let first = first_keyword(tokens)?;
+    let is_query = in_word_list(first, QUERY_KEYWORDS);
+    let may_be_mssql = matches!(inspect.dialect, Dialect::Mssql | Dialect::Generic);
     let is_write = in_word_list(
         first,
         "INSERT UPDATE DELETE MERGE REPLACE CREATE ALTER DROP TRUNCATE GRANT REVOKE RENAME",
@@ -208,22 +187,22 @@ fn inspect_statement(
         fuel.take(12)?;
         depth += depth_change(token);
         found.insert_if(Signal::SqlUnresolved, depth < 0);
+        let destruction = destruction(first, rest);
         match (before, *token, after) {
             // In `SHOW CREATE TABLE` and in a trigger's `BEFORE DELETE`, the keyword does not start
             // a statement.
             ("SHOW", "CREATE", _) if first == "SHOW" => {}
             ("BEFORE" | "AFTER", "DELETE" | "UPDATE" | "TRUNCATE", _)
                 if first == "CREATE" && !is_schema_statement => {}
-            (_, "DROP", ["TABLE" | "TABLES", ..] | [_, "TABLE", ..]) => {
-                *found |= Signal::SqlDropTable | Signal::SqlWrite
+            _ if destruction.is_some() => {
+                *found |= destruction.into_iter().collect::<Signals>() | Signal::SqlWrite
             }
-            (_, "DROP", ["DATABASE" | "SCHEMA" | "OWNED", ..]) => {
-                *found |= Signal::SqlDropDatabase | Signal::SqlWrite
-            }
+            // This is MySQL's function for rounding.
+            (_, "TRUNCATE", ["(", ..]) => {}
             (_, "DELETE" | "UPDATE" | "TRUNCATE", _) if is_clause_keyword(before, after) => {
                 *found |= Signal::SqlWrite
             }
-            (_, "TRUNCATE", [next, ..]) if *next != "(" => *found |= Signal::SqlTruncate | Signal::SqlWrite,
+            (_, "TRUNCATE", [_, ..]) => *found |= Signal::SqlTruncate | Signal::SqlWrite,
             (_, "DELETE", _) => {
                 *found |= row_scope_signals(after, Signal::SqlDeleteAll, Signal::SqlDeleteTautology, fuel)?
             }
@@ -238,6 +217,11 @@ fn inspect_statement(
                 *found |= Signal::SqlWrite | Signal::SqlUnresolved
             }
             (_, word, _) if has_unknown_effects(word) => *found |= Signal::SqlUnresolved,
+            (_, word, _) if may_be_mssql && before != "." && is_control_statement(word) => {
+                *found |= Signal::SqlUnresolved
+            }
+            // These clauses take locks that can block other sessions.
+            ("FOR" | "KEY", "SHARE", _) | ("LOCK", "IN", _) => *found |= Signal::SqlUnresolved,
             ("NEXT", "VALUE", _) | ("END" | "MOVE", "CONVERSATION", _) | ("SEND", "ON", _) => {
                 *found |= Signal::SqlUnresolved
             }
@@ -245,17 +229,20 @@ fn inspect_statement(
             ("WITH" | "RECURSIVE", _, _) => {}
             ("AS", _, _) if is_query => {}
             ("REFERENCES", _, _) if is_schema_statement => {}
-            // This is a function call. A qualified name, such as `app.count(…)`, could refer to a
-            // user-defined function, so it is never harmless.
+            (",", _, ["(", ..]) if first == "WITH" && calls::is_table_definition(after) => {}
+            // This is a call of a function whose name is in brackets.
+            (_, "]", ["(", ..]) => *found |= Signal::SqlUnresolved,
+            // This is a function call.
             (_, name, ["(", ..])
                 if (has_expressions || depth > 0)
                     && is_name(name)
                     && column_list_position != Some(after.len()) =>
             {
                 fuel.take(64)?;
-                let is_harmless = before != "."
-                    && (in_word_list(name, HARMLESS_CALLS)
-                        || is_allowlisted(allowlist, name, Pattern::matches_ignore_case, fuel)?);
+                let is_harmless =
+                    !calls::is_user_defined(tokens.get(..tokens.len() - rest.len())?, inspect.dialect)
+                        && (calls::is_harmless(name)
+                            || is_allowlisted(&inspect.allowlist, name, Pattern::matches_ignore_case, fuel)?);
                 found.insert_if(Signal::SqlUnresolved, !is_harmless);
             }
             _ => {}
@@ -263,7 +250,10 @@ fn inspect_statement(
         (before, rest) = (token, after);
     }
     found.insert_if(Signal::SqlUnresolved, depth != 0);
-    found.insert_if(Signal::SqlUnresolved, may_call_by_field(tokens));
+    found.insert_if(
+        Signal::SqlUnresolved,
+        calls::may_call_by_field(tokens, inspect.dialect),
+    );
     found.insert_if(Signal::SqlReadOnly, is_query);
     Some(())
 }
@@ -282,35 +272,23 @@ fn is_clause_keyword(before: &str, after: &[&str]) -> bool {
     }
 }
 
-/// Returns whether field syntax could hide a function call. PostgreSQL treats `(1).f` as `f(1)`,
-/// and does the same for `p.f` if `p` is the alias of a function in the FROM clause.
-///
-/// The check is conservative. It is true if a dot follows a value, or if the statement has both a
-/// dot and a function call in a FROM clause.
-fn may_call_by_field(tokens: &[&str]) -> bool {
-    // `enclosing` saves `is_in_from` for each open parenthesis. The closure first updates this
-    // state and then tests the window.
-    let (mut is_in_from, mut enclosing) = (false, Vec::new());
-    let is_call = |window: &[&str]| {
-        match window {
-            ["(", next, _] => {
-                enclosing.push(is_in_from);
-                is_in_from &= *next != "SELECT";
-            }
-            [")", ..] => is_in_from = enclosing.pop().unwrap_or(false),
-            ["FROM", ..] => is_in_from = true,
-            [before, "SELECT" | "WHERE", _] | [before, "GROUP" | "ORDER", "BY"] if *before != "." => {
-                is_in_from = false
-            }
-            _ => {}
-        }
-        match window {
-            [value, ".", _] => value.ends_with([')', '\'']) || *value == "]",
-            ["FROM" | "JOIN" | "LATERAL" | "," | "(", name, "("] => is_in_from && is_name(name),
-            _ => false,
-        }
-    };
-    tokens.contains(&".") && tokens.windows(3).any(is_call)
+/// Returns whether `word` starts a statement of SQL Server that controls the flow of a batch or a
+/// transaction. SQL Server needs no semicolon before it.
+fn is_control_statement(word: &str) -> bool {
+    matches!(
+        word,
+        "WHILE"
+            | "GOTO"
+            | "PRINT"
+            | "RAISERROR"
+            | "BEGIN"
+            | "COMMIT"
+            | "ROLLBACK"
+            | "SAVE"
+            | "CHECKPOINT"
+            | "DEALLOCATE"
+            | "ADD"
+    )
 }
 
 /// Returns whether `word` starts a command whose effects cannot be determined from its text.
@@ -340,80 +318,10 @@ fn has_unknown_effects(word: &str) -> bool {
             | "REVERT"
             | "PRAGMA"
             | "RECEIVE"
+            | "UPDLOCK"
+            | "XLOCK"
+            | "TABLOCK"
+            | "TABLOCKX"
+            | "HOLDLOCK"
     )
-}
-
-/// Returns 1 for an opening parenthesis, -1 for a closing one, and 0 for any other token.
-fn depth_change(token: &str) -> i32 {
-    i32::from(token == "(") - i32::from(token == ")")
-}
-
-/// Returns whether a token is an identifier or a keyword.
-fn is_name(token: &str) -> bool {
-    let is_quoted = token.len() > 1 && token.starts_with(['"', '`', '[']);
-    let is_word = token.bytes().next().is_some_and(is_word_byte);
-    is_quoted || is_word && !token.starts_with(|c: char| c.is_ascii_digit())
-}
-
-/// Splits at separators outside parentheses, and at unmatched closing parentheses.
-fn split<'s, 't>(
-    tokens: &'s [&'t str],
-    is_separator: impl Fn(&str) -> bool,
-) -> impl Iterator<Item = &'s [&'t str]> {
-    let mut depth = 0;
-    tokens.split(move |token| {
-        depth += depth_change(token);
-        depth < 0 || depth == 0 && is_separator(token)
-    })
-}
-
-/// Returns the signals of a DELETE or UPDATE, given the tokens after that keyword. They include
-/// `all` if there is no WHERE clause, and `tautology` if the clause matches every row. Returns
-/// `None` if a limit stops the analysis.
-fn row_scope_signals(tokens: &[&str], all: Signal, tautology: Signal, fuel: &mut Fuel) -> Option<Signals> {
-    // Take the tokens up to the next clause or statement that cannot be part of the condition.
-    let ends = |token: &str| in_word_list(token, "RETURNING ORDER LIMIT SELECT DELETE UPDATE INSERT");
-    let clauses = split(tokens, ends).next()?;
-    fuel.take(clauses.len() * 2)?;
-    let mut found = Signals::from(Signal::SqlWrite);
-    match split(clauses, |token| token == "WHERE").nth(1) {
-        None => found |= all,
-        // The condition may have up to 16 levels of parentheses.
-        Some(condition) => found.insert_if(tautology, is_tautology(condition, 16, fuel)?),
-    }
-    Some(found)
-}
-
-/// Returns whether a condition appears to be true for every row, because it refers to no column or
-/// compares a value with itself, as in `1 = 1` or `id = id`.
-///
-/// Returns `None` if the fuel runs out or parentheses are nested more than `depth_left` levels
-/// deep.
-fn is_tautology(condition: &[&str], depth_left: u32, fuel: &mut Fuel) -> Option<bool> {
-    fuel.take(condition.len() * 4)?;
-    // The condition is always true if, in one of its OR alternatives, every AND term is.
-    for alternative in split(condition, |token| token == "OR") {
-        let mut is_always_true = true;
-        for term in split(alternative, |token| token == "AND") {
-            let is_keyword = |token: &str| in_word_list(token, CONDITION_KEYWORDS);
-            let mut sides = term.split(|token| *token == "=");
-            is_always_true &= match term {
-                // The `if` excludes `(a) = (b)`, in which the outer parentheses are not a pair.
-                ["(", inner @ .., ")"] if split(inner, |_| false).count() == 1 => {
-                    is_tautology(inner, depth_left.checked_sub(1)?, fuel)?
-                }
-                // These terms refer to no column, but are common ways to write "false".
-                ["FALSE" | "0" | "NULL"] | ["1", "=", "0" | "2"] | ["0", "=", "1"] => false,
-                [_, "LIKE", "'%'"] => true,
-                _ => {
-                    sides.next() == sides.next()
-                        || term.iter().all(|token| !is_name(token) || is_keyword(token))
-                }
-            };
-        }
-        if is_always_true {
-            return Some(true);
-        }
-    }
-    Some(false)
 }

@@ -12,7 +12,7 @@
 use core::net::{Ipv4Addr, Ipv6Addr};
 
 use super::Context;
-use super::list_lookup::{is_allowlisted, is_alphanumeric_or};
+use super::list_lookup::{in_word_list, is_allowlisted, is_alphanumeric_or};
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::Inspect;
 use crate::value::wildcard_pattern::Pattern;
@@ -23,35 +23,80 @@ const MENTION_SIGNALS: Signals =
     Signals::from_slice(&[Signal::UrlPrivate, Signal::UrlMetadata, Signal::UrlCredentials]);
 
 /// The host names of cloud metadata services.
-const METADATA_HOSTS: [&str; 4] = [
+const METADATA_HOSTS: [&str; 6] = [
     "metadata",
+    "metadata.tencentyun.com",
+    "instance-data.ec2.internal",
     "metadata.google.internal",
     "metadata.goog",
     "instance-data",
 ];
 /// The top-level domains that are used only in private networks.
-const PRIVATE_DOMAINS: [&str; 6] = ["localhost", "localdomain", "local", "internal", "svc", "lan"];
+const PRIVATE_DOMAINS: &str = "localdomain local internal intranet private corp home lan arpa svc default \
+    kube-system cluster consul docker";
+/// The domains whose names all resolve to the local machine, or to the host of a container.
+const LOOPBACK_DOMAINS: &str = "localhost localhost.localdomain localhost4 localhost6 ip6-localhost ip6-loopback \
+    localtest.me lvh.me vcap.me lacolhost.com localho.st localhost.direct local.gd \
+    host.docker.internal host.containers.internal";
+/// The domains whose names resolve to an address that is written in the name.
+const WILDCARD_DOMAINS: &str = "nip.io sslip.io xip.io traefik.me backname.io rbndr.us 1u.ms";
+/// The default ports of Haltgate's gRPC API and of its console.
+const DEFAULT_PROTECTED_PORTS: [u16; 2] = [9000, 8443];
+
+/// What is known about the server that a URL names.
+#[derive(Default)]
+struct Server {
+    signals: Signals,
+    /// The normalized host. It is empty if it is invalid or the scheme is not HTTP or HTTPS.
+    host: String,
+    /// The port, if the host may be the local machine.
+    local_port: Option<u16>,
+}
+
+impl Server {
+    /// Returns the signals, with `haltgate.access` if the server is Haltgate itself.
+    fn signals_in(&self, context: &Context<'_>) -> Signals {
+        let mut found = self.signals;
+        let is_protected =
+            |port| DEFAULT_PROTECTED_PORTS.contains(&port) || context.protected_ports.contains(&port);
+        found.insert_if(Signal::HaltgateAccess, self.local_port.is_some_and(is_protected));
+        found
+    }
+}
 
 /// Inspects one URL. Returns `None` if the fuel runs out, and the caller then adds
 /// `url.unresolved`.
 pub(super) fn inspect(
     text: &str,
     inspect: &Inspect,
-    _: &Context<'_>,
+    context: &Context<'_>,
     fuel: &mut Fuel,
     found: &mut Signals,
 ) -> Option<()> {
     fuel.take(text.len() + 96)?;
-    let (signals, host) = parse(text);
-    *found |= signals;
+    let server = parse(text);
+    *found |= server.signals_in(context);
     // A tool that splits its input at whitespace could open a second URL.
     let has_whitespace = text.contains(char::is_whitespace);
     found.insert_if(Signal::UrlUnresolved, has_whitespace);
+    for word in text
+        .split_whitespace()
+        .filter(|word| has_whitespace && word.contains("://"))
+    {
+        fuel.take(96)?;
+        let url = word.trim_matches(|c: char| c.is_ascii_punctuation() && c != ']');
+        *found |= address_signals(url, context);
+    }
     // Without a scheme, a tool could treat the text as a path or an option.
     let is_inside = !has_whitespace
         && scheme(text).is_some_and(|(scheme, _)| is_http(scheme))
-        && !signals.has(Signal::UrlUnresolved | Signal::UrlNotHttp)
-        && is_allowlisted(&inspect.allowlist, &host, Pattern::matches_ignore_case, fuel)?;
+        && !server.signals.has(Signal::UrlUnresolved | Signal::UrlNotHttp)
+        && is_allowlisted(
+            &inspect.allowlist,
+            &server.host,
+            Pattern::matches_ignore_case,
+            fuel,
+        )?;
     found.insert_if(Signal::UrlInside, is_inside);
     found.insert_if(Signal::UrlOutside, !is_inside);
     Some(())
@@ -76,18 +121,18 @@ pub(super) fn looks_like_url(text: &str) -> bool {
 
 /// Returns the signals of a URL in an argument that is not declared as a URL. No allowlist applies,
 /// so they always include `url.outside`.
-pub(super) fn undeclared(text: &str) -> Signals {
-    parse(text.split_whitespace().next().unwrap_or(text)).0 | Signal::UrlOutside
+pub(super) fn undeclared(text: &str, context: &Context<'_>) -> Signals {
+    parse(text.split_whitespace().next().unwrap_or(text)).signals_in(context) | Signal::UrlOutside
 }
 
 /// Returns the signals of a command argument that a program might use as an address.
 pub(super) fn mention_signals(word: &str) -> Signals {
-    parse(word).0 & MENTION_SIGNALS
+    parse(word).signals & MENTION_SIGNALS
 }
 
 /// Returns the signals of an address that a program contacts. The scheme is optional.
-pub(super) fn address_signals(word: &str, _: &Context<'_>) -> Signals {
-    mention_signals(word)
+pub(super) fn address_signals(word: &str, context: &Context<'_>) -> Signals {
+    parse(word).signals_in(context) & (MENTION_SIGNALS | Signal::HaltgateAccess)
 }
 
 /// Inspects the URLs that are embedded in a text. Returns `None` if the fuel runs out.
@@ -100,7 +145,7 @@ pub(super) fn scan_embedded(text: &str, fuel: &mut Fuel, found: &mut Signals) ->
         let ends = |c: char| c <= ' ' || "/?#\\\"'`<>),;|".contains(c);
         let authority_text = rest.split(ends).next().unwrap_or(rest);
         fuel.take(authority_text.len() + 48)?;
-        *found |= parse_authority(authority_text).0 & MENTION_SIGNALS;
+        *found |= parse_authority(authority_text).signals & MENTION_SIGNALS;
     }
     Some(())
 }
@@ -126,9 +171,8 @@ fn is_http(scheme: &str) -> bool {
     scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
 }
 
-/// Returns the signals and the host of a URL. A URL without a scheme is assumed to start with the
-/// host. The host is empty if the scheme is not HTTP or HTTPS.
-fn parse(original: &str) -> (Signals, String) {
+/// Parses a URL. A URL without a scheme is assumed to start with the host.
+fn parse(original: &str) -> Server {
     let mut found = Signals::NONE;
     // Browsers remove surrounding whitespace and control characters, but other clients do not.
     let mut text = original.trim_matches(|c| c <= ' ').to_owned();
@@ -138,10 +182,15 @@ fn parse(original: &str) -> (Signals, String) {
         Some((scheme, rest)) if is_http(scheme) => (rest, "//"),
         // In `example.com:8080/x`, the text before the colon is a host and not a scheme.
         Some((_, rest)) if !begins_with_port(rest) => {
-            if let Some(authority) = rest.strip_prefix("//").and_then(|rest| rest.split('/').next()) {
-                found |= parse_authority(authority).0 & MENTION_SIGNALS;
-            }
-            return (found | Signal::UrlNotHttp, String::new());
+            let authority = rest
+                .strip_prefix("//")
+                .and_then(|rest| rest.split(['/', '?', '#']).next());
+            let server = authority.map(parse_authority).unwrap_or_default();
+            return Server {
+                signals: found | (server.signals & MENTION_SIGNALS) | Signal::UrlNotHttp,
+                host: String::new(),
+                ..server
+            };
         }
         Some(_) | None => (text.as_str(), ""),
     };
@@ -156,16 +205,25 @@ fn parse(original: &str) -> (Signals, String) {
         .split(['/', '?', '#'])
         .next()
         .unwrap_or(after_slashes);
+    let mut server = parse_authority(authority_text);
     // Browsers end the host at a backslash, but other clients do not.
     if let Some((browser_authority, _)) = authority_text.split_once('\\') {
-        found |= parse_authority(browser_authority).0 | Signal::UrlUnresolved;
+        let in_browser = parse_authority(browser_authority);
+        found |= in_browser.signals | Signal::UrlUnresolved;
+        server.local_port = in_browser.local_port.or(server.local_port);
     }
-    let (signals, host) = parse_authority(authority_text);
-    (found | signals, host)
+    // A name without a dot, such as `redis`, can be resolved only in a private network. Without a
+    // scheme, such a word is more likely to be something other than a host.
+    let is_single_name = !server.host.is_empty()
+        && !server.host.starts_with(|c: char| c.is_ascii_digit())
+        && is_alphanumeric_or(&server.host, b"_-");
+    found.insert_if(Signal::UrlPrivate, is_single_name && !expected_slashes.is_empty());
+    server.signals |= found;
+    server
 }
 
-/// Parses `user@host:port`, and returns its signals and the host.
-fn parse_authority(text: &str) -> (Signals, String) {
+/// Parses `user@host:port`.
+fn parse_authority(text: &str) -> Server {
     let mut found = Signals::NONE;
     let (user, rest) = text.rsplit_once('@').unwrap_or(("", text));
     found.insert_if(Signal::UrlCredentials, rest.len() < text.len());
@@ -174,35 +232,86 @@ fn parse_authority(text: &str) -> (Signals, String) {
         .rsplit_once(':')
         .filter(|_| !rest.ends_with(']'))
         .unwrap_or((rest, ""));
-    let has_invalid_port = !port.is_empty() && port.parse::<u16>().is_err();
-    found.insert_if(Signal::UrlUnresolved, has_invalid_port);
-    if host.len() > 1024 {
-        return (found | Signal::UrlUnresolved, String::new());
+    let number = port.parse::<u16>().ok();
+    found.insert_if(Signal::UrlUnresolved, !port.is_empty() && number.is_none());
+    let (reach, host) = parse_host(host, &mut found).unwrap_or_else(|| {
+        found |= Signal::UrlUnresolved;
+        (Reach::Public, String::new())
+    });
+    found.insert_if(Signal::UrlPrivate, reach != Reach::Public);
+    found.insert_if(Signal::UrlMetadata, reach == Reach::Metadata);
+    Server {
+        signals: found,
+        // Many clients connect to the local machine if the host is omitted.
+        local_port: number.filter(|_| reach == Reach::Loopback || host.is_empty()),
+        host,
     }
+}
+
+/// The part of the network in which a host is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Public,
+    Private,
+    Loopback,
+    /// The instance metadata service of a cloud provider.
+    Metadata,
+}
+
+/// Classifies and normalizes a host. Returns `None` if it is invalid.
+fn parse_host(host: &str, found: &mut Signals) -> Option<(Reach, String)> {
+    (host.len() <= 1024).then_some(())?;
     if let Some(inner) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')) {
-        return match inner.parse() {
-            Ok(address) => (found | ipv6_signals(address), format!("[{address}]")),
-            Err(_) => (found | Signal::UrlUnresolved, String::new()),
-        };
+        // A zone, as in `[fe80::1%25eth0]`, selects a network interface.
+        found.insert_if(Signal::UrlUnresolved, inner.contains('%'));
+        let address = inner.split('%').next()?.parse().ok()?;
+        return Some((ipv6_reach(address), format!("[{address}]")));
     }
     found.insert_if(Signal::UrlUnresolved, !is_alphanumeric_or(host, b"._-"));
-    let host = normalize_host(host.strip_suffix('.').unwrap_or(host));
+    let mut host = normalize_host(host);
+    if host.ends_with('.') {
+        host.pop();
+    }
     if let Some(address) = parse_ipv4(&host) {
         // Return the host in its original notation, because not every program parses `010` as
         // octal.
-        return (found | ipv4_signals(address), host);
+        return Some((ipv4_reach(address), host));
     }
-    let top_level = host.rsplit('.').next().unwrap_or_default();
+    let top_level = host.rsplit('.').next()?;
     let has_empty_label = host.split('.').any(str::is_empty);
     // No top-level domain starts with a digit, so this could be an IP address in an unknown
     // notation.
     let looks_numeric = top_level.starts_with(|c: char| c.is_ascii_digit());
     found.insert_if(Signal::UrlUnresolved, has_empty_label || looks_numeric);
-    let is_metadata = METADATA_HOSTS.contains(&host.as_str());
-    found.insert_if(Signal::UrlMetadata, is_metadata);
-    let is_private = is_metadata || PRIVATE_DOMAINS.contains(&top_level);
-    found.insert_if(Signal::UrlPrivate, is_private);
-    (found, host)
+    let reach = if METADATA_HOSTS.contains(&host.as_str()) {
+        Reach::Metadata
+    } else if subdomain(&host, LOOPBACK_DOMAINS).is_some() {
+        Reach::Loopback
+    } else if let Some(name) = subdomain(&host, WILDCARD_DOMAINS) {
+        // These services accept many notations, so assume the worst of an unknown one.
+        embedded_address(name).map_or(Reach::Loopback, ipv4_reach)
+    } else if in_word_list(top_level, PRIVATE_DOMAINS) {
+        Reach::Private
+    } else {
+        Reach::Public
+    };
+    Some((reach, host))
+}
+
+/// If `host` is in one of the space-separated `domains`, returns the part before that domain.
+fn subdomain<'h>(host: &'h str, domains: &str) -> Option<&'h str> {
+    let mut prefixes = domains.split(' ').filter_map(|domain| host.strip_suffix(domain));
+    prefixes.find(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+}
+
+/// Returns the address at the end of a name such as `app.10.0.0.1.`, `app-10-0-0-1.` or `0a000001.`.
+fn embedded_address(name: &str) -> Option<Ipv4Addr> {
+    let labels: Vec<_> = name.split_terminator(['.', '-']).collect();
+    match labels.as_slice() {
+        [.., hex] if hex.len() == 8 => u32::from_str_radix(hex, 16).ok().map(Ipv4Addr::from),
+        [.., a, b, c, d] => format!("{a}.{b}.{c}.{d}").parse().ok(),
+        _ => None,
+    }
 }
 
 /// Percent-decodes a host and converts it to lowercase.
@@ -238,36 +347,37 @@ fn parse_ipv4(host: &str) -> Option<Ipv4Addr> {
     Some(bytes.into())
 }
 
-fn ipv4_signals(address: Ipv4Addr) -> Signals {
+fn ipv4_reach(address: Ipv4Addr) -> Reach {
     match address.octets() {
         // The addresses of cloud metadata services.
         [169, 254, 169, 254]
         | [169, 254, 170, 2 | 23]
         | [100, 100, 100, 200]
         | [168, 63, 129, 16]
-        | [192, 0, 0, 192] => Signal::UrlPrivate | Signal::UrlMetadata,
-        // The unspecified, private, loopback, multicast, reserved, carrier-grade NAT, link-local
-        // and benchmarking ranges.
-        [0 | 10 | 127 | 224..=255, ..]
+        | [192, 0, 0, 192] => Reach::Metadata,
+        // A connection to the unspecified address also reaches the local machine.
+        [0 | 127, ..] => Reach::Loopback,
+        // The private, multicast, reserved, carrier-grade NAT, link-local and benchmarking ranges.
+        [10 | 224..=255, ..]
         | [100, 64..=127, ..]
         | [169, 254, ..]
         | [172, 16..=31, ..]
         | [192, 168, ..]
-        | [198, 18 | 19, ..] => Signal::UrlPrivate.into(),
-        _ => Signals::NONE,
+        | [198, 18 | 19, ..] => Reach::Private,
+        _ => Reach::Public,
     }
 }
 
-fn ipv6_signals(address: Ipv6Addr) -> Signals {
+fn ipv6_reach(address: Ipv6Addr) -> Reach {
     match address.segments() {
-        // These ranges embed an IPv4 address. `::1` is treated as 0.0.0.1, which is private.
+        // These ranges embed an IPv4 address. `::1` is treated as 0.0.0.1, which is local.
         [0, 0, 0, 0, 0 | 0xffff, 0 | 0xffff, high, low]
         | [0x64, 0xff9b, .., high, low]
-        | [0x2002, high, low, ..] => ipv4_signals((u32::from(high) << 16 | u32::from(low)).into()),
-        // The AWS metadata service.
-        [0xfd00, 0xec2, ..] => Signal::UrlPrivate | Signal::UrlMetadata,
+        | [0x2002, high, low, ..] => ipv4_reach((u32::from(high) << 16 | u32::from(low)).into()),
+        // The metadata services of AWS and Google Cloud.
+        [0xfd00, 0xec2, ..] | [0xfd20, 0xce, .., 0x254] => Reach::Metadata,
         // The unique local, link-local and multicast ranges.
-        [0xfc00..=0xffff, ..] => Signal::UrlPrivate.into(),
-        _ => Signals::NONE,
+        [0xfc00..=0xffff, ..] => Reach::Private,
+        _ => Reach::Public,
     }
 }
