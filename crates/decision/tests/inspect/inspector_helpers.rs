@@ -33,9 +33,14 @@ pub fn params(value: Value<'_>) -> Value<'_> {
 
 /// Returns the signals for `value`, and asserts that no inspector panicked.
 pub fn detect(inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
+    detect_in(&Context::default(), inspect, value)
+}
+
+/// Returns the signals for `value` in the given context.
+pub fn detect_in(context: &Context<'_>, inspect: Option<&Inspect>, value: Value<'_>) -> Signals {
     let params = params(value);
     let mut inspectors = Inspectors::default();
-    let found = inspectors.begin(&params).run(inspect, &Context::default());
+    let found = inspectors.begin(&params).run(inspect, context);
     assert_eq!(inspectors.panics, 0, "{params:?}");
     found
 }

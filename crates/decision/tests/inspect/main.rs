@@ -1,5 +1,5 @@
 //! Tests the argument inspectors, which analyze shell commands, SQL, paths, URLs and email
-//! addresses and report their findings as signals. The tests use the table in `cases.txt`, inputs
+//! addresses and report their findings as signals. The tests use the tables of cases, inputs
 //! at the size limits, and a real Bash.
 
 #![expect(
@@ -13,35 +13,43 @@ use std::process::{Command, Stdio};
 
 use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
-use decision::tool_catalog::{Dialect, Inspect, Kind};
+use decision::tool_catalog::{Access, Dialect, Inspect, Kind};
 use decision::{Signal, Signals};
 
+const CASE_FILES: [&str; 6] = [
+    include_str!("cases.txt"),
+    include_str!("cases/mail.txt"),
+    include_str!("cases/path.txt"),
+    include_str!("cases/sql.txt"),
+    include_str!("cases/text.txt"),
+    include_str!("cases/url.txt"),
+];
+
 struct Case {
+    has_workspace: bool,
     inspect: Option<Inspect>,
     text: String,
     expected: Signals,
 }
 
-/// Parses `cases.txt`, whose first lines describe its format.
+/// Parses the case files. The first lines of `cases.txt` describe their format.
 ///
 /// A line such as `[shell generic] ls, git *` selects the inspector, the dialect and the allowlist.
 /// A line that starts with `=` lists the expected signals. Both apply to the following lines, each
 /// of which is one input.
 fn cases() -> Vec<Case> {
     let (mut cases, mut kind, mut inspect, mut expected) = (Vec::new(), "", None, Signals::NONE);
-    for line in include_str!("cases.txt")
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
+    let mut has_workspace = false;
+    let lines = CASE_FILES.iter().flat_map(|file| file.lines());
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some((head, allowlist)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
-            let dialect;
-            (kind, dialect) = head.split_once(' ').unwrap();
-            inspect = Kind::from_name(kind).map(|kind| {
-                inspector_helpers::inspect(
-                    kind,
-                    Dialect::from_name(dialect).unwrap(),
-                    allowlist.trim().split(", "),
-                )
+            let mut words = head.split(' ');
+            kind = words.next().unwrap();
+            let dialect = Dialect::from_name(words.next().unwrap()).unwrap();
+            has_workspace = words.clone().any(|word| word == "workspace");
+            inspect = Kind::from_name(kind).map(|kind| Inspect {
+                access: words.find_map(Access::from_name).unwrap_or(Access::Write),
+                ..inspector_helpers::inspect(kind, dialect, allowlist.trim().split_terminator(", "))
             });
         } else if let Some(names) = line.strip_prefix('=') {
             let signal = |name| {
@@ -52,6 +60,7 @@ fn cases() -> Vec<Case> {
             expected = names.split_whitespace().map(signal).collect();
         } else {
             cases.push(Case {
+                has_workspace,
                 inspect: inspect.clone(),
                 text: line.replace('⏎', "\n"),
                 expected,
@@ -61,23 +70,45 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Returns the signals for a case. Text that starts with `json ` is parsed as JSON.
+/// Returns the signals for a case without a workspace.
 fn detect(inspect: Option<&Inspect>, text: &str) -> Signals {
+    inspector_helpers::detect(inspect, argument(text))
+}
+
+/// Returns the signals for a case in the workspace `/srv/app`.
+fn detect_in_workspace(inspect: Option<&Inspect>, text: &str) -> Signals {
+    let context = Context {
+        workspace: &["/srv/app".to_owned()],
+        cwd: None,
+        protected_paths: &["/data/node".to_owned()],
+        protected_ports: &[7443],
+    };
+    inspector_helpers::detect_in(&context, inspect, argument(text))
+}
+
+/// Converts the text of a case to a value. Text that starts with `json ` is parsed as JSON.
+fn argument(text: &str) -> Value<'_> {
     let json = text
         .strip_prefix("json ")
         .and_then(|json| Value::parse(json.as_bytes(), 8).ok());
-    inspector_helpers::detect(inspect, json.unwrap_or(Value::String(text.into())))
+    json.unwrap_or(Value::String(text.into()))
 }
 
 #[test]
 fn each_case_has_exactly_the_expected_signals() {
     let (mut failures, mut seen) = (Vec::new(), Signals::from(Signal::ToolUnlisted));
     for Case {
+        has_workspace,
         inspect,
         text,
         expected,
     } in cases()
     {
+        let detect = if has_workspace {
+            detect_in_workspace
+        } else {
+            detect
+        };
         let found = detect(inspect.as_ref(), &text);
         failures
             .extend((found != expected).then(|| format!("{text:?}: found [{found}], expected [{expected}]")));
@@ -87,7 +118,7 @@ fn each_case_has_exactly_the_expected_signals() {
     assert_eq!(
         Vec::from_iter(seen.iter()),
         Signal::ALL,
-        "cases.txt must have a case for every signal"
+        "the case files must have a case for every signal"
     );
 }
 
@@ -143,6 +174,51 @@ fn missing_optional_argument_has_no_signals() {
     assert_eq!(
         ["json {}", "json null", "json 7", "/tmp", "a"].map(signal_names),
         ["", "", "path.unresolved", "path.outside", "path.inside"]
+    );
+}
+
+#[test]
+fn every_alternative_is_inspected_and_one_is_required() {
+    let path = Inspect {
+        alternatives: vec![vec!["file".to_owned()]],
+        ..inspector_helpers::inspect(Kind::Path, Dialect::Literal, [])
+    };
+    let signal_names = |text| detect_in_workspace(Some(&path), text).to_string();
+    assert_eq!(
+        [
+            r#"json {"file": "a"}"#,
+            r#"json {"it": "a", "file": "/a"}"#,
+            "json {}"
+        ]
+        .map(signal_names),
+        ["path.inside", "path.outside", "path.unresolved"]
+    );
+}
+
+#[test]
+fn relative_path_is_resolved_against_the_working_directory() {
+    let path = Inspect {
+        cwd: vec!["dir".to_owned()],
+        ..inspector_helpers::inspect(Kind::Path, Dialect::Literal, [])
+    };
+    let context = Context {
+        workspace: &["/srv/app".to_owned()],
+        cwd: Some("/srv"),
+        ..Context::default()
+    };
+    let signal_names = |directory: &str| {
+        let text = format!(r#"json {{"it": "a", "dir": {directory}}}"#);
+        inspector_helpers::detect_in(&context, Some(&path), argument(&text)).to_string()
+    };
+    assert_eq!(
+        ["null", r#""app""#, r#""/srv/app/.git""#, r#""$DIR""#, "7"].map(signal_names),
+        [
+            "path.outside",
+            "path.inside",
+            "path.settings",
+            "path.outside path.unresolved",
+            "path.outside path.unresolved"
+        ]
     );
 }
 
