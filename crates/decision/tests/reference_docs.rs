@@ -72,6 +72,8 @@ fn every_signal_is_documented_with_a_working_example() {
             continue;
         }
         let (prefix, _) = signal.as_str().split_once('.').unwrap();
+        // The examples for Haltgate's own commands and files are shell commands.
+        let prefix = if prefix == "haltgate" { "shell" } else { prefix };
         let inspect = Kind::from_name(prefix).map(|kind| {
             let allowlist: &[&str] = match kind {
                 Kind::Shell => &["git status", "git diff *"],
