@@ -147,8 +147,15 @@ pub enum Command {
     /// expires after one minute.
     #[command(after_help = examples!["haltgate console"])]
     Console(Console),
-    /// Check tool calls from an agent's command hook.
-    #[command(subcommand, after_help = examples!["haltgate hook claude-code --url https://127.0.0.1:8443"])]
+    /// Check a coding agent's tool call from its hook.
+    ///
+    /// The coding agent runs this command before and after each tool, with an event on standard
+    /// input. The command blocks the tool if the call is not allowed or if any error occurs. It
+    /// uses the local node unless a cluster is configured. See docs/reference/hooks.md.
+    #[command(after_help = examples![
+        "haltgate hook claude-code",
+        "haltgate hook codex --wait 90s --url https://10.0.0.1:8443 --ca ca.crt --api-key-file bot.key",
+    ])]
     Hook(Hook),
     /// Apply budgets, policies and the kill switch to requests for LLM providers.
     ///

@@ -20,7 +20,7 @@ mod session;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{Breakers, Cli, Command, Conformance, Hook, help_page};
+use crate::args::{Breakers, Cli, Command, Conformance, help_page};
 use crate::error::{CliError, file_error};
 use crate::output::outln;
 
@@ -36,7 +36,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Session(command) => session::run(command, output).await,
         Command::Approvals(command) => approvals::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
-        Command::Hook(Hook::ClaudeCode(args)) => hook::claude_code(args).await,
+        Command::Hook(args) => Box::pin(hook::run(args)).await,
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,

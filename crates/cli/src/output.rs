@@ -58,6 +58,12 @@ pub fn announce(line: &str) {
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
+/// Writes one line of JSON for the program that started this one, and returns whether that worked.
+pub fn respond(response: &Value) -> bool {
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{response}").and_then(|()| out.flush()).is_ok()
+}
+
 /// Returns the destination of a server's log. The logger escapes control characters itself.
 pub fn log_writer() -> std::io::Stderr {
     std::io::stderr()

@@ -233,7 +233,8 @@ impl Client {
         self.call(&request, self.rpc_timeout).await
     }
 
-    async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
+    /// Sends any unary request with this client's credentials, and retries it until `timeout`.
+    pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
         let response = self
             .pool
             .call_as(self.authorization.as_ref(), message, timeout)
@@ -241,10 +242,8 @@ impl Client {
         response.map(tonic::Response::into_inner)
     }
 
-    pub(crate) async fn subscribe<M: ServerStreaming>(
-        &self,
-        message: &M,
-    ) -> Result<Streaming<M::Reply>, Status> {
+    /// Opens any server stream with this client's credentials.
+    pub async fn subscribe<M: ServerStreaming>(&self, message: &M) -> Result<Streaming<M::Reply>, Status> {
         let authorization = self.authorization.as_ref();
         self.pool
             .subscribe_as(authorization, message, self.rpc_timeout)

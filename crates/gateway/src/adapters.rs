@@ -9,6 +9,7 @@
 
 mod authzen;
 mod claude_code;
+pub mod hook;
 mod litellm;
 
 use std::panic::AssertUnwindSafe;
@@ -111,14 +112,10 @@ struct ToolCall {
     session: SessionChoice,
     /// The agent ID. It is usually empty, because the API key identifies the agent.
     agent: String,
-    /// The subagent that makes the call, or an empty string.
-    subagent: String,
     /// The model that requested the call, or an empty string.
     model: String,
     framework: &'static str,
     request_id: String,
-    /// The client's token for this attempt. It is empty unless the client retries on its own.
-    attempt: String,
     tool: String,
     params: Vec<u8>,
 }
@@ -131,9 +128,13 @@ async fn decide_and_count(
 ) -> Result<Decision, RpcError> {
     let adapter = tool_call.framework;
     let response = decide(client, wait, tool_call).await;
+    count_verdict(client, adapter, &response);
+    response
+}
+
+fn count_verdict(client: &CallerClient, adapter: &str, response: &Result<Decision, RpcError>) {
     let verdict = response.as_ref().map_or("none", |response| response.verdict);
     client.node.metrics.record_verdict(adapter, verdict);
-    response
 }
 
 /// Decides a call in the same way as `POST /v1/calls`, waiting up to `wait` for an approver.
@@ -174,11 +175,9 @@ async fn prepare(
     let request = proto::PreExecRequest {
         session_id: sessions::find_or_open(client, run.clone()).await?,
         request_id: tool_call.request_id,
-        attempt: tool_call.attempt,
         tool_name: tool_call.tool,
         params_json: tool_call.params,
         follow_approval: true,
-        subagent: tool_call.subagent,
         model: tool_call.model,
         ..proto::PreExecRequest::default()
     };
@@ -221,7 +220,7 @@ async fn halt_message(client: &CallerClient, session: &str) -> Result<Option<Str
 }
 
 /// Returns the message for the model when an error prevented a verdict.
-fn error_message(code: &str, detail: &str) -> String {
+pub fn error_message(code: &str, detail: &str) -> String {
     // A call that is only too large is not forbidden, so the model may try smaller ones.
     if code == Code::MessageTooLarge.as_str() {
         return format!(
@@ -236,8 +235,8 @@ fn error_message(code: &str, detail: &str) -> String {
 
 /// Returns the message for the model, or `None` if the call may run.
 ///
-/// Claude Code and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a denial.
-fn denial_message(response: &Decision) -> Option<String> {
+/// Coding agents and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a denial.
+pub fn denial_message(response: &Decision) -> Option<String> {
     match (response.verdict, &response.model_message) {
         ("ALLOW", _) if response.replayed => Some(REPLAYED_MESSAGE.to_owned()),
         ("ALLOW", _) => None,

@@ -18,7 +18,7 @@ mod problem_details;
 mod routes;
 mod rpc_client;
 
-pub use adapters::fail_closed;
+pub use adapters::{fail_closed, hook};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::DefaultBodyLimit;
@@ -29,7 +29,7 @@ pub use json_types::time;
 pub use openapi::openapi_document;
 pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
-pub use rpc_client::{AdapterMetrics, CallerClient, RpcClient, Rpcs};
+pub use rpc_client::{AdapterMetrics, Caller, CallerClient, RpcClient, Rpcs};
 
 const OPENAPI_PATH: &str = "/v1/openapi.json";
 

@@ -70,6 +70,28 @@ impl FromRequestParts<RpcClient> for CallerClient {
     }
 }
 
+/// Calls RPCs as an agent, either within a node or over the network.
+pub trait Caller: Sync {
+    /// Calls a unary RPC.
+    fn call<M: Unary>(&self, message: M) -> impl Future<Output = Result<M::Reply, RpcError>> + Send;
+
+    /// Calls a server-streaming RPC.
+    fn subscribe<M: ServerStreaming>(
+        &self,
+        message: M,
+    ) -> impl Future<Output = Result<Streaming<M::Reply>, RpcError>> + Send;
+}
+
+impl Caller for CallerClient {
+    async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
+        Self::call(self, message).await
+    }
+
+    async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, RpcError> {
+        Self::subscribe(self, message).await
+    }
+}
+
 impl CallerClient {
     /// Calls a unary RPC.
     ///

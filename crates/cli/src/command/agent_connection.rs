@@ -24,7 +24,7 @@ use crate::input_file;
 
 /// The timeout of each request to the cluster. It is long enough for a leader election or a restart
 /// of the local node, and short compared to a model's response.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The guard that the local agent receives if it has none.
 const DEFAULT_GUARD: &str = "extends = [\"solo\"]\nworkspace = [\".\"]\n";
 /// The variables in which coding agents pass their session ID to an MCP server.

@@ -1,213 +1,260 @@
-//! `haltgate hook`: forwards a hook event to a node's HTTP hook endpoint, for clients that can only
-//! run a command.
+//! `haltgate hook`: checks a coding agent's tool call, or reports its outcome.
 //!
-//! The node decides whether the tool may run. This command only makes sure that every failure
-//! blocks the tool.
+//! Most coding agents run the tool if their hook crashes or takes too long. Every path through this
+//! command therefore ends in `finish`, which answers in the agent's own format. The check runs on
+//! the main thread, where it may block on the input or on a file lock, while a task on another
+//! thread watches for the deadline and for signals.
+//!
+//! The decision itself is made by `gateway::hook`, as it is for the HTTP endpoint.
 
-use std::io::Read as _;
+mod approvals;
+mod events;
+mod replies;
+mod running_calls;
+
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Bytes;
-use hyper::{Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
-use rustls::crypto::ring;
-use rustls::{ClientConfig, RootCertStore, version};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, ServerName};
-use serde::Deserialize;
-use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use client::{Client, attempt_token, error_detail};
+use futures::future::select_all;
+use gateway::Caller;
+use gateway::hook::{self, CallContext, Decision, Phase};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+use tonic::{Status, Streaming};
+use wire::RpcError;
+use wire::rpc::{ServerStreaming, Unary};
 
-use crate::args::ClaudeCode;
+use self::events::Input;
+use self::replies::Reply;
+use self::running_calls::RunningCall;
+use crate::args::{ApprovalPrompt, CodingAgent, Hook};
+use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT};
 use crate::error::CliError;
+use crate::{input_file, output};
 
-/// The only exit status that makes Claude Code block the tool. With any other, it runs the tool.
-const BLOCK_EXIT_STATUS: i32 = 2;
-const HOOK_PATH: &str = "/v1/hooks/claude-code";
-/// The maximum size of a response body.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// The size limit of an event. An event after a tool contains the tool's whole result.
+const EVENT_BYTES_MAX: u64 = 64 << 20;
+/// The default time for everything other than the wait for an approval.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+/// A wait ends this long before the deadline, so that the reply can name the approval request.
+const REPLY_MARGIN: Duration = Duration::from_secs(2);
 
-/// The only field of an event that this command reads. The other fields are not decoded, because a
-/// tool's result can contain an unpaired surrogate, and rejecting it would lose the outcome report.
-#[derive(Deserialize)]
-struct EventHeader {
-    hook_event_name: Option<String>,
-}
+/// Whether the event is known to follow its tool, in which case a failure has nothing to block.
+static HAS_TOOL_RUN: AtomicBool = AtomicBool::new(false);
 
-/// A failure to obtain a decision.
-#[derive(Debug, thiserror::Error)]
-enum HookError {
-    #[error("the hook's input has no hook_event_name field")]
-    MissingEventName,
-    #[error("no node URL is configured; set HALTGATE_URL")]
-    MissingUrl,
-    #[error("invalid node URL {0:?}; set HALTGATE_URL to https://HOST:PORT or unix:///PATH")]
-    InvalidUrl(String),
-    #[error("no CA is configured; set HALTGATE_CA to the path of the cluster's CA certificate")]
-    MissingCa,
-    #[error("the request to {0} timed out")]
-    Timeout(String),
-    #[error("{0} returned HTTP status {1}")]
-    Status(String, StatusCode),
-    #[error("the node's response contains no decision")]
-    MissingDecision,
-}
-
-/// A [`HookError`], or an I/O, TLS, HTTP or JSON error. All of them block the tool.
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Checks the event on standard input. Returns only if the tool may run. On a denial, an error or a
-/// panic, this exits the process with the blocking status.
-pub async fn claude_code(args: ClaudeCode) -> Result<(), CliError> {
-    std::panic::set_hook(Box::new(|panic| {
-        block(&format!("the Haltgate hook failed: {panic}"))
+/// Handles the event on standard input, and exits the process.
+pub async fn run(args: Hook) -> Result<(), CliError> {
+    let agent = args.agent;
+    std::panic::set_hook(Box::new(move |panic| {
+        finish(agent, &Reply::failure("hook_failed", &panic.to_string()))
     }));
-    let reason = match timeout(args.deadline, check_event(&args)).await {
-        Ok(Ok(None)) => return Ok(()),
-        Ok(Ok(Some(denial))) => denial,
-        Ok(Err(error)) => format!("the call is blocked because Haltgate could not check it: {error}"),
-        Err(_elapsed) => "the call is blocked because Haltgate did not respond in time".to_owned(),
+    let deadline = args.deadline.unwrap_or(args.wait.saturating_add(CHECK_TIMEOUT));
+    let wait_until = Instant::now() + args.wait.min(deadline.saturating_sub(REPLY_MARGIN));
+    let checked = async {
+        finish_when_interrupted(agent, deadline).map_err(CliError::failure)?;
+        handle_event(&args, wait_until).await
     };
-    block(&reason)
+    let reply = checked.await.unwrap_or_else(|error| {
+        let hint = error.hint().map(|hint| format!("; {hint}")).unwrap_or_default();
+        Reply::failure("hook_failed", &format!("{error}{hint}"))
+    });
+    finish(agent, &reply)
+}
+
+/// Returns the text of the OpenCode plugin. `command` is the hook's program and its arguments.
+pub fn opencode_plugin(command: &[String]) -> String {
+    let command = serde_json::Value::from(command).to_string();
+    include_str!("hook/opencode_plugin.js").replacen(r#"["haltgate", "hook", "opencode"]"#, &command, 1)
+}
+
+/// Starts the task that blocks the tool when the deadline passes or a signal arrives.
+fn finish_when_interrupted(agent: CodingAgent, deadline: Duration) -> std::io::Result<()> {
+    let kinds = [
+        SignalKind::hangup(),
+        SignalKind::interrupt(),
+        SignalKind::quit(),
+        SignalKind::terminate(),
+        SignalKind::alarm(),
+        SignalKind::user_defined1(),
+        SignalKind::user_defined2(),
+    ];
+    let mut signals = kinds.into_iter().map(signal).collect::<Result<Vec<_>, _>>()?;
+    tokio::spawn(async move {
+        let reply = tokio::select! {
+            () = sleep(deadline) => Reply::failure("deadline_exceeded", "Haltgate did not respond in time"),
+            _ = select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))) => {
+                Reply::failure("interrupted", "the hook was interrupted by a signal")
+            }
+        };
+        finish(agent, &reply)
+    });
+    Ok(())
 }
 
 #[expect(
     clippy::exit,
-    reason = "only this exit status blocks the tool, and the panic hook must use it too"
+    reason = "the panic hook and the deadline must end the process with the agent's exit status"
 )]
-fn block(reason: &str) -> ! {
-    crate::output::error(&CliError::usage(reason));
-    std::process::exit(BLOCK_EXIT_STATUS);
+fn finish(agent: CodingAgent, reply: &Reply) -> ! {
+    // The lock is never released, so only the first of several threads replies.
+    static REPLYING: Mutex<()> = Mutex::new(());
+    let _only_reply = REPLYING.lock();
+    // A denial would hide the result of the tool from the model.
+    let reply = if HAS_TOOL_RUN.load(Ordering::Relaxed) && *reply != Reply::Pass {
+        output::warning(&format!(
+            "the call's outcome was not recorded: {}",
+            reply.summary()
+        ));
+        &Reply::Pass
+    } else {
+        reply
+    };
+    std::process::exit(reply.send(agent))
 }
 
-/// Sends the event to each node until one responds. Returns the reason if the tool must not run.
-async fn check_event(args: &ClaudeCode) -> Result<Option<String>, BoxError> {
-    // Read on a separate thread, so that the deadline still applies if the input is never closed.
-    let event = tokio::task::spawn_blocking(|| {
-        let mut event = Vec::new();
-        std::io::stdin().lock().read_to_end(&mut event).map(|_| event)
-    });
-    let event = event.await??;
-    let name = serde_json::from_slice::<EventHeader>(&event)?.hook_event_name;
-    let needs_decision = name.ok_or(HookError::MissingEventName)? == "PreToolUse";
-    let event = Bytes::from(event);
-    let mut last_error = HookError::MissingUrl.into();
-    // Each node gets the time to wait for an approval, plus a share of the rest of the deadline, so
-    // that a node that hangs leaves time to try the others.
-    let nodes = u32::try_from(args.url.len()).unwrap_or(u32::MAX);
-    let node_timeout = args.wait + args.deadline.saturating_sub(args.wait) / nodes.saturating_add(1);
-    // Every node gets the same attempt token. If one node allows the call and then hangs, the next
-    // node therefore treats this event as a retry, and not as a second execution.
-    let path = format!(
-        "{HOOK_PATH}?wait={}s&attempt={}",
-        args.wait.as_secs(),
-        client::attempt_token()
-    );
-    for url in &args.url {
-        let result = timeout(node_timeout, post_event(args, url, &path, event.clone())).await;
-        match result.unwrap_or_else(|_elapsed| Err(HookError::Timeout(url.clone()).into())) {
-            // The node answers with an empty object if it knows that the event needs no decision.
-            Ok(Value::Object(response)) if !needs_decision && response.is_empty() => return Ok(None),
-            Ok(response) => return denial_reason(&response),
-            Err(reason) => last_error = reason,
+async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliError> {
+    let parsed = input_file::read_stdin(EVENT_BYTES_MAX)
+        .and_then(|json| Input::parse(args.agent, &json).map_err(CliError::usage));
+    let input = match parsed {
+        Ok(Some(input)) => input,
+        Ok(None) => return Ok(Reply::Pass),
+        Err(error) => return Ok(Reply::Unreadable(error.to_string())),
+    };
+    let is_before = input.event.phase == Phase::Before;
+    HAS_TOOL_RUN.store(!is_before, Ordering::Relaxed);
+    //SKIP
+    let connection = AgentConnection::open(&args.connection).await?;
+    let session_key = connection.session_key(Some(&input.event.session_id));
+    let request_id = input.event.request_id(&session_key);
+    let mut call = HookCall {
+        args,
+        cluster: Remote(connection.client.clone()),
+        connection,
+        context: CallContext {
+            framework: args.agent.name(),
+            session_key,
+            request_id: request_id.unwrap_or_else(client::request_id),
+            attempt: attempt_token(),
+            project_dir: input.project_dir.clone(),
+        },
+        input,
+    };
+    if is_before {
+        call.connection.ensure_guard().await?;
+        let reply = call.check(wait_until).await;
+        Ok(reply.unwrap_or_else(|error| Reply::failure(error.code.as_str(), &error.message)))
+    } else {
+        call.report().await.map(|()| Reply::Pass)
+    }
+}
+
+/// A tool call, and the connection on which it is decided.
+struct HookCall<'a> {
+    args: &'a Hook,
+    input: Input,
+    connection: AgentConnection,
+    cluster: Remote,
+    context: CallContext,
+}
+
+impl HookCall<'_> {
+    async fn check(&mut self, wait_until: Instant) -> Result<Reply, RpcError> {
+        let mut decision = self.decide(Duration::ZERO).await?;
+        if decision.approval.is_some() {
+            if let Some(question) = self.ask_in_client(&decision) {
+                return Ok(question);
+            }
+            decision = self.wait_for_approval(decision, wait_until).await?;
+        }
+        let Some(message) = hook::denial_message(&decision) else {
+            if self.input.event.tool_use_id.is_empty() {
+                self.remember(None);
+            }
+            return Ok(Reply::Pass);
+        };
+        Ok(if hook::stops_turn(&decision) {
+            let notice = format!("{}{}", hook::stop_reason(&decision), self.resume_hint(&decision));
+            Reply::Stop { message, notice }
+        } else if let Some(notice) = self.approval_notice(&decision) {
+            let message = format!(
+                "{message} Tell the user: \"{notice}\" Do not run that command yourself. When the user says that the \
+                 call is approved, repeat it with exactly the same arguments."
+            );
+            Reply::Pending { message, notice }
+        } else {
+            Reply::Deny(message)
+        })
+    }
+
+    async fn decide(&self, wait: Duration) -> Result<Decision, RpcError> {
+        self.input.event.decide(&self.cluster, &self.context, wait).await
+    }
+
+    /// Tells the owner of the local node how to lift a stop.
+    fn resume_hint(&self, decision: &Decision) -> String {
+        match (self.connection.is_local(), &decision.blocked_by) {
+            (true, _) if decision.reason == "circuit_open" => format!(
+                ". To continue, run `haltgate local session reset {} --justification TEXT`.",
+                decision.session
+            ),
+            (true, Some(scope)) if decision.reason.starts_with("run_halted") => {
+                format!(". To continue, run `haltgate local kill release {scope} --justification TEXT`.")
+            }
+            _ => String::new(),
         }
     }
-    Err(last_error)
-}
 
-/// Returns the reason if the response blocks the tool. Only a well-formed response can allow it.
-fn denial_reason(response: &Value) -> Result<Option<String>, BoxError> {
-    let output = response.get("hookSpecificOutput");
-    let field = |name| output.and_then(|output| output.get(name)).and_then(Value::as_str);
-    let reason = field("permissionDecisionReason").unwrap_or("denied");
-    match (field("hookEventName"), field("permissionDecision")) {
-        // Without a decision, Haltgate has no objection, and Claude Code's own permissions apply.
-        (Some("PreToolUse"), None | Some("allow")) => Ok(None),
-        (Some("PreToolUse"), Some(_)) => Ok(Some(reason.to_owned())),
-        _ => Err(HookError::MissingDecision.into()),
-    }
-}
-
-async fn post_event(args: &ClaudeCode, url: &str, path: &str, event: Bytes) -> Result<Value, BoxError> {
-    if let Some(socket) = url.strip_prefix("unix://") {
-        return exchange(args, "localhost", path, UnixStream::connect(socket).await?, event).await;
-    }
-    let address = url
-        .strip_prefix("https://")
-        .ok_or_else(|| HookError::InvalidUrl(url.to_owned()))?;
-    let address = address.trim_end_matches('/');
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let tcp = TcpStream::connect(address).await?;
-    let ca = args.ca.as_deref().ok_or(HookError::MissingCa)?;
-    let connector = TlsConnector::from(Arc::new(tls_config(ca)?));
-    exchange(args, address, path, connector.connect(name, tcp).await?, event).await
-}
-
-/// Sends the event as an HTTP request over an open connection, and returns the JSON response.
-async fn exchange(
-    args: &ClaudeCode,
-    host: &str,
-    path: &str,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    event: Bytes,
-) -> Result<Value, BoxError> {
-    let (mut node, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let connection_task = tokio::spawn(connection);
-    let request = Request::post(path)
-        .header(header::HOST, host)
-        .header(header::AUTHORIZATION, format!("Bearer {}", args.api_key))
-        .body(Full::new(event))?;
-    let response = node.send_request(request).await?;
-    let status = response.status();
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
-    let body = body.collect().await?.to_bytes();
-    connection_task.abort();
-    match status {
-        StatusCode::OK => Ok(serde_json::from_slice(&body)?),
-        _ => Err(HookError::Status(host.to_owned(), status).into()),
-    }
-}
-
-fn tls_config(ca: &Path) -> Result<ClientConfig, BoxError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(ca)? {
-        roots.add(certificate?)?;
-    }
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_protocol_versions(&[&version::TLS13])?;
-    Ok(config.with_root_certificates(roots).with_no_client_auth())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::denial_reason;
-
-    #[test]
-    fn only_a_well_formed_allow_lets_the_tool_run() {
-        let output = |output: Value| json!({ "hookSpecificOutput": output });
-        let runs = |response: Value| matches!(denial_reason(&response), Ok(None));
-        assert!(runs(output(json!({ "hookEventName": "PreToolUse" }))));
-        assert!(runs(output(
-            json!({ "hookEventName": "PreToolUse", "permissionDecision": "allow" })
-        )));
-        for blocking in [
-            json!(null),
-            json!({}),
-            output(json!({})),
-            output(json!({ "hookEventName": "PostToolUse" })),
-            output(json!({ "hookEventName": "PreToolUse", "permissionDecision": "deny" })),
-            output(json!({ "hookEventName": "PreToolUse", "permissionDecision": "defer" })),
-            output(json!({ "hookEventName": "PreToolUse", "permissionDecision": "ask" })),
-        ] {
-            assert!(!runs(blocking.clone()), "{blocking}");
+    /// Stores what the event after the tool does not repeat. Returns whether that worked.
+    fn remember(&self, approval_id: Option<String>) -> bool {
+        let call = RunningCall {
+            request_id: self.context.request_id.clone(),
+            cwd: self.input.event.cwd.clone(),
+            approval_id,
+        };
+        let stored = call.store(&self.input.event);
+        if let Err(error) = &stored {
+            output::warning(&format!("the call's outcome cannot be recorded: {error}"));
         }
+        stored.is_ok()
+    }
+
+    async fn report(&mut self) -> Result<(), CliError> {
+        let may_be_stored =
+            self.input.event.tool_use_id.is_empty() || self.args.approvals == ApprovalPrompt::Client;
+        if let Some(call) = may_be_stored
+            .then(|| RunningCall::take(&self.input.event))
+            .flatten()
+        {
+            (self.context.request_id, self.input.event.cwd) = (call.request_id, call.cwd);
+            if let Some(approval_id) = call.approval_id {
+                self.record_client_approval(approval_id).await?;
+            }
+        }
+        let reported = self.input.event.report(&self.cluster, &self.context).await;
+        reported.map_err(CliError::failure)
+    }
+}
+
+/// Sends the requests of `gateway::hook` over the network.
+struct Remote(Client);
+
+impl Caller for Remote {
+    async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {
+        self.0.call(&message, CLUSTER_TIMEOUT).await.map_err(rpc_error)
+    }
+
+    async fn subscribe<M: ServerStreaming>(&self, message: M) -> Result<Streaming<M::Reply>, RpcError> {
+        self.0.subscribe(&message).await.map_err(rpc_error)
+    }
+}
+
+/// Converts a status. One without details does not come from a node, so it counts as an outage.
+fn rpc_error(status: Status) -> RpcError {
+    match error_detail(&status) {
+        Some(_) => RpcError::from_status(&status),
+        None => RpcError::unavailable(status.message()),
     }
 }

@@ -238,11 +238,9 @@ fn to_tool_call(evaluation: Evaluation, request_id: &str, index: usize) -> Resul
     Ok(ToolCall {
         session: SessionChoice::Shared(PREFIX),
         agent: subject.id,
-        subagent: String::new(),
         model: String::new(),
         framework: PREFIX,
         request_id: derive_id("az", &[request_id, &index.to_string()]),
-        attempt: String::new(),
         tool: resource.id,
         params: serde_json::to_vec(&params).map_err(invalid_body)?,
     })

@@ -223,13 +223,11 @@ fn tool_calls(request: GuardrailRequest) -> Result<Vec<ToolCall>, ValidationErro
     let tool_call = |call: ModelToolCall| ToolCall {
         session: session.clone(),
         agent: String::new(),
-        subagent: String::new(),
         model: model.clone(),
         framework: PREFIX,
         // The proxy's client can choose the ID of a response, and some models reuse their call IDs.
         // An ID derived from those would let one ALLOW deliver a call many times.
         request_id: format!("ll:{}", uuid::Uuid::new_v4()),
-        attempt: String::new(),
         tool: call.function.name.unwrap_or_default(),
         // Some models send an empty string for a tool without parameters.
         params: match call.function.arguments.trim() {

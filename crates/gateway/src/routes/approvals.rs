@@ -16,7 +16,7 @@ use wire::{Code, RpcError};
 use crate::extract::{Query, Wait};
 use crate::json_types::{Uint64String, non_empty, time};
 use crate::problem_details::{Problem, ProblemDetails};
-use crate::rpc_client::CallerClient;
+use crate::rpc_client::{Caller, CallerClient};
 
 /// The state of an approval request.
 #[derive(Debug, Serialize, ToSchema)]
@@ -99,7 +99,7 @@ pub async fn get_approval(
 /// Waits until the approval request is decided or closed, and returns its last state. The caller
 /// must apply a timeout. `session` is the ID of the request's session, or empty if it is not known.
 pub async fn wait_for_decision(
-    client: &CallerClient,
+    client: &impl Caller,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
@@ -113,7 +113,7 @@ pub async fn wait_for_decision(
 
 /// Returns the current state of an approval request.
 pub async fn current_state(
-    client: &CallerClient,
+    client: &impl Caller,
     session: &str,
     approval: &str,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
@@ -125,7 +125,7 @@ pub async fn current_state(
 /// Subscribes to the states of an approval request. The stream ends once the request is decided or
 /// closed.
 async fn watch(
-    client: &CallerClient,
+    client: &impl Caller,
     session: &str,
     approval: &str,
 ) -> Result<tonic::Streaming<proto::WaitApprovalResponse>, RpcError> {

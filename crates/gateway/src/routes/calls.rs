@@ -29,7 +29,7 @@ use crate::problem_details::{Problem, ProblemDetails};
 use crate::routes::approvals::{self, Successor};
 use crate::routes::sessions::{self, Run};
 use crate::routes::tickets;
-use crate::rpc_client::CallerClient;
+use crate::rpc_client::{Caller, CallerClient};
 
 /// A call that the agent wants to make. A tool call has `tool` and `params`. A model call has
 /// `model` and `model_call` instead.
@@ -273,6 +273,7 @@ pub struct Decision {
     /// On an `ALLOW`, it is false if that request had the same `attempt`. If it is true, another
     /// attempt may already have run the tool.
     pub replayed: bool,
+    /// The approval request, if the verdict is `HITL`.
     pub approval: Option<Pending>,
     successor: Option<Successor>,
     /// The remaining budget, or null if it is unlimited.
@@ -287,7 +288,7 @@ pub struct Decision {
     hold_ttl_ms: Option<u64>,
     warnings: Vec<String>,
     /// The scope of the halt, guard or account that blocked the call.
-    blocked_by: Option<String>,
+    pub blocked_by: Option<String>,
     /// A signed, single-use ticket in Base64, if the guard issues tickets.
     ticket: Option<String>,
     log_index: Uint64String,
@@ -354,7 +355,7 @@ pub async fn decide_session_call(
 /// Sends a PreExec request. If the verdict is HITL, it waits up to `wait` for the approver's
 /// decision and then sends the request again.
 pub async fn decide(
-    client: &CallerClient,
+    client: &impl Caller,
     wait: Duration,
     mut request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
@@ -392,7 +393,7 @@ pub async fn decide(
 /// Fetches the approver's note and the successor for a denied call. The result is empty if no
 /// approval request was involved.
 async fn approval_details(
-    client: &CallerClient,
+    client: &impl Caller,
     response: &proto::PreExecResponse,
 ) -> Result<proto::WaitApprovalResponse, RpcError> {
     if response.verdict() != proto::Verdict::Deny || response.approval_id.is_empty() {

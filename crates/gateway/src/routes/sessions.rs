@@ -16,7 +16,7 @@ use wire::{RpcError, ValidationError};
 use crate::extract::json::Body;
 use crate::json_types::{Amount, Uint64String, deserialize_unique_map, non_empty};
 use crate::problem_details::{Problem, ProblemDetails};
-use crate::rpc_client::CallerClient;
+use crate::rpc_client::{Caller, CallerClient};
 
 /// The settings of the session for one run of an agent.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, ToSchema)]
@@ -113,7 +113,7 @@ pub async fn open_session(client: CallerClient, Body(run): Body<Run>) -> Result<
 
 /// Finds or opens the session for `session_key`. The key is required, because a retry would
 /// otherwise open a new session and count as a new call.
-pub async fn find_or_open(client: &CallerClient, run: Run) -> Result<String, RpcError> {
+pub async fn find_or_open(client: &impl Caller, run: Run) -> Result<String, RpcError> {
     if run.session_key.is_empty() {
         let message = "is required: choose a name for this run, such as run-42, and send it with every call";
         return Err(ValidationError::new("session_key", message).into());
@@ -124,7 +124,7 @@ pub async fn find_or_open(client: &CallerClient, run: Run) -> Result<String, Rpc
 /// Finds the latest session for `session_key`, in order to report the outcome of a call. This
 /// never opens a session, so it also works after the session has ended and while new sessions are
 /// refused.
-pub async fn find(client: &CallerClient, agent: String, session_key: String) -> Result<String, RpcError> {
+pub async fn find(client: &impl Caller, agent: String, session_key: String) -> Result<String, RpcError> {
     if session_key.is_empty() {
         let message = "is required: send the session_key that the call was made with";
         return Err(ValidationError::new("session_key", message).into());
@@ -138,7 +138,7 @@ pub async fn find(client: &CallerClient, agent: String, session_key: String) -> 
     Ok(client.call(lookup).await?.session_id)
 }
 
-async fn register(client: &CallerClient, run: Run, request_id: String) -> Result<String, RpcError> {
+async fn register(client: &impl Caller, run: Run, request_id: String) -> Result<String, RpcError> {
     let register = proto::RegisterRequest {
         agent_id: run.agent,
         session_key: run.session_key,

@@ -1,0 +1,169 @@
+//! What the hook does with a call that needs approval.
+//!
+//! By default, it tells the user how to approve the call, and waits. With `--approvals client`, it
+//! lets the coding agent ask instead. The agent does not report the answer, but it reports the
+//! outcome if the tool ran. Only then does the hook record the approval, so the audit log never
+//! shows an approval that the user did not give. A request that the user declines expires.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use gateway::hook::Decision;
+use serde_json::json;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+use wire::RpcError;
+use wire::proto::haltgate::admin::v1 as admin;
+
+use super::HookCall;
+use super::replies::Reply;
+use crate::args::{ApprovalPrompt, CodingAgent};
+use crate::command::agent_connection::{CLUSTER_TIMEOUT, variable};
+use crate::error::CliError;
+use crate::output;
+
+/// The longest wait between two requests. Each one resumes the session, which would otherwise become
+/// stale after 90 seconds.
+const WAIT_STEP: Duration = Duration::from_secs(45);
+/// The pause after a wait that ended without a decision, for example because the node stopped.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+impl HookCall<'_> {
+    /// Returns the text that tells the user how to approve the call, if it needs approval.
+    pub(super) fn approval_notice(&self, decision: &Decision) -> Option<String> {
+        let program = if self.connection.is_local() {
+            "haltgate local"
+        } else {
+            "haltgate"
+        };
+        Some(format!(
+            "A call to {} needs approval ({}). To approve it, run `{program} approvals approve {}` in another terminal.",
+            self.input.event.tool_name,
+            decision.reason,
+            decision.approval.as_ref()?.id,
+        ))
+    }
+
+    /// Announces the approval request, and returns the verdict after its decision or at `until`.
+    pub(super) async fn wait_for_approval(
+        &mut self,
+        mut decision: Decision,
+        until: Instant,
+    ) -> Result<Decision, RpcError> {
+        let remaining = || until.saturating_duration_since(Instant::now());
+        if let Some(notice) = self.approval_notice(&decision).filter(|_| !remaining().is_zero()) {
+            self.announce(&notice);
+            self.connection.keep_node_running();
+        }
+        // A repeated request has a general reason, so the first response is kept while it applies.
+        while let Some(pending) = decision.approval.as_ref().filter(|_| !remaining().is_zero()) {
+            let latest = self.decide(remaining().min(WAIT_STEP)).await?;
+            if latest
+                .approval
+                .as_ref()
+                .is_some_and(|latest| latest.id == pending.id)
+            {
+                sleep(remaining().min(RETRY_INTERVAL)).await;
+            } else {
+                decision = latest;
+            }
+        }
+        Ok(decision)
+    }
+
+    /// Shows a notice while the hook is still running. Copilot CLI and the OpenCode plugin display
+    /// progress lines. The other agents show nothing until the hook exits.
+    fn announce(&self, notice: &str) {
+        output::note(notice);
+        if matches!(self.args.agent, CodingAgent::Copilot | CodingAgent::OpenCode) {
+            output::respond(&json!({ "type": "progress", "message": notice }));
+        }
+        if self.connection.is_local() {
+            notify_desktop(notice);
+        }
+    }
+
+    /// Returns the reply that makes the coding agent ask the user, if that is enabled and safe.
+    pub(super) fn ask_in_client(&self, decision: &Decision) -> Option<Reply> {
+        // The prompt must not lift a pause by the kill switch, or overrule an approver's escalation.
+        let is_open_question = !["run_halted", "hitl_transition"]
+            .iter()
+            .any(|reason| decision.reason.starts_with(reason));
+        let may_ask = self.args.approvals == ApprovalPrompt::Client
+            && self.connection.is_local()
+            && self.input.has_safe_prompt
+            && is_open_question;
+        let approval_id = decision.approval.as_ref()?.id.clone();
+        (may_ask && self.remember(Some(approval_id))).then(|| {
+            Reply::Ask(format!(
+                "Haltgate asks for your approval: {} ({})",
+                decision.message, decision.reason
+            ))
+        })
+    }
+
+    /// Records that the user approved a call in the coding agent's prompt, and uses the approval up.
+    pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), CliError> {
+        // This fails if the request has expired, in which case the next step opens another one.
+        let _ = self.approve(approval_id).await;
+        self.context.request_id = client::request_id();
+        let mut decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
+        if let Some(pending) = decision.approval {
+            self.approve(pending.id).await?;
+            decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
+        }
+        match decision.verdict {
+            "ALLOW" => Ok(()),
+            _ => Err(CliError::failure(format!(
+                "the tool ran with the user's approval, but the call is now denied ({})",
+                decision.reason
+            ))),
+        }
+    }
+
+    async fn approve(&self, approval_id: String) -> Result<(), CliError> {
+        let node = self.connection.local_node.as_ref();
+        let node =
+            node.ok_or_else(|| CliError::failure("only the local node accepts the client's approvals"))?;
+        let pool = node.approver_pool()?;
+        let get = admin::ApprovalsGetRequest {
+            approval_id: approval_id.clone(),
+            show_secrets: false,
+        };
+        let approval = pool.call(&get, CLUSTER_TIMEOUT).await?.approval;
+        let decide = admin::ApprovalsDecideRequest {
+            request_id: client::request_id(),
+            approval_id,
+            decision: admin::ApprovalDecision::Approve.into(),
+            info_digest: approval.unwrap_or_default().info_digest,
+            note: format!(
+                "approved in the permission prompt of {}, and recorded after the tool ran",
+                self.args.agent.title()
+            ),
+            ..Default::default()
+        };
+        pool.call(&decide, CLUSTER_TIMEOUT).await?;
+        Ok(())
+    }
+}
+
+/// Shows a desktop notification if the user has a desktop. A failure is ignored.
+fn notify_desktop(text: &str) {
+    const SCRIPT: &str =
+        "on run argv\ndisplay notification (item 1 of argv) with title \"Haltgate\"\nend run";
+    let (program, arguments) = if cfg!(target_os = "macos") {
+        ("osascript", ["-e", SCRIPT])
+    } else if ["DISPLAY", "WAYLAND_DISPLAY"]
+        .into_iter()
+        .find_map(variable)
+        .is_some()
+    {
+        ("notify-send", ["--", "Haltgate"])
+    } else {
+        return;
+    };
+    let mut command = Command::new(program);
+    command.args(arguments).arg(text).stdin(Stdio::null());
+    output::silence(&mut command, Stdio::null());
+    let _ = command.spawn();
+}

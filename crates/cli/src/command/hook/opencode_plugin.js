@@ -1,0 +1,105 @@
+// The Haltgate plugin for OpenCode. It runs `haltgate hook opencode` before and after each tool.
+// Haltgate generates this file, and replaces any changes to it.
+
+import { spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+
+const COMMAND = ["haltgate", "hook", "opencode"];
+// A call that OpenCode never completes stays in the table until this many newer ones have started.
+const RUNNING_CALLS_MAX = 1024;
+const SUBAGENT_DEPTH_MAX = 16;
+
+// Runs the hook and returns its reply. Every failure is a denial.
+function runHook(event, onProgress) {
+  return new Promise((resolve) => {
+    const fail = (cause) =>
+      resolve({ decision: "deny", reason: `Haltgate could not check this call: ${cause}` });
+    const hook = spawn(COMMAND[0], COMMAND.slice(1));
+    let [reply, partialLine, errors] = [undefined, "", ""];
+    hook.stdout.setEncoding("utf8").on("data", (text) => {
+      const lines = (partialLine + text).split("\n");
+      partialLine = lines.pop();
+      for (const line of lines) {
+        try {
+          const message = JSON.parse(line);
+          if (message.type === "progress") onProgress(message.message);
+          else reply = message;
+        } catch {
+          fail("the hook's output is not valid");
+        }
+      }
+    });
+    hook.stderr.setEncoding("utf8").on("data", (text) => (errors += text));
+    hook.on("error", (error) => fail(error.message));
+    hook.on("close", (status, signal) => {
+      if (reply?.decision === "deny" || (reply?.decision === "allow" && status === 0)) resolve(reply);
+      else fail(errors.trim() || `the hook ended with ${signal ?? `status ${status}`}`);
+    });
+    // The hook can exit before it has read the event. Its exit status then shows the reason.
+    hook.stdin.on("error", () => {});
+    hook.stdin.end(JSON.stringify(event));
+  });
+}
+
+// Calls OpenCode's API for something that a verdict does not depend on.
+async function optional(request) {
+  try {
+    return await request();
+  } catch {
+    return undefined;
+  }
+}
+
+export const HaltgatePlugin = async ({ client, directory }) => {
+  const running = new Map();
+  const show = (message) =>
+    optional(() =>
+      client.tui.showToast({ body: { title: "Haltgate", message, variant: "warning", duration: 60000 } }),
+    );
+
+  // Each subagent has its own session in OpenCode, but it shares the limits of its conversation.
+  async function identify(sessionID) {
+    let root = sessionID;
+    for (let depth = 0; depth < SUBAGENT_DEPTH_MAX; depth++) {
+      const session = await optional(() => client.session.get({ path: { id: root } }));
+      if (!session?.data?.parentID) break;
+      root = session.data.parentID;
+    }
+    const subagent = root === sessionID ? {} : { agent_id: sessionID, agent_type: "subagent" };
+    return { session_id: root, ...subagent };
+  }
+
+  async function report({ sessionID, callID }, outcome) {
+    const key = `${sessionID}/${callID}`;
+    const call = running.get(key);
+    if (!running.delete(key)) return;
+    await optional(() => runHook({ ...call, hook_event_name: "tool.execute.after", ...outcome }, show));
+  }
+
+  return {
+    "tool.execute.before": async ({ tool, sessionID, callID }, { args }) => {
+      // Some models reuse their call IDs, so each call gets a new one.
+      const call = { ...(await identify(sessionID)), tool_name: tool, tool_use_id: randomUUID() };
+      const event = { ...call, hook_event_name: "tool.execute.before", cwd: directory, tool_input: args ?? {} };
+      const reply = await runHook(event, show);
+      if (reply.decision === "allow") {
+        running.set(`${sessionID}/${callID}`, { ...call, cwd: directory });
+        if (running.size > RUNNING_CALLS_MAX) running.delete(running.keys().next().value);
+        return;
+      }
+      const notice = reply.stopReason ?? reply.systemMessage;
+      if (notice) await show(notice);
+      // OpenCode waits for this function when it aborts the turn, so do not wait for the abort.
+      if (reply.continue === false) void optional(() => client.session.abort({ path: { id: call.session_id } }));
+      throw new Error(reply.reason);
+    },
+
+    "tool.execute.after": (call, result) => report(call, { tool_response: result?.output ?? result?.content }),
+
+    // OpenCode does not call `tool.execute.after` for a tool that fails.
+    event: async ({ event }) => {
+      const part = event.type === "message.part.updated" ? event.properties.part : undefined;
+      if (part?.type === "tool" && part.state.status === "error") await report(part, { error: part.state.error });
+    },
+  };
+};

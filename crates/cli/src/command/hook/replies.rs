@@ -1,0 +1,99 @@
+//! The hook's replies, and their form for each coding agent (docs/reference/hooks.md).
+
+use gateway::hook::{end_turn, error_message, permission_decision};
+use serde_json::{Value, json};
+
+use crate::args::CodingAgent;
+use crate::output;
+
+/// The only exit status with which every coding agent blocks the tool.
+const BLOCK_STATUS: i32 = 2;
+
+/// The answer to an event. A `message` is for the model, and a `notice` is for the user.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// Haltgate has no objection. The agent's own permission rules still apply.
+    Pass,
+    /// The agent must ask the user.
+    Ask(String),
+    Deny(String),
+    /// The call is denied until it has been approved.
+    Pending {
+        message: String,
+        notice: String,
+    },
+    /// The call is denied, and the agent should end its turn.
+    Stop {
+        message: String,
+        notice: String,
+    },
+    /// The event is not in the agent's format, so another agent may have sent it.
+    Unreadable(String),
+}
+
+impl Reply {
+    /// Returns the denial for a call that got no verdict.
+    pub fn failure(code: &str, detail: &str) -> Self {
+        Self::Deny(error_message(code, detail))
+    }
+
+    /// Writes the reply, and returns the exit status.
+    pub fn send(&self, agent: CodingAgent) -> i32 {
+        let (response, status) = self.response(agent);
+        let is_written = response.is_none_or(|response| output::respond(&response));
+        if status == 0 && is_written {
+            return 0;
+        }
+        // Codex ignores the blocking status unless there is text on standard error.
+        output::report(&self.summary());
+        BLOCK_STATUS
+    }
+
+    /// Returns the reply as text.
+    pub fn summary(&self) -> String {
+        match self {
+            Self::Pass => "the hook could not write its reply".to_owned(),
+            Self::Ask(message)
+            | Self::Deny(message)
+            | Self::Pending { message, .. }
+            | Self::Stop { message, .. } => message.clone(),
+            Self::Unreadable(reason) => {
+                error_message("invalid_event", &format!("the hook's event is invalid: {reason}"))
+            }
+        }
+    }
+
+    /// Returns the JSON for standard output, and the exit status.
+    fn response(&self, agent: CodingAgent) -> (Option<Value>, i32) {
+        let message = self.summary();
+        let decision = |name: &str| match agent {
+            CodingAgent::ClaudeCode | CodingAgent::Codex => permission_decision(name, &message),
+            CodingAgent::Gemini | CodingAgent::OpenCode => json!({ "decision": name, "reason": message }),
+            CodingAgent::Copilot => {
+                json!({ "permissionDecision": name, "permissionDecisionReason": message })
+            }
+        };
+        let denial_status = match agent {
+            CodingAgent::Gemini | CodingAgent::Copilot => 0,
+            CodingAgent::ClaudeCode | CodingAgent::Codex | CodingAgent::OpenCode => BLOCK_STATUS,
+        };
+        // Codex treats `continue` as an error of the hook, and Copilot CLI has no such fields.
+        let has_user_fields = !matches!(agent, CodingAgent::Codex | CodingAgent::Copilot);
+        let response = match self {
+            // The other agents would take `allow` as a reason to skip their own permission prompt.
+            Self::Pass if agent == CodingAgent::OpenCode => return (Some(json!({ "decision": "allow" })), 0),
+            // Gemini CLI reads standard error if there is no output.
+            Self::Pass => return ((agent == CodingAgent::Gemini).then(|| json!({})), 0),
+            Self::Ask(_) => return (Some(decision("ask")), 0),
+            Self::Unreadable(_) => return (Some(decision("deny")), BLOCK_STATUS),
+            Self::Stop { notice, .. } if has_user_fields => end_turn(decision("deny"), notice),
+            Self::Pending { notice, .. } if has_user_fields => {
+                let mut response = decision("deny");
+                output::add_fields(&mut response, json!({ "systemMessage": notice }));
+                response
+            }
+            Self::Deny(_) | Self::Pending { .. } | Self::Stop { .. } => decision("deny"),
+        };
+        (Some(response), denial_status)
+    }
+}
