@@ -80,8 +80,18 @@ impl Input {
     }
 }
 
+/// Returns whether the agent has been observed to hold the tool until the user answers, and to block
+/// it if there is no user. Codex runs the tool without asking, Gemini CLI hangs without a terminal,
+/// and an OpenCode plugin cannot ask.
 fn has_safe_prompt(agent: CodingAgent, permission_mode: Option<&str>) -> bool {
-    agent == CodingAgent::ClaudeCode && matches!(permission_mode, Some("default" | "acceptEdits" | "plan"))
+    match agent {
+        CodingAgent::ClaudeCode => matches!(
+            permission_mode,
+            Some("default" | "acceptEdits" | "plan" | "bypassPermissions")
+        ),
+        CodingAgent::Copilot => true,
+        CodingAgent::Codex | CodingAgent::Gemini | CodingAgent::OpenCode => false,
+    }
 }
 
 /// An event of Copilot CLI. It has no name, so its fields show whether the tool has run.
