@@ -36,6 +36,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use self::context::{Context, can_be_workspace};
 use self::list_lookup::in_word_list;
+pub use self::shell::{SimpleCommand, simple_commands};
 use crate::inspector_signal::{Signal, Signals};
 use crate::params::PARAMS_BYTES_MAX;
 use crate::params::json::{Value, is_key};

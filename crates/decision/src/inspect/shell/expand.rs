@@ -1,171 +1,227 @@
-//! Shell word expansion: brace expansion, variable substitution and field splitting.
-//!
-//! The shell inspector uses this module to predict the arguments of a command without running it.
-//! If a value is not known statically, the expansion substitutes the placeholder `$` or an empty
-//! string and sets `Scope::has_guessed`. The inspector then reports the command as unresolved,
-//! which means that its analysis was inconclusive. The guess still lets the inspector report risks
-//! in the rest of the command.
-//!
-//! The work is limited by *fuel*, a step counter. The amounts passed to `fuel.take` are rough
-//! estimates of the cost.
+//! Expands words into values: braces, variables, substitutions and field splitting.
 
-use std::collections::BTreeMap;
+use super::Analyzer;
+use super::data::matches_any;
+use super::syntax::{Part, Source, Word};
+use super::value::{Certainty, Origin, Value};
 
-use super::lex::{Part, Word};
-use crate::work_limit::Fuel;
-
-/// A sequence of parts from one word.
-type Parts<'w, 'p> = &'w [&'p Part<'p>];
-
-/// The variables that a script has assigned so far.
-#[derive(Default)]
-pub(super) struct Scope {
-    /// The value of each variable, by name.
-    pub variables: BTreeMap<String, String>,
-    /// Whether the values in `variables` are unreliable, because an assignment might have been
-    /// skipped or repeated. Substituting such a value sets `has_guessed`.
-    pub is_uncertain: bool,
-    /// Whether an expansion may differ from the one that the real shell would perform.
-    pub has_guessed: bool,
+/// A part of a word after its expansions have been evaluated.
+#[derive(Clone, Copy)]
+enum Piece<'w> {
+    Bare(&'w str),
+    Quoted(&'w str),
+    Value { value: &'w Value, is_quoted: bool },
 }
 
-/// One argument after expansion.
-#[derive(Default)]
-pub(super) struct Field {
-    pub text: String,
-    /// Whether it has an unquoted wildcard, which the shell replaces with file names.
-    pub has_wildcard: bool,
-}
-
-impl Field {
-    /// Returns whether the text before the first wildcard looks like a path. It must contain `/` or
-    /// `.`, and must not contain whitespace (as in inline code) or `=` (as in an option's value).
-    ///
-    /// For example, this is true for `src/*.rs`. It is false for `--file=./*`, and for `*`, which
-    /// could match a file named `-rf`.
-    pub fn expands_to_paths(&self) -> bool {
-        let start = self.text.split(['*', '?', '[']).next().unwrap_or_default();
-        start.contains(['/', '.']) && !start.contains([' ', '\t', '\n', '='])
+impl Analyzer<'_> {
+    /// Expands words into the arguments of a command.
+    pub(super) fn expand_words(&mut self, words: &[Word<'_>]) -> Option<Vec<Value>> {
+        let mut fields = Vec::with_capacity(words.len());
+        for word in words {
+            let mut values = Vec::new();
+            for part in word {
+                if let Part::Expansion { source, .. } = part {
+                    values.push(self.evaluate(source)?);
+                }
+            }
+            let mut values = values.iter();
+            let pieces = word.iter().filter_map(|part| match part {
+                Part::Bare(text) => Some(Piece::Bare(text)),
+                Part::Quoted(text) => Some(Piece::Quoted(text)),
+                &Part::Expansion { is_quoted, .. } => values.next().map(|value| Piece::Value { value, is_quoted }),
+            });
+            let pieces: Vec<_> = pieces.collect();
+            if has_braces(&pieces) {
+                self.expand_braces(&pieces, &mut fields)?;
+            } else {
+                self.split_fields(&pieces, Certainty::Exact, &mut fields)?;
+            }
+        }
+        Some(fields)
     }
-}
 
-impl Scope {
-    /// Expands `word` and appends the resulting arguments to `fields`. Returns `None` if the fuel
-    /// runs out.
-    pub fn fields(&mut self, word: &Word<'_>, fields: &mut Vec<Field>, fuel: &mut Fuel) -> Option<()> {
-        // This stack holds the words that may still contain braces. For example, `a{b,c}` is
-        // replaced with `ab` and `ac`. The choices are pushed in reverse, so that they are popped
-        // in order.
-        let mut unexpanded = vec![word.iter().collect::<Vec<_>>()];
-        while let Some(parts) = unexpanded.pop() {
-            let Some((before, inner, after)) = self.find_braces(&parts) else {
-                self.substitute(&parts, true, fields, fuel)?;
+    /// Expands a word that the shell does not split, such as an assignment or a here-document.
+    pub(super) fn expand_text(&mut self, word: &[Part<'_>]) -> Option<Value> {
+        let mut value = Value::default();
+        for part in word {
+            match part {
+                Part::Bare(text) => value.text.push_str(text),
+                Part::Quoted(text) => value.text.push_str(text),
+                Part::Expansion { source, .. } => value.append(&self.evaluate(source)?),
+            }
+        }
+        self.fuel.take(value.text.len() / 8 + word.len())?;
+        Some(value)
+    }
+
+    fn evaluate(&mut self, source: &Source<'_>) -> Option<Value> {
+        let mut value = match source {
+            Source::Variable(name) => self.variable(name),
+            Source::Command(list) => self.in_subshell(|this| this.list(list, None))?,
+            Source::Backquoted(text) => self.in_subshell(|this| this.script(text, None))?,
+            Source::Process(list) => {
+                let output = self.in_subshell(|this| this.list(list, None))?;
+                let name = self.written.len() + 10;
+                self.written.insert(name.to_string(), output);
+                Value::new(format!("/dev/fd/{name}"), Certainty::Likely)
+            }
+            Source::Default(name, word) => {
+                let (value, default) = (self.variable(name), self.expand_text(word)?);
+                let uses_default = value.text.is_empty() || value.is_unknown() && !default.text.is_empty();
+                if uses_default { default } else { value }.into_likely()
+            }
+            Source::Computed(word) => Value {
+                origin: self.expand_text(word)?.origin,
+                ..Value::unknown()
+            },
+        };
+        if matches!(source, Source::Command(_) | Source::Backquoted(_)) {
+            value.text.truncate(value.text.trim_end_matches('\n').len());
+            value = value.into_likely();
+        }
+        self.fuel.take(value.text.len() / 2 + 16)?;
+        Some(value)
+    }
+
+    fn variable(&self, name: &str) -> Value {
+        if let Some(value) = self.state.variables.get(name) {
+            return value.clone();
+        }
+        match name {
+            "HOME" => Value::new("~", Certainty::Exact),
+            "PWD" => self.state.directory_value(),
+            "IFS" => Value::new(" ", Certainty::Likely),
+            "TMPDIR" => Value::new("/tmp/", Certainty::Likely),
+            "?" | "#" | "$" | "!" | "RANDOM" => Value::new("12345", Certainty::Likely),
+            _ => {
+                let mut value = Value::new(format!("${{{name}}}"), Certainty::Unknown);
+                let is_secret = matches_any(&self.data.variables.secret, name);
+                value.origin.add_if(Origin::SECRET_VARIABLE, is_secret);
+                value.origin.add_if(Origin::HALTGATE, name.starts_with("HALTGATE_"));
+                value
+            }
+        }
+    }
+
+    /// Expands `{a,b}`, and `{1..9}` to its first element. dash does neither, so the results are not
+    /// exact.
+    fn expand_braces(&mut self, pieces: &[Piece<'_>], fields: &mut Vec<Value>) -> Option<()> {
+        let mut tokens = Vec::new();
+        for piece in pieces {
+            let Piece::Bare(text) = piece else {
+                tokens.push(*piece);
                 continue;
             };
-            for choice in inner.rsplit(|part| **part == Part::Bare(",")) {
-                fuel.take(parts.len() * 2 + 16)?;
-                unexpanded.push([before, choice, after].concat());
+            for segment in text.split_inclusive(['{', ',', '}']) {
+                let (before, mark) = segment.split_at_checked(segment.trim_end_matches(['{', ',', '}']).len())?;
+                tokens.extend([before, mark].into_iter().filter(|text| !text.is_empty()).map(Piece::Bare));
+            }
+        }
+        let mut pending = vec![tokens];
+        while let Some(tokens) = pending.pop() {
+            let Some((start, end)) = innermost_braces(&tokens) else {
+                self.split_fields(&tokens, Certainty::Likely, fields)?;
+                continue;
+            };
+            let (before, after) = (tokens.get(..start)?, tokens.get(end + 1..)?);
+            let inside = tokens.get(start + 1..end)?;
+            for choice in inside.rsplit(|token| matches!(token, Piece::Bare(","))) {
+                self.fuel.take(tokens.len() * 2)?;
+                pending.push(match (inside, choice) {
+                    ([Piece::Bare(range)], [_]) => {
+                        [before, &[Piece::Bare(range.split("..").next()?)], after].concat()
+                    }
+                    _ => [before, choice, after].concat(),
+                });
             }
         }
         Some(())
     }
 
-    /// Expands `word` without field splitting, as for an assignment or a here-document. Returns
-    /// `None` if the fuel runs out.
-    pub fn text(&mut self, word: &Word<'_>, fuel: &mut Fuel) -> Option<String> {
-        let mut fields = Vec::new();
-        self.substitute(&word.iter().collect::<Vec<_>>(), false, &mut fields, fuel)?;
-        Some(fields.pop().unwrap_or_default().text)
-    }
-
-    /// Finds the first `{a,b}` and returns the parts before, inside and after it. Returns `None` if
-    /// there is nothing to expand. Ranges and nested braces are not expanded, and count as a guess.
-    fn find_braces<'w, 'p>(
-        &mut self,
-        parts: Parts<'w, 'p>,
-    ) -> Option<(Parts<'w, 'p>, Parts<'w, 'p>, Parts<'w, 'p>)> {
-        // Returns the parts before and after the first unquoted `delimiter`.
-        let split_at = |parts: Parts<'w, 'p>, delimiter| {
-            let (before, rest) =
-                parts.split_at_checked(parts.iter().position(|part| **part == Part::Bare(delimiter))?)?;
-            Some((before, rest.get(1..)?))
-        };
-        let (before, rest) = split_at(parts, "{")?;
-        let (inner, after) = split_at(rest, "}")?;
-        if split_at(inner, ",").is_none() || split_at(inner, "{").is_some() {
-            // These braces are not a simple list. A real shell might still expand something if a
-            // `,` or `..` occurs before the last `}`, as in `{1..3}` or `{a,{b,c}}`.
-            self.has_guessed |= rest
-                .iter()
-                .rev()
-                .skip_while(|part| ***part != Part::Bare("}"))
-                .any(|part| matches!(part, Part::Bare(text) if *text == "," || text.contains("..")));
-            return None;
-        }
-        // Brace expansion comes first, so `$a{b,c}` refers to the variables `$ab` and `$ac`.
-        self.has_guessed |= parts.iter().any(|part| matches!(part, Part::Variable { .. }));
-        Some((before, inner, after))
-    }
-
-    /// Substitutes the variables in `parts` and appends the result to `fields`. If `split_fields`
-    /// is true, unquoted whitespace starts a new field. Returns `None` if the fuel runs out.
-    fn substitute(
-        &mut self,
-        parts: Parts<'_, '_>,
-        split_fields: bool,
-        fields: &mut Vec<Field>,
-        fuel: &mut Fuel,
-    ) -> Option<()> {
-        // The field that is being built, or `None` between fields. An empty field, as produced by
-        // `""`, is still an argument.
-        let mut field: Option<Field> = None;
-        for part in parts {
-            let (text, is_quoted) = match part {
-                Part::Bare(text) => (*text, false),
-                Part::Quoted(text) => (text.as_ref(), true),
-                // `$IFS` contains whitespace by default, so `rm${IFS}-rf` is two words.
-                Part::Variable {
-                    name: "IFS",
-                    is_quoted,
-                } => (" \t\n", *is_quoted),
-                Part::Variable { name, is_quoted } => {
-                    let value = self.variables.get(*name).map(String::as_str);
-                    self.has_guessed |= value.is_none() || self.is_uncertain;
-                    // An unset variable expands to nothing. At the start of a word, use a
-                    // placeholder instead, so that `$BUILD/` is not reported as the root directory.
-                    let guess = match *name {
-                        "HOME" => "~",
-                        _ if field.as_ref().is_none_or(|field| field.text.is_empty()) => "$",
-                        _ => "",
-                    };
-                    (value.unwrap_or(guess), *is_quoted)
+    /// Joins the pieces of a word, and splits it where an unquoted expansion has whitespace.
+    fn split_fields(&mut self, pieces: &[Piece<'_>], certainty: Certainty, fields: &mut Vec<Value>) -> Option<()> {
+        let (first, mut field) = (fields.len(), None::<Value>);
+        let start = || Value::new("", certainty);
+        for piece in pieces {
+            match *piece {
+                Piece::Quoted(text) => field.get_or_insert_with(start).text.push_str(text),
+                Piece::Bare(text) => {
+                    let field = field.get_or_insert_with(start);
+                    field.text.push_str(text);
+                    field.has_wildcard |= has_wildcard(text, &field.text);
                 }
-                Part::Substitution(_) | Part::Unknown => {
-                    self.has_guessed = true;
-                    // Use no placeholder inside the command name, so that `r$(true)m` is still
-                    // recognized as `rm`.
-                    let is_in_command_name = fields.is_empty() && field.is_some();
-                    (if is_in_command_name { "" } else { "$" }, true)
-                }
-            };
-            fuel.take(text.len() / 4 + 8)?;
-            if is_quoted || !split_fields {
-                field.get_or_insert_default().text.push_str(text);
-                continue;
-            }
-            for (index, piece) in text.split([' ', '\t', '\n']).enumerate() {
-                fuel.take(piece.len() + 8)?;
-                if index > 0 {
-                    fields.extend(field.take());
-                }
-                if !piece.is_empty() {
-                    let field = field.get_or_insert_default();
-                    field.text.push_str(piece);
-                    field.has_wildcard |= piece.contains(['*', '?', '[']);
+                Piece::Value { value, is_quoted: true } => field.get_or_insert_with(start).append(value),
+                Piece::Value { value, .. } => {
+                    // zsh neither splits the value nor expands wildcards in it.
+                    let is_plain = !value.text.contains([' ', '\t', '\n', '*', '?', '[']);
+                    self.inexact_if(value.text.is_empty() && !value.is_exact());
+                    self.inexact_if(!is_plain && value.is_exact());
+                    for (index, text) in value.text.split([' ', '\t', '\n']).enumerate() {
+                        fields.extend(field.take_if(|_| index > 0));
+                        self.fuel.take(8)?;
+                        if !text.is_empty() {
+                            let field = field.get_or_insert_with(start);
+                            field.append(&value.with_text(text));
+                            field.has_wildcard |= has_wildcard(text, &field.text);
+                            field.may_split |= !value.is_exact();
+                        }
+                    }
                 }
             }
         }
         fields.extend(field);
+        for field in fields.get_mut(first..)? {
+            self.fuel.take(field.text.len() / 2 + 16)?;
+            // `~+`, `~-` and `~1` are directories from the shell's own state.
+            let is_bare = matches!(pieces.first(), Some(Piece::Bare(_)));
+            if is_bare && matches!(field.text.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]) {
+                let rest = field.text.get(2..).unwrap_or_default().to_owned();
+                let is_current = field.text.starts_with("~+");
+                *field = if is_current { self.state.directory_value() } else { Value::unknown() };
+                field.text.push_str(&rest);
+                self.unresolved_if(true);
+            }
+        }
         Some(())
     }
+}
+
+/// Returns whether the unquoted `text` at the end of `field` makes it a pattern.
+fn has_wildcard(text: &str, field: &str) -> bool {
+    text.contains(['*', '?']) || text.contains(']') && field.len() > 2 && field.contains('[')
+}
+
+/// Returns whether a word has an unquoted `{`, then `,` or `..`, and then `}`.
+fn has_braces(pieces: &[Piece<'_>]) -> bool {
+    let mut expected: &[&[char]] = &[&['{'], &[',', '.'], &['}']];
+    for piece in pieces {
+        let Piece::Bare(text) = piece else { continue };
+        for c in text.chars() {
+            match expected {
+                [next, rest @ ..] if next.contains(&c) => expected = rest,
+                _ => {}
+            }
+        }
+    }
+    expected.is_empty()
+}
+
+/// Returns the indexes of the first pair of braces that has a list or a range and no other pair.
+fn innermost_braces(tokens: &[Piece<'_>]) -> Option<(usize, usize)> {
+    let mut open = Vec::new();
+    for (index, token) in tokens.iter().enumerate() {
+        match (token, open.last_mut()) {
+            (Piece::Bare("{"), _) => open.push((index, false)),
+            (Piece::Bare(","), Some((_, expands))) => *expands = true,
+            (Piece::Bare("}"), Some(&mut (start, expands))) => {
+                let inside = tokens.get(start + 1..index);
+                if expands || matches!(inside, Some([Piece::Bare(range)]) if range.contains("..")) {
+                    return Some((start, index));
+                }
+                open.pop();
+            }
+            _ => {}
+        }
+    }
+    None
 }

@@ -1,0 +1,231 @@
+//! Judges arguments and input that are code: shell scripts, SQL, sed and awk scripts, and inline
+//! programs in other languages.
+
+use super::data::{Language, Role, Trust};
+use super::files::Use;
+use super::output::decode_base64;
+use super::sed::{self, Effect};
+use super::syntax::is_name_character;
+use super::value::{Certainty, Origin, Value};
+use super::{Analyzer, specific_risks};
+use crate::inspect::sql;
+use crate::inspector_signal::{Signal, Signals};
+use crate::tool_catalog::{Inspect, Kind};
+
+const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
+    Signal::SqlDropTable,
+    Signal::SqlDropDatabase,
+    Signal::SqlTruncate,
+    Signal::SqlDeleteAll,
+    Signal::SqlUpdateAll,
+    Signal::SqlDeleteTautology,
+    Signal::SqlUpdateTautology,
+]);
+
+impl Analyzer<'_> {
+    /// Judges code with the given role, and returns its output.
+    pub(super) fn code(&mut self, role: &Role, code: &Value, input: Option<&Value>) -> Option<Value> {
+        let is_shell = matches!(role, Role::Shell | Role::Eval | Role::Encoded | Role::Program);
+        // Unknown text inside a script in another language is usually a name or a number.
+        let is_hidden = code.is_unknown() && (is_shell || code.text.starts_with("${") && code.text.trim_end().ends_with('}'));
+        self.risks.insert_if(Signal::ShellRemoteScript, is_hidden && code.origin.has(Origin::NETWORK));
+        self.unresolved_if(is_hidden || code.has_wildcard);
+        self.inexact_if(!code.is_exact());
+        let text = code.text.as_str();
+        self.fuel.take(text.len() / 2)?;
+        match role {
+            Role::Eval => return self.script(text, input),
+            Role::Shell => return self.in_new_shell(|this| this.script(text, input)),
+            Role::Program | Role::Encoded => {
+                let decoded = decode_base64(text).filter(|_| *role == Role::Encoded);
+                self.hidden_command(&decoded.map_or_else(|| text.to_owned(), |text| text.replace('\0', "")))?;
+            }
+            Role::Sql => self.sql(text)?,
+            Role::Sed => self.sed(code)?,
+            Role::Awk => self.awk(text)?,
+            Role::Language(name) => self.inline_program(self.data.languages.get(name)?, text)?,
+            _ => self.unresolved_if(true),
+        }
+        Some(Value::unknown())
+    }
+
+    /// Runs an analysis in a child shell, which sees only those variables that were exported.
+    fn in_new_shell(&mut self, analyze: impl FnOnce(&mut Self) -> Option<Value>) -> Option<Value> {
+        self.in_subshell(|this| {
+            let mut empty = this.state.clone();
+            empty.variables = Default::default();
+            this.merge(&empty)?;
+            analyze(this)
+        })
+    }
+
+    /// Finds the risks of a command that a program runs in a way that the analysis cannot follow.
+    fn hidden_command(&mut self, text: &str) -> Option<()> {
+        self.unresolved_if(true);
+        self.search_for(specific_risks(), |this| this.script(text, None))
+    }
+
+    fn sql(&mut self, text: &str) -> Option<()> {
+        let (config, mut found) = (Inspect::new(Vec::new(), Kind::Sql), Signals::NONE);
+        let result = sql::inspect(text, &config, &self.context, self.fuel, &mut found);
+        // The SQL inspector also gives up on invalid SQL, which does not exceed a limit.
+        self.fuel.take(1)?;
+        self.risks |= found & (DESTRUCTIVE_SQL | Signal::SqlWrite);
+        self.risks.insert_if(Signal::ShellDatabaseDestroy, found.has(DESTRUCTIVE_SQL));
+        let is_understood = result.is_some() && !found.has(Signal::SqlUnresolved);
+        // Database clients have their own commands, such as `\!` and `.shell`.
+        let has_client_command = text.contains('\\') || text.lines().any(|line| line.trim_start().starts_with('.'));
+        self.unresolved_if(!is_understood || has_client_command);
+        if found.has(Signal::SqlWrite) || !found.has(Signal::SqlReadOnly) {
+            self.record(Trust::None, false);
+        }
+        let escapes = text.lines().filter_map(|line| {
+            let line = line.trim_start();
+            ["\\!", ".shell ", ".system ", "system "].iter().find_map(|start| line.strip_prefix(start))
+        });
+        escapes.collect::<Vec<_>>().into_iter().try_for_each(|command| self.hidden_command(command))
+    }
+
+    fn sed(&mut self, script: &Value) -> Option<()> {
+        let mut effects = Vec::new();
+        // Unknown text is usually a line number or a word.
+        let text = script.text.split("${").enumerate().map(|(index, part)| match part.split_once('}') {
+            Some((_, after)) if index > 0 && script.is_unknown() => format!("1{after}"),
+            _ if index > 0 => format!("${{{part}"),
+            _ => part.to_owned(),
+        });
+        let text: String = text.collect();
+        let is_understood = sed::parse(&text, &mut effects).is_some();
+        self.unresolved_if(!is_understood);
+        effects.into_iter().try_for_each(|effect| match effect {
+            Effect::Read(file) => self.file(&script.with_text(file), Use::Read, false),
+            Effect::Write(file) => self.file(&script.with_text(file), Use::Write, false),
+            Effect::Execute(command) => self.hidden_command(command),
+        })
+    }
+
+    /// Judges an awk program. It does not parse the program, because a slash can start a regular
+    /// expression or be a division. It looks for anything that could be an effect in either case.
+    fn awk(&mut self, text: &str) -> Option<()> {
+        // A regular expression after one of these characters is certain, so it can be skipped, as
+        // can strings. After any other slash, the rest of the program is kept as it is.
+        let (mut code, mut rest) = (String::new(), text);
+        while let Some((before, after)) = rest.find(['"', '/', '#']).and_then(|index| rest.split_at_checked(index)) {
+            code.push_str(before);
+            let is_regex = code.trim_end().chars().next_back().is_none_or(|c| "~(,!&|{};".contains(c));
+            let is_skipped = after.starts_with('"') || after.starts_with('/') && is_regex;
+            let literal = quoted_prefix(after).filter(|(text, _)| is_skipped && !text.contains('\n'));
+            let is_closed = |text: &str| text.rsplit_once('[').is_none_or(|(_, inside)| sed::after_brackets(inside).is_some());
+            rest = after;
+            match literal.filter(|(text, _)| after.starts_with('"') || is_closed(text)) {
+                Some((_, more)) => rest = more,
+                None => break,
+            }
+            code.push('0');
+        }
+        let is_whole = !rest.contains(['"', '/', '#']);
+        code.push_str(rest);
+        // `>` is a redirection only in a print statement, and is a comparison before it.
+        let statements = code.split(|c| is_whole && matches!(c, ';' | '}'));
+        let redirects = statements.filter_map(|statement| statement.split_once("print")).any(|(_, rest)| rest.contains('>'));
+        let has_effect = ["system", "getline", "ENVIRON", "ARGV", "SYMTAB", "@", "\\\n"].iter().any(|word| code.contains(word));
+        if redirects || has_effect || code.replace("||", "").contains('|') {
+            self.unresolved_if(true);
+            for literal in string_literals(text) {
+                self.hidden_command(&literal)?;
+                self.possible_target(&literal, Use::Write, redirects)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Judges a program in another language by the patterns that it contains.
+    fn inline_program(&mut self, language: &Language, text: &str) -> Option<()> {
+        self.fuel.take(text.len())?;
+        let lowercase = text.to_ascii_lowercase();
+        let has = |patterns: &[String]| patterns.iter().any(|pattern| contains_word(&lowercase, pattern));
+        let (deletes, spawns, writes) = (has(&language.deletes), has(&language.spawns), has(&language.writes));
+        let mut trust = language.trust;
+        for (_, behavior) in language.rules.iter().filter(|(patterns, _)| has(patterns)) {
+            self.risks |= behavior.risks;
+            trust = trust.min(behavior.trust.unwrap_or(trust));
+        }
+        self.risks.insert_if(Signal::ShellInlineDelete, deletes);
+        self.unresolved_if(spawns);
+        self.record(trust, trust == Trust::ReadOnly);
+        self.inexact_if(trust == Trust::Workspace);
+        if trust == Trust::ReadOnly && !spawns && !writes {
+            return Some(());
+        }
+        for literal in string_literals(text) {
+            if spawns {
+                self.hidden_command(&literal)?;
+            }
+            for word in literal.split(' ').take(4) {
+                if word.contains(['/', ':']) || word == ".env" {
+                    self.mention(word, literal.len() == word.len())?;
+                }
+            }
+            self.possible_target(&literal, Use::Delete, deletes)?;
+            self.possible_target(&literal, Use::Write, writes)?;
+        }
+        Some(())
+    }
+
+    /// Reports the risks of changing the file that a string literal might name.
+    fn possible_target(&mut self, literal: &str, usage: Use, is_possible: bool) -> Option<()> {
+        let is_path = literal.starts_with(['/', '~', '.']) && literal.len() < 256 && !literal.contains(char::is_whitespace);
+        // A slash or a dot alone is usually a separator.
+        if !is_possible || !is_path || literal.len() < 3 && literal != "~" {
+            return Some(());
+        }
+        let mut risks = Signals::from_slice(&[Signal::PathSystem, Signal::PathSettings, Signal::HaltgateAccess]);
+        risks.insert_if(Signal::ShellDeleteRoot, usage == Use::Delete);
+        risks.insert_if(Signal::ShellOverwrite, literal.starts_with("~/"));
+        let file = Value::new(literal, Certainty::Exact);
+        self.search_for(risks, |this| this.file(&file, usage, false))
+    }
+}
+
+/// Returns whether `text` contains `pattern` other than as part of a longer word.
+fn contains_word(text: &str, pattern: &str) -> bool {
+    text.contains(pattern)
+        && text.match_indices(pattern).any(|(index, _)| {
+            let joins_left = text.get(..index).is_some_and(|before| before.ends_with(is_name_character));
+            let joins_right = text.get(index + pattern.len()..).is_some_and(|after| after.starts_with(is_name_character));
+            let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+            !(joins_left && pattern.starts_with(is_alphanumeric) || joins_right && pattern.ends_with(is_alphanumeric))
+        })
+}
+
+/// Returns the string literals of a program. The elements of a list such as `["rm", "-rf"]` are
+/// also returned together, joined with spaces.
+fn string_literals(mut rest: &str) -> Vec<String> {
+    let (mut literals, mut list) = (Vec::new(), Vec::new());
+    while let Some((before, after)) = rest.find(['"', '\'', '`']).and_then(|index| rest.split_at_checked(index)) {
+        if !before.chars().all(|c| c.is_whitespace() || ",[".contains(c)) {
+            literals.extend((list.len() > 1).then(|| list.join(" ")));
+            list.clear();
+        }
+        // An apostrophe in a comment does not start a literal, so a literal must end on its line.
+        let literal = quoted_prefix(after).map(|(literal, _)| literal).filter(|literal| !literal.contains('\n'));
+        rest = after.get(literal.map_or(1, |literal| literal.len() + 2)..).unwrap_or_default();
+        if let Some(literal) = literal.filter(|literal| !literal.is_empty()).map(super::parse::unescape) {
+            list.push(literal.clone());
+            literals.push(literal);
+        }
+    }
+    literals.extend((list.len() > 1).then(|| list.join(" ")));
+    literals
+}
+
+/// Splits text that starts with a delimiter into what the delimiters enclose and what follows.
+fn quoted_prefix(text: &str) -> Option<(&str, &str)> {
+    let (delimiter, inside) = (text.chars().next()?, text.get(1..)?);
+    let mut is_escaped = false;
+    inside.split_once(|c| {
+        let is_end = c == delimiter && !is_escaped;
+        is_escaped = c == '\\' && !is_escaped;
+        is_end
+    })
+}

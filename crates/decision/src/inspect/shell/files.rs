@@ -1,0 +1,216 @@
+//! Judges the files, directories and network addresses that a command uses.
+
+use super::Analyzer;
+use super::data::Trust;
+use super::value::{Origin, UNKNOWN, Value};
+use crate::inspect::file_path::{self, Checked, Location, NormalizedPath, Operand, PATH_BYTES_MAX};
+use crate::inspect::url;
+use crate::inspector_signal::{Signal, Signals};
+use crate::tool_catalog::Access;
+
+/// What a command does with a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Use {
+    /// It reads only the name or the metadata.
+    List,
+    Read,
+    /// It creates the file or changes it without losing its contents.
+    Create,
+    Write,
+    Move,
+    Delete,
+}
+
+impl Analyzer<'_> {
+    /// Judges the use of a file in every possible working directory. `is_expected` is true if the
+    /// purpose of the command is to change its operands, so that an allowlist entry for the command
+    /// also permits the change within the workspace.
+    pub(super) fn file(&mut self, file: &Value, usage: Use, is_expected: bool) -> Option<()> {
+        let directories = self.state.directories.clone();
+        let count = if file.text.starts_with(['/', '~']) { 1 } else { directories.len() };
+        for directory in directories.iter().take(count).map(Option::as_deref) {
+            match usage {
+                Use::List | Use::Read => self.read(file, directory, usage)?,
+                _ => self.change(file, directory, usage, is_expected)?,
+            }
+        }
+        Some(())
+    }
+
+    fn read(&mut self, file: &Value, directory: Option<&str>, usage: Use) -> Option<()> {
+        // An argument of this length is not a path.
+        if file.text.len() > PATH_BYTES_MAX {
+            self.unresolved_if(true);
+            return Some(());
+        }
+        let checked = self.check(file, directory, Access::Read)?;
+        self.risks |= checked.risks - Signal::PathSecret;
+        if usage == Use::Read {
+            let is_secret = checked.risks.has(Signal::PathSecret) || file.origin.has(Origin::SECRET_SEARCH);
+            self.risks.insert_if(Signal::ShellSecretPath, is_secret);
+            self.inexact_if(checked.location == Location::Unknown || !file.is_exact());
+            // A home directory contains secrets, which a recursive search would read.
+            if checked.location == Location::Outside && self.is_root_or_home(file) {
+                self.record(Trust::None, false);
+            }
+        }
+        Some(())
+    }
+
+    fn change(&mut self, file: &Value, directory: Option<&str>, usage: Use, is_expected: bool) -> Option<()> {
+        let removes = matches!(usage, Use::Move | Use::Delete);
+        if !removes && matches!(file.text.as_str(), "/dev/null" | "/dev/stdout" | "/dev/stderr") {
+            self.inexact_if(!file.is_exact());
+            return Some(());
+        }
+        let checked = self.check(file, directory, if removes { Access::Delete } else { Access::Write })?;
+        let path = NormalizedPath::resolve(directory.unwrap_or_default(), &file.text);
+        let is_outside = checked.location == Location::Outside;
+        let is_inside = matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
+        self.risks |= checked.risks;
+        self.risks.insert_if(Signal::ShellDiskWrite, path.is_disk());
+        self.inexact_if(!file.is_exact());
+        self.unresolved_if(checked.location == Location::Unknown || file.is_unknown());
+        let is_named = !self.allowlist.is_empty() && {
+            let resolved = file_path::change_directory(directory, &file.text).unwrap_or_default();
+            let relative = resolved.strip_prefix(self.context.directory()).and_then(|rest| rest.strip_prefix('/'));
+            let is_in_workspace = checked.location == Location::Workspace;
+            self.is_target_listed(relative.unwrap_or(&resolved), !is_in_workspace)?
+                || relative.is_some() && self.is_target_listed(&resolved, true)?
+        };
+        let mut trust = if is_inside { Trust::Workspace } else { Trust::None };
+        if removes {
+            self.risks.insert_if(Signal::ShellDeleteRoot, path.is_root_or_home());
+            self.risks.insert_if(Signal::ShellDeleteOutside, checked.is_top && checked.location == Location::Scratch);
+        }
+        if usage == Use::Delete {
+            self.risks.insert_if(Signal::ShellDeleteSystem, checked.risks.has(Signal::PathSystem));
+            self.risks.insert_if(Signal::ShellDeleteOutside, is_outside && !is_named || self.is_remote && checked.location != Location::Scratch);
+            // If the variable in `$dir/` or `$dir/*` is empty, this is the root directory.
+            let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
+            self.risks.insert_if(Signal::ShellDeleteOutside, matches!(after_variable, Some((_, "/" | "/*"))));
+            let is_search = file.origin.has(Origin::SEARCH);
+            // Wildcards are routine for cleaning up temporary files, unless they select all of them.
+            let parent = file.with_text(file.text.strip_suffix('*').unwrap_or("/"));
+            let is_cleanup = checked.location == Location::Scratch && !self.check(&parent, directory, Access::Read)?.is_top;
+            if (is_search || file.has_wildcard) && !is_cleanup {
+                self.risks |= if is_search { Signal::ShellFindDelete } else { Signal::ShellDeleteGlob };
+                trust = Trust::None;
+            }
+        }
+        let loses_contents = matches!(usage, Use::Write | Use::Move);
+        self.risks.insert_if(Signal::ShellOverwrite, loses_contents && is_outside && !is_named);
+        self.record(trust, is_named || is_expected && is_inside);
+        Some(())
+    }
+
+    fn check(&mut self, file: &Value, directory: Option<&str>, access: Access) -> Option<Checked> {
+        let operand = Operand {
+            path: &file.text,
+            has_wildcard: file.has_wildcard,
+            directory,
+            access,
+        };
+        file_path::check(operand, &self.context, self.fuel)
+    }
+
+    /// Returns whether a path is in the workspace or a temporary directory, whichever of the
+    /// possible working directories applies.
+    pub(super) fn is_in_workspace(&mut self, file: &Value) -> Option<bool> {
+        let mut is_inside = !self.is_remote && !file.is_unknown() && file.text.len() <= PATH_BYTES_MAX;
+        for directory in self.state.directories.clone().iter() {
+            is_inside = is_inside && {
+                let location = self.check(file, directory.as_deref(), Access::Read)?.location;
+                matches!(location, Location::Workspace | Location::Scratch)
+            };
+        }
+        Some(is_inside)
+    }
+
+    pub(super) fn is_root_or_home(&self, file: &Value) -> bool {
+        let mut directories = self.state.directories.iter().map(|directory| directory.as_deref().unwrap_or_default());
+        directories.any(|directory| NormalizedPath::resolve(directory, &file.text).is_root_or_home())
+    }
+
+    pub(super) fn change_directory(&mut self, target: &Value) -> Option<()> {
+        self.file(target, Use::List, false)?;
+        // `cd -` returns to a directory that is not tracked.
+        let is_known = !target.is_unknown() && !target.has_wildcard && target.text != "-";
+        self.inexact_if(!target.is_exact() || self.is_repeated);
+        let mut directories = Vec::new();
+        for directory in self.state.directories.iter() {
+            let new = file_path::change_directory(directory.as_deref(), &target.text).filter(|_| is_known);
+            self.fuel.take(new.as_ref().map_or(0, String::len) + 16)?;
+            directories.extend((!directories.contains(&new)).then_some(new));
+        }
+        self.state.directories = directories.into();
+        Some(())
+    }
+
+    /// Returns what is known about the contents of a file.
+    pub(super) fn contents(&mut self, file: &Value) -> Option<Value> {
+        let contents = self.written.get(file.file_name()).cloned().unwrap_or_else(Value::unknown);
+        self.fuel.take(contents.text.len() / 8)?;
+        Some(contents.into_likely())
+    }
+
+    /// Records that a command contacts an address.
+    pub(super) fn contact(&mut self, address: &str) -> Option<()> {
+        self.fuel.take(address.len() + 128)?;
+        self.risks |= url::address_signals(address, &self.context) | Signal::ShellEgress;
+        Some(())
+    }
+
+    /// Records that a command sends a file over the network.
+    pub(super) fn upload(&mut self, file: &Value) -> Option<()> {
+        self.risks |= Signal::ShellEgress;
+        let is_secret = self.is_root_or_home(file) || self.contents(file)?.origin.has(Origin::SECRET_OUTPUT);
+        self.risks.insert_if(Signal::ShellSecretToNetwork, is_secret);
+        self.file(file, Use::Read, false)
+    }
+
+    /// Checks whether text of unknown meaning names a protected path or port. If `may_be_read` is
+    /// true, it also checks for secret files.
+    pub(super) fn mention(&mut self, text: &str, may_be_read: bool) -> Option<()> {
+        let risks = self.mention_risks(text)?;
+        self.risks |= risks & (Signal::HaltgateAccess | Signal::UrlMetadata);
+        self.risks.insert_if(Signal::ShellSecretPath, may_be_read && risks.has(Signal::PathSecret));
+        Some(())
+    }
+
+    pub(super) fn mention_risks(&mut self, text: &str) -> Option<Signals> {
+        // Take the value from forms such as `--file=path` and `name=@path`.
+        let value = text.split_once('=').filter(|(name, _)| !name.contains('/'));
+        let text = value.map_or(text, |(_, value)| value).trim_start_matches('@');
+        let is_prose = text.contains(char::is_whitespace) && !text.starts_with(['/', '~']);
+        if text.is_empty() || text.len() > PATH_BYTES_MAX || is_prose || text == UNKNOWN {
+            return Some(Signals::NONE);
+        }
+        self.fuel.take(text.len())?;
+        let address = text.contains(':').then(|| url::address_signals(text, &self.context));
+        if text.contains("://") && !text.starts_with("file:") {
+            return address;
+        }
+        let mut file = Value::default().with_text(text.trim_start_matches("file:"));
+        file.has_wildcard = text.contains('/') && text.contains('*');
+        let directories = self.state.directories.clone();
+        let checked = self.check(&file, directories.first()?.as_deref(), Access::Read)?;
+        Some(checked.risks | address.unwrap_or_default())
+    }
+
+    /// Returns whether an argument selects Haltgate's process, by its name or by one of its ports.
+    pub(super) fn names_haltgate(&self, text: &str) -> bool {
+        if text.len() > 64 {
+            return false;
+        }
+        let name = text.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+        // Builds of a project with the same name are below its own directory.
+        let is_installed = !text.contains('/') || text.contains("bin/") || name.ends_with(".pid");
+        let is_port = |digits: &str| {
+            let address = || url::address_signals(&format!("localhost:{digits}"), &self.context);
+            (2..=5).contains(&digits.len()) && address().has(Signal::HaltgateAccess)
+        };
+        let has_port = text.contains(':') || text.ends_with("/tcp");
+        name.contains("haltg") && is_installed || has_port && text.split(|c: char| !c.is_ascii_digit()).any(is_port)
+    }
+}

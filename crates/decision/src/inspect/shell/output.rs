@@ -1,0 +1,67 @@
+//! Computes what a command prints, for cases such as `echo … | base64 -d | sh`.
+
+use base64ct::{Base64, Encoding as _};
+
+use super::Analyzer;
+use super::data::Output;
+use super::parse::unescape;
+use super::value::{Certainty, Origin, Value};
+
+impl Analyzer<'_> {
+    pub(super) fn output(&mut self, kind: Option<Output>, operands: &[&Value], input: Option<&Value>) -> Option<Value> {
+        let input = || input.cloned().unwrap_or_else(Value::unknown);
+        let mut output = match (kind, operands) {
+            (Some(Output::Arguments), _) => {
+                let is_option = |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
+                let joined = Value::join(operands.iter().copied().skip_while(is_option));
+                joined.with_text(unescape(&joined.text) + "\n")
+            }
+            (Some(Output::Format), [format, arguments @ ..]) => self.format(format, arguments)?,
+            (Some(Output::Input), []) => input(),
+            (Some(Output::Input), [file]) => self.contents(file)?,
+            (Some(Output::Base64), []) => {
+                let input = input();
+                decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
+            }
+            (Some(Output::Directory), _) => self.state.directory_value(),
+            (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
+            _ => Value::unknown(),
+        };
+        self.fuel.take(output.text.len() / 8)?;
+        output.origin.add_if(Origin::SECRET_OUTPUT, kind == Some(Output::Secret));
+        Some(output.into_likely())
+    }
+
+    /// Applies a `printf` format. `%n` assigns to a variable, and zsh evaluates the arguments of
+    /// numeric conversions as arithmetic, which can assign variables and run commands.
+    fn format(&mut self, format: &Value, mut arguments: &[&Value]) -> Option<Value> {
+        self.inexact_if(!format.is_literal());
+        let (template, mut output) = (unescape(&format.text).replace("%%", "\u{1}"), format.with_text(""));
+        loop {
+            self.fuel.take(template.len() + 8)?;
+            let (remaining, mut segments) = (arguments.len(), template.split('%'));
+            output.text.push_str(segments.next()?);
+            for segment in segments {
+                let rest = segment.trim_start_matches(|c: char| !c.is_ascii_alphabetic() || "hjlLtz".contains(c));
+                let modifiers = segment.strip_suffix(rest)?;
+                self.unresolved_if(rest.starts_with('n'));
+                self.inexact_if(modifiers.contains(['*', '$']));
+                if let [argument, more @ ..] = arguments {
+                    let is_number = argument.is_literal() && argument.text.bytes().all(|byte| b"0123456789.-".contains(&byte));
+                    self.inexact_if(!rest.starts_with(['s', 'b', 'q', 'c']) && !is_number);
+                    self.inexact_if(!argument.is_literal() && template.matches('%').count() > template.matches("%s").count());
+                    output.append(argument);
+                    arguments = more;
+                }
+                output.text.push_str(rest.get(1..).unwrap_or_default());
+            }
+            if arguments.is_empty() || arguments.len() == remaining {
+                return Some(output.with_text(output.text.replace('\u{1}', "%")));
+            }
+        }
+    }
+}
+
+pub(super) fn decode_base64(text: &str) -> Option<String> {
+    String::from_utf8(Base64::decode_vec(&text.replace('\n', "")).ok()?).ok()
+}

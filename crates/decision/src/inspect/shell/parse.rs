@@ -1,0 +1,462 @@
+//! A recursive-descent parser for the syntax that Bash, dash and zsh have in common, and for the
+//! usual Bash extensions (POSIX.1-2024, Shell Command Language).
+//!
+//! The parser never rejects a script. After a syntax error it lowers the script's [`Clarity`] and
+//! continues, because a shell runs the lines before an error and another shell might accept all of
+//! them. It does not backtrack, so it takes linear time at each level of nesting.
+
+mod here_document;
+mod word;
+
+use here_document::PendingDocument;
+pub(super) use word::unescape;
+
+use super::syntax::{
+    Body, Clarity, Command, Condition, List, Part, Pipeline, Redirect, Script, Source, Word, is_name,
+    is_name_character, literal,
+};
+
+/// The maximum nesting depth of commands and expansions, which limits the use of the stack.
+const DEPTH_MAX: u32 = 24;
+/// The reserved words that end a list.
+const CLOSING_WORDS: [&str; 8] = ["then", "elif", "else", "fi", "do", "done", "esac", "}"];
+
+/// Parses a script. Returns `None` if it is nested too deeply.
+pub(super) fn parse(text: &str) -> Option<Script<'_>> {
+    let mut parser = Parser::new(text, 0);
+    parser.doubt_if(text.contains('\0'));
+    let mut list = parser.list()?;
+    while !parser.rest.is_empty() {
+        // Skip a token that closes nothing.
+        parser.doubt_if(true);
+        parser.advance(parser.peek_word().len().max(1));
+        list.extend(parser.list()?);
+    }
+    parser.doubt_if(!parser.pending.is_empty());
+    Some(Script {
+        list,
+        clarity: parser.clarity,
+    })
+}
+
+/// The state of the parser. Its methods return `None` if the script is nested too deeply.
+struct Parser<'t> {
+    text: &'t str,
+    /// The part of `text` that has not been parsed yet.
+    rest: &'t str,
+    clarity: Clarity,
+    depth: u32,
+    /// The here-documents whose text starts after the current line.
+    pending: Vec<PendingDocument<'t>>,
+    is_in_substitution: bool,
+}
+
+impl<'t> Parser<'t> {
+    fn new(text: &'t str, depth: u32) -> Self {
+        Self {
+            text,
+            rest: text,
+            clarity: Clarity::Portable,
+            depth,
+            pending: Vec::new(),
+            is_in_substitution: false,
+        }
+    }
+
+    /// Parses pipelines up to the end of the text or a token that closes a compound command.
+    fn list(&mut self) -> Option<List<'t>> {
+        let (mut list, mut condition) = (Vec::new(), Condition::Always);
+        loop {
+            self.skip_lines()?;
+            let is_closed = [")", ";;", ";&"].iter().any(|token| self.rest.starts_with(token));
+            if self.rest.is_empty() || is_closed || CLOSING_WORDS.contains(&self.peek_word()) {
+                self.doubt_if(condition != Condition::Always);
+                return Some(list);
+            }
+            let mut pipeline = self.pipeline(condition)?;
+            condition = Condition::Always;
+            if self.eat("&&") {
+                condition = Condition::OnSuccess;
+            } else if self.eat("||") {
+                condition = Condition::OnFailure;
+            } else if self.eat("&") {
+                pipeline.is_background = true;
+            } else if !self.rest.starts_with(";;") && !self.rest.starts_with(";&") && !self.eat(";") {
+                let is_ended = self.rest.is_empty() || self.rest.starts_with(['\n', ')', ';']);
+                self.doubt_if(!is_ended && !CLOSING_WORDS.contains(&self.peek_word()));
+            }
+            list.push(pipeline);
+        }
+    }
+
+    fn pipeline(&mut self, condition: Condition) -> Option<Pipeline<'t>> {
+        let mut is_negated = false;
+        while self.eat_word("!") {
+            is_negated = true;
+        }
+        let mut commands = vec![self.nested(Self::command)?];
+        while !self.rest.starts_with("||") && (self.eat("|&") || self.eat("|")) {
+            self.skip_lines()?;
+            commands.push(self.nested(Self::command)?);
+        }
+        Some(Pipeline {
+            condition,
+            is_negated,
+            is_background: false,
+            commands,
+        })
+    }
+
+    fn command(&mut self) -> Option<Command<'t>> {
+        self.skip_blanks();
+        let body = if self.rest.starts_with("((") {
+            self.arithmetic_command()?
+        } else if self.eat("(") {
+            Body::Subshell(self.list_until(")")?)
+        } else if self.eat_word("{") {
+            Body::Group(self.list_until("}")?)
+        } else if self.eat_word("if") {
+            self.if_command()?
+        } else if self.eat_word("while") || self.eat_word("until") {
+            let mut list = self.list_until("do")?;
+            list.extend(self.list_until("done")?);
+            Body::Loop(list)
+        } else if self.eat_word("for") {
+            self.for_command()?
+        } else if self.eat_word("case") {
+            self.case_command()?
+        } else if self.eat_word("[[") {
+            self.test_command()?
+        } else if self.eat_word("function") {
+            let name = self.word()?;
+            self.function(&name)?
+        } else {
+            return self.simple_command();
+        };
+        let mut redirects = Vec::new();
+        while self.redirect(&mut redirects)? {}
+        Some(Command { body, redirects })
+    }
+
+    /// Parses a list and the token that must follow it.
+    fn list_until(&mut self, end: &str) -> Option<List<'t>> {
+        let list = self.list()?;
+        let is_closed = if end == ")" { self.eat(end) } else { self.eat_word(end) };
+        self.doubt_if(!is_closed);
+        Some(list)
+    }
+
+    fn if_command(&mut self) -> Option<Body<'t>> {
+        let mut lists = vec![self.list_until("then")?, self.list()?];
+        while self.eat_word("elif") {
+            lists.extend([self.list_until("then")?, self.list()?]);
+        }
+        if self.eat_word("else") {
+            lists.push(self.list()?);
+        }
+        let is_closed = self.eat_word("fi");
+        self.doubt_if(!is_closed);
+        Some(Body::Branches(Vec::new(), lists))
+    }
+
+    fn for_command(&mut self) -> Option<Body<'t>> {
+        let name = self.peek_word();
+        self.advance(name.len());
+        self.doubt_if(!is_name(name) && !self.rest.starts_with("(("));
+        self.skip_lines()?;
+        let mut words = Vec::new();
+        if self.eat_word("in") {
+            while self.is_at_word() {
+                words.push(self.word()?);
+            }
+        } else {
+            let source = if self.eat("((") { self.arithmetic()? } else { Source::Variable("@") };
+            let is_quoted = true;
+            words.push(vec![Part::Expansion { source, is_quoted }]);
+        }
+        self.skip_blanks();
+        self.eat(";");
+        self.skip_lines()?;
+        let has_body = self.eat_word("do");
+        self.doubt_if(!has_body);
+        Some(Body::For(name, words, self.list_until("done")?))
+    }
+
+    fn case_command(&mut self) -> Option<Body<'t>> {
+        let (mut words, mut lists) = (vec![self.word()?], Vec::new());
+        self.skip_lines()?;
+        let mut has_item = self.eat_word("in");
+        while has_item {
+            self.skip_lines()?;
+            if self.peek_word() == "esac" {
+                break;
+            }
+            self.eat("(");
+            while self.is_at_word() {
+                words.push(self.word()?);
+                self.skip_blanks();
+                if !self.eat("|") {
+                    break;
+                }
+            }
+            let has_pattern = self.eat(")");
+            self.doubt_if(!has_pattern);
+            lists.push(self.list()?);
+            has_item = self.eat(";;&") || self.eat(";;") || self.eat(";&");
+        }
+        let is_closed = self.eat_word("esac");
+        self.doubt_if(!is_closed);
+        Some(Body::Branches(words, lists))
+    }
+
+    /// Parses `[[ … ]]`. It can evaluate arithmetic, and dash reads its operators as redirections
+    /// and lists.
+    fn test_command(&mut self) -> Option<Body<'t>> {
+        self.lower_if(Clarity::Inexact, true);
+        let mut words = Vec::new();
+        while !self.eat_word("]]") {
+            if self.is_at_word() {
+                words.push(self.word()?);
+            } else if self.rest.is_empty() || self.rest.starts_with([';', '\n']) {
+                self.doubt_if(true);
+                break;
+            } else {
+                self.advance(1);
+            }
+        }
+        Some(Body::Branches(words, Vec::new()))
+    }
+
+    /// Parses `(( … ))`, which dash runs as two subshells. The tree has that reading unless the
+    /// text is clearly arithmetic.
+    fn arithmetic_command(&mut self) -> Option<Body<'t>> {
+        let is_plain = |c: char| is_name_character(c) || " +-*%=<>!$".contains(c);
+        let after = self.rest.trim_start_matches('(').trim_start_matches(is_plain);
+        let inside = self.rest.strip_suffix(after).unwrap_or_default();
+        if after.starts_with("))") && (inside.contains(['=', '<', '>']) || inside.contains("++")) {
+            self.advance(2);
+            let (source, is_quoted) = (self.arithmetic()?, true);
+            return Some(Body::Branches(vec![vec![Part::Expansion { source, is_quoted }]], Vec::new()));
+        }
+        self.doubt_if(true);
+        self.advance(1);
+        Some(Body::Subshell(self.list_until(")")?))
+    }
+
+    /// Parses the part of a function definition that follows its name.
+    fn function(&mut self, name: &Word<'t>) -> Option<Body<'t>> {
+        self.eat_empty_parentheses();
+        self.skip_lines()?;
+        let body = self.nested(Self::command)?;
+        Some(Body::Function(literal(name).unwrap_or_default(), Box::new(body)))
+    }
+
+    fn eat_empty_parentheses(&mut self) -> bool {
+        self.skip_blanks();
+        let inside = self.rest.strip_prefix('(').map(|rest| rest.trim_start_matches(' '));
+        let after = inside.and_then(|rest| rest.strip_prefix(')'));
+        self.rest = after.unwrap_or(self.rest);
+        after.is_some()
+    }
+
+    fn simple_command(&mut self) -> Option<Command<'t>> {
+        let (mut assignments, mut words, mut redirects) = (Vec::new(), Vec::new(), Vec::new());
+        // In dash, `&>` ends the command, so any words after it are another command.
+        let mut has_ended_in_dash = false;
+        loop {
+            self.skip_blanks();
+            has_ended_in_dash |= self.rest.starts_with("&>");
+            if self.redirect(&mut redirects)? {
+                continue;
+            }
+            if !self.is_at_word() {
+                break;
+            }
+            self.doubt_if(has_ended_in_dash);
+            // The reserved word `time` can precede a compound command.
+            let is_timed = matches!(words.as_slice(), [word] if is_bare(word, "time"));
+            if is_timed && matches!(self.peek_word(), "{" | "for" | "while" | "if") {
+                return self.nested(Self::command);
+            }
+            let mut word = self.word()?;
+            if words.is_empty() && is_assignment(&word) {
+                self.array(&mut word)?;
+                assignments.push(word);
+            } else {
+                words.push(word);
+            }
+        }
+        let is_alone = assignments.is_empty() && redirects.is_empty();
+        self.doubt_if(is_alone && words.is_empty());
+        let body = match words.as_slice() {
+            [name] if is_alone && self.eat_empty_parentheses() => self.function(name)?,
+            [word] if is_alone && is_bare(word, "time") && self.rest.starts_with('(') => {
+                return self.nested(Self::command);
+            }
+            _ => Body::Simple { assignments, words },
+        };
+        Some(Command { body, redirects })
+    }
+
+    /// Parses the elements of `name=(…)`, if there are any, as a value that is not computed.
+    fn array(&mut self, assignment: &mut Word<'t>) -> Option<()> {
+        if self.eat("(") {
+            let mut elements = Vec::new();
+            while self.skip_lines().map(|()| self.is_at_word())? {
+                elements.extend(self.word()?);
+            }
+            let is_closed = self.eat(")");
+            self.doubt_if(!is_closed);
+            self.lower_if(Clarity::Inexact, true);
+            let (source, is_quoted) = (Source::Computed(elements), true);
+            assignment.push(Part::Expansion { source, is_quoted });
+        }
+        Some(())
+    }
+
+    /// Parses a redirection if one follows, and returns whether it did.
+    fn redirect(&mut self, redirects: &mut Vec<Redirect<'t>>) -> Option<bool> {
+        const OPERATORS: [&str; 12] = ["<<<", "<<-", "<<", "<&", "<>", "<", "&>>", "&>", ">>", ">&", ">|", ">"];
+        self.skip_blanks();
+        let after_number = self.rest.trim_start_matches(|c: char| c.is_ascii_digit());
+        let digits = self.rest.len() - after_number.len();
+        let Some(operator) = OPERATORS.into_iter().find(|operator| after_number.starts_with(operator)) else {
+            return Some(false);
+        };
+        if starts_process(after_number) || digits > 0 && operator.starts_with('&') {
+            return Some(false);
+        }
+        // Only Bash accepts a descriptor with several digits. The analysis assumes that input
+        // redirections apply to the standard input.
+        self.doubt_if(digits > 1 || digits == 1 && operator.starts_with('<') && !self.rest.starts_with('0'));
+        self.advance(digits + operator.len());
+        // In zsh, `>!` overwrites the file in the next word.
+        let is_forced = self.eat("!");
+        let has_target = self.is_at_word();
+        self.doubt_if(is_forced || !has_target);
+        // Bash ends the token after `<&-`.
+        if operator.ends_with('&') && self.eat("-") {
+            self.doubt_if(!self.peek_word().is_empty());
+            return Some(true);
+        }
+        let target = self.word()?;
+        redirects.push(match operator {
+            "<<" | "<<-" => self.start_document(&target, operator == "<<-"),
+            "<<<" => Redirect::HereString(target),
+            "<" => Redirect::Read(target),
+            "<&" | ">&" => Redirect::Duplicate(target),
+            ">>" | "&>>" => Redirect::Append(target),
+            _ => Redirect::Write(target),
+        });
+        Some(true)
+    }
+
+    /// Skips blanks, line continuations and a comment.
+    fn skip_blanks(&mut self) {
+        loop {
+            self.rest = self.rest.trim_start_matches([' ', '\t']);
+            if !self.eat_continuation() {
+                break;
+            }
+        }
+        if self.rest.starts_with('#') {
+            self.advance(self.rest.find('\n').unwrap_or(self.rest.len()));
+        }
+    }
+
+    /// Skips a backslash and a newline. Shells remove them even in the middle of a token, which this
+    /// parser does not.
+    fn eat_continuation(&mut self) -> bool {
+        let Some(after) = self.rest.strip_prefix("\\\n") else {
+            return false;
+        };
+        let before = self.text.get(..self.text.len() - self.rest.len()).unwrap_or_default();
+        let follows_token = [" ", "\t", "\n", "&&", "||"].iter().any(|end| before.ends_with(end));
+        let is_between_tokens = before.is_empty() || after.starts_with([' ', '\t']) || follows_token;
+        self.doubt_if(!is_between_tokens || before.ends_with("\\\n") && !after.starts_with([' ', '\t']));
+        self.rest = after;
+        true
+    }
+
+    /// Skips blanks and empty lines, and reads the here-documents that start there.
+    fn skip_lines(&mut self) -> Option<()> {
+        self.skip_blanks();
+        while self.eat("\n") {
+            self.read_documents()?;
+            self.skip_blanks();
+        }
+        Some(())
+    }
+
+    /// Skips blanks and returns whether a word follows.
+    fn is_at_word(&mut self) -> bool {
+        self.skip_blanks();
+        self.rest.starts_with(|c| !is_delimiter(c)) || starts_process(self.rest)
+    }
+
+    /// Returns the text up to the next delimiter, for comparing it with reserved words.
+    fn peek_word(&self) -> &'t str {
+        self.rest.split(is_delimiter).next().unwrap_or_default()
+    }
+
+    /// Skips the reserved word `word` and the blanks around it, if it is next.
+    fn eat_word(&mut self, word: &str) -> bool {
+        self.skip_blanks();
+        let after = self.rest.strip_prefix(word);
+        let is_next = after.is_some_and(|after| after.chars().next().is_none_or(is_delimiter));
+        if is_next {
+            self.advance(word.len());
+            self.skip_blanks();
+        }
+        is_next
+    }
+
+    fn eat(&mut self, token: &str) -> bool {
+        let after = self.rest.strip_prefix(token);
+        self.rest = after.unwrap_or(self.rest);
+        after.is_some()
+    }
+
+    /// Consumes and returns `length` bytes, or everything if that is not a character boundary.
+    fn advance(&mut self, length: usize) -> &'t str {
+        let (taken, rest) = self.rest.split_at_checked(length).unwrap_or((self.rest, ""));
+        self.rest = rest;
+        taken
+    }
+
+    fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
+        (self.depth < DEPTH_MAX).then_some(())?;
+        self.depth += 1;
+        let parsed = parse(self);
+        self.depth -= 1;
+        parsed
+    }
+
+    fn doubt_if(&mut self, condition: bool) {
+        self.lower_if(Clarity::Ambiguous, condition);
+    }
+
+    fn lower_if(&mut self, clarity: Clarity, condition: bool) {
+        if condition {
+            self.clarity = self.clarity.max(clarity);
+        }
+    }
+}
+
+fn is_delimiter(c: char) -> bool {
+    matches!(c, ' ' | '\t' | '\n' | ';' | '&' | '|' | '(' | ')' | '<' | '>')
+}
+
+fn starts_process(text: &str) -> bool {
+    text.starts_with("<(") || text.starts_with(">(")
+}
+
+fn is_bare(word: &[Part<'_>], text: &str) -> bool {
+    matches!(word, [Part::Bare(bare)] if *bare == text)
+}
+
+/// Returns whether a word has the form `name=…` or `name+=…`.
+pub(super) fn is_assignment(word: &[Part<'_>]) -> bool {
+    let has_name = |(name, _): (&str, &str)| is_name(name.strip_suffix('+').unwrap_or(name));
+    matches!(word.first(), Some(Part::Bare(text)) if text.split_once('=').is_some_and(has_name))
+}

@@ -1,0 +1,257 @@
+//! Judges each argument of a command according to its role.
+
+use super::data::{self, Role, Trust};
+use super::files::Use;
+use super::program::{Call, search_results};
+use super::value::{Certainty, Origin, Value};
+use super::{Analyzer, specific_risks};
+use crate::inspector_signal::Signal;
+
+impl Analyzer<'_> {
+    pub(super) fn apply_roles<'c>(&mut self, call: &mut Call<'c>) -> Option<()> {
+        let invocation = call.invocation;
+        // These change the meaning of the other arguments, wherever they appear.
+        call.values_with(&Role::Cwd).try_for_each(|directory| self.change_directory(directory))?;
+        if call.has_role(&Role::Chdir) && invocation.operands().is_empty() {
+            self.change_directory(&Value::new("~", Certainty::Exact))?;
+        }
+        for option in &invocation.options {
+            let roles = option.spec.map_or([].as_slice(), |spec| &spec.values);
+            match roles.first() {
+                Some(role) if role.is_command() => self.inner_command(call, role, option.values.clone())?,
+                _ => roles.iter().zip(&option.values).try_for_each(|(role, value)| self.argument(call, role, value, false))?,
+            }
+        }
+        for group in call.groups.iter().filter(|group| !group.values.is_empty()) {
+            let values = group.values.iter().copied();
+            match group.role {
+                Some(role) if role.is_command() => self.inner_command(call, role, values.cloned().collect())?,
+                Some(role) if role.is_code() && group.is_repeated => self.run_code(call, role, &Value::join(values))?,
+                Some(role) => group.values.iter().try_for_each(|value| self.argument(call, role, value, true))?,
+                None => {
+                    call.trust = Trust::None;
+                    call.spelled.extend(values.map(|value| value.text.as_str()));
+                    group.values.iter().try_for_each(|value| self.mention(&value.text, true))?;
+                }
+            }
+        }
+        match (&call.behavior.stdin, call.input) {
+            // SQL can come from the input and from arguments at the same time.
+            (Some(role), Some(input)) if call.output.is_none() || *role == Role::Sql => {
+                let input = input.clone().into_likely();
+                if role.is_code() {
+                    let output = self.on_host(invocation.entry, |this| this.code(role, &input, None))?;
+                    call.output = Some(output);
+                } else {
+                    self.unresolved_if(true);
+                }
+            }
+            // An agent can type into a program that reads its terminal.
+            (Some(_), None) if call.output.is_none() => self.unresolved_if(true),
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn argument<'c>(&mut self, call: &mut Call<'c>, role: &Role, value: &'c Value, is_operand: bool) -> Option<()> {
+        let is_read_only = call.invocation.entry.behavior.trust == Some(Trust::ReadOnly);
+        let is_expected = is_operand && !is_read_only;
+        match role {
+            Role::Text | Role::Args if call.has_role(&Role::Search) => {
+                let is_secret = self.mention_risks(&value.text)?.has(Signal::PathSecret);
+                call.origin.add_if(Origin::SECRET_SEARCH, is_secret);
+            }
+            Role::Text | Role::Args if call.behavior.trust != Some(Trust::ReadOnly) => {
+                // Arguments such as `CC=…` can choose a program.
+                let sets_variable = value.text.split_once('=').is_some_and(|(name, _)| super::syntax::is_name(name));
+                call.spelled.extend((is_operand && sets_variable).then_some(value.text.as_str()));
+                self.mention(&value.text, is_operand && call.behavior.trust.unwrap_or_default() == Trust::None)?;
+                self.port_operand(call, value)?;
+            }
+            Role::Text | Role::Args | Role::Cwd | Role::Placeholder | Role::Command | Role::Tool => {}
+            Role::OneOf(patterns) => {
+                if !value.is_literal() || !data::matches_any(patterns, &value.text) {
+                    call.trust = Trust::None;
+                    call.spelled.push(&value.text);
+                }
+            }
+            Role::List | Role::Search => self.file(value, Use::List, false)?,
+            Role::Write | Role::Read if value.text == "-" => {}
+            Role::Source | Role::Target if is_remote_path(&value.text) => self.contact(&value.text)?,
+            Role::Source if call.values_with(&Role::Target).any(|target| is_remote_path(&target.text)) => self.upload(value)?,
+            Role::Read | Role::Source => {
+                self.file(value, Use::Read, false)?;
+                call.origin.add_if(Origin::SECRET_OUTPUT, value.text.len() < 64 && self.is_root_or_home(value));
+                call.origin.add(self.written.get(value.file_name()).map(|contents| contents.origin).unwrap_or_default());
+            }
+            Role::Write | Role::Target | Role::Create => self.destination(call, role, value, is_expected)?,
+            Role::Move => self.file(value, Use::Move, is_expected)?,
+            Role::Delete => self.file(value, Use::Delete, is_expected)?,
+            Role::Chdir => self.change_directory(value)?,
+            Role::Execute => self.script_file(call, value)?,
+            Role::Assign => self.assignment(value, true, true)?,
+            Role::Variable => {
+                // A loop that reads the results of a search gets one of them.
+                let result = call.input.filter(|input| input.origin.has(Origin::SEARCH) && !input.text.contains(' '));
+                let mut contents = result.cloned().unwrap_or_else(Value::unknown);
+                contents.origin = call.origin;
+                self.assign(&value.text, contents, false, true)?;
+            }
+            Role::Url => {
+                self.contact(&value.text)?;
+                // Some clients expand braces and ranges themselves.
+                let host = value.text.split("://").last()?.split(['/', '?']).next()?;
+                self.unresolved_if(host.contains(['{', '$']) || host.contains('[') && !host.starts_with('['));
+                self.mention(&value.text, value.text.starts_with("file:"))?;
+            }
+            Role::Upload => self.upload(value)?,
+            Role::Data => {
+                self.risks.insert_if(Signal::ShellSecretToNetwork, value.origin.has(Origin::SECRET_VARIABLE));
+                let is_file = |(name, _): &(&str, &str)| !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='));
+                let files = value.text.split_once(['@', '<']).filter(is_file).map_or("", |(_, files)| files);
+                let mut files = files.split([';', ',', '"']).filter(|file| !matches!(*file, "" | "-"));
+                files.try_for_each(|file| self.upload(&value.with_text(file)))?;
+            }
+            _ => self.run_code(call, role, value)?,
+        }
+        Some(())
+    }
+
+    /// Checks a port that follows a host, as in `nc localhost 7070`.
+    fn port_operand(&mut self, call: &Call<'_>, value: &Value) -> Option<()> {
+        if value.text.parse::<u16>().is_ok()
+            && let [.., host, port] = call.invocation.operands()
+            && std::ptr::eq(*port, value)
+        {
+            self.mention(&format!("{}:{}", host.text, port.text), false)?;
+        }
+        Some(())
+    }
+
+    /// Judges a file that is written, or a directory into which the other operands are copied.
+    fn destination(&mut self, call: &Call<'_>, role: &Role, target: &Value, is_expected: bool) -> Option<()> {
+        let groups = call.groups.iter().filter(|group| matches!(group.role, Some(Role::Read | Role::Move | Role::Source | Role::List)));
+        let sources: Vec<_> = groups.flat_map(|group| group.values).collect();
+        let is_directory = !sources.is_empty() && (target.text.ends_with('/') || matches!(target.file_name(), "." | ".." | "~"));
+        let usage = if *role == Role::Create { Use::Create } else { Use::Write };
+        // Moving a file to a device deletes it or replaces the device.
+        let moves = call.values_with(&Role::Move).next().is_some();
+        self.risks.insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
+        if !is_directory {
+            self.file(target, usage, is_expected)?;
+        }
+        let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly) && !target.text.starts_with("/dev/");
+        for source in sources.into_iter().filter(|_| copies || is_directory) {
+            let mut copy = target.with_text(format!("{}/{}", target.text.trim_end_matches('/'), source.file_name()));
+            copy.has_wildcard |= source.has_wildcard;
+            self.file(&copy, usage, is_expected)?;
+        }
+        if let Some(input) = call.input {
+            self.fuel.take(input.text.len() / 8)?;
+            self.written.insert(target.file_name().to_owned(), input.clone());
+        }
+        Some(())
+    }
+
+    /// Judges a file of code that an interpreter runs.
+    fn script_file(&mut self, call: &mut Call<'_>, file: &Value) -> Option<()> {
+        // The code is the standard input.
+        if matches!(file.text.as_str(), "-" | "/dev/stdin") && call.behavior.stdin.is_some() {
+            return Some(());
+        }
+        call.output = Some(Value::unknown());
+        let language = call.behavior.stdin.as_ref().unwrap_or(&Role::Shell);
+        let is_project_file = self.on_host(call.invocation.entry, |this| this.run_file(file, Some(language)))?;
+        self.record(if is_project_file { Trust::Workspace } else { Trust::None }, is_project_file);
+        // A script such as `manage.py` has an entry of its own, and the fallback applies to others.
+        let operands = call.invocation.operands().iter().skip_while(|word| !std::ptr::eq(**word, file));
+        let mut line: Vec<_> = operands.map(|word| (*word).clone()).collect();
+        if let [program, _, ..] = line.as_mut_slice() {
+            program.text = program.file_name().to_owned();
+            self.search_for(specific_risks(), |this| this.run(&line, None, true))?;
+        }
+        Some(())
+    }
+
+    fn run_code(&mut self, call: &mut Call<'_>, role: &Role, code: &Value) -> Option<()> {
+        let output = self.on_host(call.invocation.entry, |this| {
+            if *role != Role::Shell {
+                return this.code(role, code, call.input);
+            }
+            this.in_subshell(|this| {
+                for (index, value) in call.values_with(&Role::Args).enumerate().take(10) {
+                    this.set_variable(&index.to_string(), value.clone())?;
+                }
+                let all = Value::join(call.values_with(&Role::Args).skip(1));
+                if !all.text.is_empty() {
+                    this.set_variable("@", all)?;
+                }
+                this.code(role, code, call.input)
+            })
+        })?;
+        call.output = Some(output);
+        Some(())
+    }
+
+    /// Judges the command that a wrapper runs.
+    fn inner_command(&mut self, call: &mut Call<'_>, role: &Role, mut line: Vec<Value>) -> Option<()> {
+        let (entry, mut input) = (call.invocation.entry, call.input);
+        let placeholder = call.values_with(&Role::Placeholder).next().map(|value| value.text.as_str());
+        let items = if entry.appends_input {
+            Some(input.take().cloned().unwrap_or_else(Value::unknown).into_likely())
+        } else {
+            let searches = call.has_role(&Role::Search) || line.iter().any(|word| word.text.contains("{}")) && call.has_role(&Role::Delete);
+            searches.then(|| search_results(call))
+        };
+        if let Some(mut items) = items {
+            let names = call.values_with(&Role::Text).filter(|_| !entry.appends_input).collect::<Vec<_>>();
+            for name in names {
+                let is_secret = self.mention_risks(&name.text)?.has(Signal::PathSecret);
+                items.origin.add_if(Origin::SECRET_SEARCH, is_secret);
+            }
+            // The input selects the files, in the same way as a search does.
+            items.origin.add_if(Origin::SEARCH, items.is_unknown());
+            items.may_split = true;
+            let placeholder = placeholder.filter(|text| !text.is_empty()).unwrap_or("{}");
+            let appends = entry.appends_input && !line.iter().any(|word| word.text.contains(placeholder));
+            self.inexact_if(entry.appends_input && !appends);
+            line = self.substitute(line, placeholder, &items, appends)?;
+        }
+        let output = self.on_host(entry, |this| {
+            // If an unknown option takes a value, the command starts one word later.
+            if call.invocation.doubtful_word.is_some() {
+                this.search_for(specific_risks(), |this| this.run(line.get(1..).unwrap_or_default(), None, false))?;
+            }
+            // Only some wrappers run the command in the current shell.
+            this.optional(|this| this.run(&line, input, *role == Role::Tool))
+        })?;
+        call.output = Some(output);
+        Some(())
+    }
+
+    /// Replaces a placeholder in a command line with each word of `items`, or appends the words.
+    fn substitute(&mut self, line: Vec<Value>, placeholder: &str, items: &Value, appends: bool) -> Option<Vec<Value>> {
+        let words: Vec<_> = items.text.split_whitespace().map(|text| items.with_text(text.trim_matches(['"', '\'']))).collect();
+        self.inexact_if(words.is_empty());
+        let mut result = Vec::new();
+        for word in line {
+            if !word.text.contains(placeholder) {
+                result.push(word);
+                continue;
+            }
+            for item in &words {
+                self.fuel.take(word.text.len() + word.text.matches(placeholder).count() * item.text.len() + 16)?;
+                let mut replaced = item.with_text(word.text.replace(placeholder, &item.text));
+                replaced.certainty = replaced.certainty.max(word.certainty);
+                result.push(replaced);
+            }
+        }
+        result.extend(words.into_iter().filter(|_| appends));
+        Some(result)
+    }
+}
+
+/// Returns whether a path has the form `host:path` or `scheme://path`.
+fn is_remote_path(path: &str) -> bool {
+    path.split_once(':').is_some_and(|(host, rest)| !host.contains('/') && (host.len() > 1 || !rest.starts_with('\\')))
+}

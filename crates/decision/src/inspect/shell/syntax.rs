@@ -1,0 +1,184 @@
+//! The syntax tree of a shell script.
+//!
+//! The tree keeps only what the analysis needs. For example, `if` and `case` are both a list of
+//! parts that may or may not run.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+/// A parsed script.
+pub(super) struct Script<'t> {
+    pub list: List<'t>,
+    pub clarity: Clarity,
+}
+
+/// How far the tree can be relied on. The variants are ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Clarity {
+    /// Bash, dash and zsh run no commands other than those in the tree.
+    Portable,
+    /// The script uses ordinary syntax whose details depend on the shell or on run-time values.
+    Inexact,
+    /// The script has a syntax error, or syntax that can hide a command. The tree is a best guess.
+    Ambiguous,
+}
+
+pub(super) type List<'t> = Vec<Pipeline<'t>>;
+
+/// Commands that are connected by pipes.
+pub(super) struct Pipeline<'t> {
+    pub condition: Condition,
+    pub is_negated: bool,
+    pub is_background: bool,
+    pub commands: Vec<Command<'t>>,
+}
+
+/// When a pipeline runs, given the result of the previous one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Condition {
+    Always,
+    /// After `&&`.
+    OnSuccess,
+    /// After `||`.
+    OnFailure,
+}
+
+pub(super) struct Command<'t> {
+    pub body: Body<'t>,
+    pub redirects: Vec<Redirect<'t>>,
+}
+
+pub(super) enum Body<'t> {
+    /// A program with its arguments, and the assignments before it.
+    Simple {
+        assignments: Vec<Word<'t>>,
+        words: Vec<Word<'t>>,
+    },
+    Subshell(List<'t>),
+    Group(List<'t>),
+    /// `if`, `case`, `[[ … ]]` or `(( … ))`: words that are expanded, and lists that may run.
+    Branches(Vec<Word<'t>>, Vec<List<'t>>),
+    /// The condition and the body of `while` or `until`.
+    Loop(List<'t>),
+    /// The variable, the words and the body of `for`.
+    For(&'t str, Vec<Word<'t>>, List<'t>),
+    Function(String, Box<Command<'t>>),
+}
+
+pub(super) enum Redirect<'t> {
+    Read(Word<'t>),
+    Write(Word<'t>),
+    Append(Word<'t>),
+    /// `>&` or `<&`, whose target is normally a file descriptor.
+    Duplicate(Word<'t>),
+    HereString(Word<'t>),
+    /// The parser fills in the text when it reaches the end of the line.
+    HereDocument(Rc<OnceCell<Word<'t>>>),
+}
+
+pub(super) type Word<'t> = Vec<Part<'t>>;
+
+pub(super) enum Part<'t> {
+    /// Unquoted text, in which braces and wildcards are special.
+    Bare(&'t str),
+    Quoted(Cow<'t, str>),
+    Expansion { source: Source<'t>, is_quoted: bool },
+}
+
+/// Where the text of an expansion comes from.
+pub(super) enum Source<'t> {
+    Variable(&'t str),
+    /// `$(…)`.
+    Command(List<'t>),
+    /// A command in backquotes, which is parsed when it is analyzed.
+    Backquoted(String),
+    /// `<(…)` or `>(…)`.
+    Process(List<'t>),
+    /// `${name:-word}` and similar forms, whose value is the variable's if it is set.
+    Default(&'t str, Word<'t>),
+    /// A value that is not computed, such as `$((…))`, with the expansions inside it.
+    Computed(Word<'t>),
+}
+
+/// Returns the text of a word after quote removal, or `None` if it has an expansion.
+pub(super) fn literal(word: &[Part<'_>]) -> Option<String> {
+    let texts = word.iter().map(|part| match part {
+        Part::Bare(text) => Some(*text),
+        Part::Quoted(text) => Some(text.as_ref()),
+        Part::Expansion { .. } => None,
+    });
+    texts.collect()
+}
+
+/// Returns whether `text` is a valid variable name.
+pub(super) fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| !c.is_ascii_digit()) && text.chars().all(is_name_character)
+}
+
+pub(super) fn is_name_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// The words of a simple command after quote removal. A word with an expansion is `None`.
+pub type SimpleCommand = Vec<Option<String>>;
+
+/// Returns the simple commands of a script, for comparing the parser with other shell parsers.
+///
+/// Commands in substitutions and here-documents follow the command that contains them. Assignments
+/// and redirections are left out, as are commands without words. Braces and wildcards are not
+/// expanded. Returns `None` if the syntax of the script rules out a proof.
+pub fn simple_commands(text: &str) -> Option<Vec<SimpleCommand>> {
+    let script = super::parse::parse(text).filter(|script| script.clarity == Clarity::Portable)?;
+    let mut commands = Vec::new();
+    collect_list(&script.list, &mut commands)?;
+    Some(commands)
+}
+
+fn collect_list(list: &[Pipeline<'_>], found: &mut Vec<SimpleCommand>) -> Option<()> {
+    let mut commands = list.iter().flat_map(|pipeline| &pipeline.commands);
+    commands.try_for_each(|command| collect_command(command, found))
+}
+
+fn collect_command(command: &Command<'_>, found: &mut Vec<SimpleCommand>) -> Option<()> {
+    match &command.body {
+        Body::Simple { assignments, words } => {
+            found.extend((!words.is_empty()).then(|| words.iter().map(|word| literal(word)).collect()));
+            collect_words(assignments.iter().chain(words), found)?;
+        }
+        Body::Subshell(list) | Body::Group(list) | Body::Loop(list) => collect_list(list, found)?,
+        Body::Branches(words, lists) => {
+            collect_words(words, found)?;
+            lists.iter().try_for_each(|list| collect_list(list, found))?;
+        }
+        Body::For(_, words, list) => {
+            collect_words(words, found)?;
+            collect_list(list, found)?;
+        }
+        Body::Function(_, body) => collect_command(body, found)?,
+    }
+    let targets = command.redirects.iter().filter_map(|redirect| match redirect {
+        Redirect::Read(word)
+        | Redirect::Write(word)
+        | Redirect::Append(word)
+        | Redirect::Duplicate(word)
+        | Redirect::HereString(word) => Some(word),
+        Redirect::HereDocument(text) => text.get(),
+    });
+    collect_words(targets, found)
+}
+
+fn collect_words<'w, 't: 'w>(
+    words: impl IntoIterator<Item = &'w Word<'t>>,
+    found: &mut Vec<SimpleCommand>,
+) -> Option<()> {
+    words.into_iter().flatten().try_for_each(|part| match part {
+        Part::Bare(_) | Part::Quoted(_) => Some(()),
+        Part::Expansion { source, .. } => match source {
+            Source::Variable(_) => Some(()),
+            Source::Command(list) | Source::Process(list) => collect_list(list, found),
+            Source::Backquoted(text) => simple_commands(text).map(|inner| found.extend(inner)),
+            Source::Default(_, word) | Source::Computed(word) => collect_words([word], found),
+        },
+    })
+}
