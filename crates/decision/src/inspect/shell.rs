@@ -74,12 +74,20 @@ pub(super) fn inspect(
     // Otherwise, every file that a command writes would count as being outside.
     let start = Some(context.directory()).filter(|directory| !directory.is_empty());
     let start = start.unwrap_or(UNNAMED_DIRECTORY);
-    let substitute = [String::from(if can_be_workspace(start) { start } else { UNNAMED_DIRECTORY })];
+    let substitute = [String::from(if can_be_workspace(start) {
+        start
+    } else {
+        UNNAMED_DIRECTORY
+    })];
     let has_workspace = !context.workspace.is_empty();
     let mut analyzer = Analyzer {
         data: data::get().ok()?,
         context: Context {
-            workspace: if has_workspace { context.workspace } else { &substitute },
+            workspace: if has_workspace {
+                context.workspace
+            } else {
+                &substitute
+            },
             cwd: Some(start),
             ..*context
         },
@@ -98,11 +106,19 @@ pub(super) fn inspect(
     analyzer.revoke_if(Signal::ShellWorkspace, !has_workspace);
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
     let result = analyzer.script(text, None);
-    let Analyzer { risks, assurances, is_inexact, .. } = analyzer;
+    let Analyzer {
+        risks,
+        assurances,
+        is_inexact,
+        ..
+    } = analyzer;
     *found |= risks;
     let leaks = risks.has(Signal::ShellSecretPath) && risks.has(Signal::ShellEgress);
     found.insert_if(Signal::ShellSecretToNetwork, leaks);
-    found.insert_if(Signal::ShellUnresolved, is_inexact && !assurances.has(Signal::ShellWorkspace));
+    found.insert_if(
+        Signal::ShellUnresolved,
+        is_inexact && !assurances.has(Signal::ShellWorkspace),
+    );
     result?;
     *found = (*found - Signal::ShellTooComplex) | assurances;
     Some(())

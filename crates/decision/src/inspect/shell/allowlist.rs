@@ -13,7 +13,11 @@ impl Analyzer<'_> {
     /// Returns whether a pattern matches the command line and has each word of `spelled` in it.
     pub(super) fn is_command_listed(&mut self, line: &[Value], spelled: &[&str]) -> Option<bool> {
         let words = line.iter().map(|word| word.text.as_str());
-        self.is_listed(words, |pattern| spelled.iter().all(|word| pattern.split(' ').any(|part| part == *word)))
+        self.is_listed(words, |pattern| {
+            spelled
+                .iter()
+                .all(|word| pattern.split(' ').any(|part| part == *word))
+        })
     }
 
     /// Returns whether `name=value` is listed, alone or as an argument of a command. A variable that
@@ -31,11 +35,17 @@ impl Analyzer<'_> {
     /// Returns whether a pattern such as `> logs/*` permits writing to `path`. Outside the
     /// workspace, only a pattern that starts with an absolute directory does.
     pub(super) fn is_target_listed(&mut self, path: &str, is_outside: bool) -> Option<bool> {
-        let is_anchored = |pattern: &str| pattern.starts_with("> /") && !pattern.starts_with("> /*") || pattern.starts_with("> ~");
+        let is_anchored = |pattern: &str| {
+            pattern.starts_with("> /") && !pattern.starts_with("> /*") || pattern.starts_with("> ~")
+        };
         self.is_listed([">", path], |pattern| !is_outside || is_anchored(pattern))
     }
 
-    fn is_listed<'w>(&mut self, words: impl IntoIterator<Item = &'w str>, accepts: impl Fn(&str) -> bool) -> Option<bool> {
+    fn is_listed<'w>(
+        &mut self,
+        words: impl IntoIterator<Item = &'w str>,
+        accepts: impl Fn(&str) -> bool,
+    ) -> Option<bool> {
         if self.allowlist.is_empty() {
             return Some(false);
         }
@@ -43,8 +53,10 @@ impl Analyzer<'_> {
         let words: Vec<_> = words.into_iter().map(|word| word.replace(' ', "\t")).collect();
         let line = words.join(" ");
         for pattern in self.allowlist {
-            let may_match = pattern.as_str().starts_with('*') || pattern.as_str().bytes().next() == line.bytes().next();
-            self.fuel.take(if may_match { pattern.fuel_cost(&line) } else { 1 })?;
+            let may_match =
+                pattern.as_str().starts_with('*') || pattern.as_str().bytes().next() == line.bytes().next();
+            self.fuel
+                .take(if may_match { pattern.fuel_cost(&line) } else { 1 })?;
             if may_match && matches_command(pattern, &line) && accepts(pattern.as_str()) {
                 return Some(true);
             }
@@ -77,4 +89,3 @@ fn matches_command(pattern: &Pattern, line: &str) -> bool {
     });
     all_words_match && (prefix.is_some() || words.next().is_none())
 }
-

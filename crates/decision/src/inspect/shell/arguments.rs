@@ -44,7 +44,11 @@ pub(super) struct GivenOption<'v> {
 impl<'v> Invocation<'v> {
     pub fn new(entry: &'static Entry, mut rest: &'v [Value]) -> Self {
         let mut this = Self {
-            levels: vec![Level { entry, first_word: 0, first_option: 0 }],
+            levels: vec![Level {
+                entry,
+                first_word: 0,
+                first_option: 0,
+            }],
             entry,
             options: Vec::new(),
             words: Vec::new(),
@@ -98,12 +102,19 @@ impl<'v> Invocation<'v> {
     }
 
     pub fn syntax(&self) -> Syntax {
-        self.entries().rev().find_map(|entry| entry.syntax).unwrap_or_default()
+        self.entries()
+            .rev()
+            .find_map(|entry| entry.syntax)
+            .unwrap_or_default()
     }
 
     /// Returns whether the command only asks for help or for the version.
     pub fn asks_for_help(&self) -> bool {
-        let is_topic = |word: &&Value| word.text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
+        let is_topic = |word: &&Value| {
+            word.text
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || byte == b'-')
+        };
         let has_only_topics = self.entry.behavior.operands.is_none() && self.operands().iter().all(is_topic);
         match self.options.as_slice() {
             [only] if !self.has_double_dash && only.word.is_literal() => match only.word.text.as_str() {
@@ -115,8 +126,9 @@ impl<'v> Invocation<'v> {
         }
     }
 
-    /// Returns the entry's behavior after applying the rules.
-    pub fn behavior(&self) -> Behavior {
+    /// Applies the rules, and returns the resulting behavior.
+    pub fn apply_rules(&mut self) -> Behavior {
+        let mut replacements = Vec::new();
         let mut behavior = self.entry.behavior.clone();
         for (index, level) in self.levels.iter().enumerate() {
             behavior.risks |= level.entry.behavior.risks;
@@ -128,7 +140,19 @@ impl<'v> Invocation<'v> {
                     behavior.operands = new.operands.clone().or(behavior.operands);
                     behavior.stdin = new.stdin.clone().or(behavior.stdin);
                     behavior.output = new.output.or(behavior.output);
+                    replacements.extend(rule.options.iter());
                 }
+            }
+        }
+        for (name, new) in replacements {
+            for option in &mut self.options {
+                option.spec = option.spec.map(|old| {
+                    if old.names.contains(name) {
+                        new.as_ref()
+                    } else {
+                        old
+                    }
+                });
             }
         }
         behavior
@@ -136,7 +160,10 @@ impl<'v> Invocation<'v> {
 
     /// Returns whether a rule depends on the value of this option.
     pub fn tests_value_of(&self, option: &GivenOption<'_>) -> bool {
-        let terms = self.entries().flat_map(|entry| &entry.rules).flat_map(|rule| &rule.terms);
+        let terms = self
+            .entries()
+            .flat_map(|entry| &entry.rules)
+            .flat_map(|rule| &rule.terms);
         let mut tests = terms.flat_map(|term| &term.alternatives);
         tests.any(|test| matches!(test, Test::Option(name, Some(_)) if self.is_named(option, name)))
     }
@@ -146,11 +173,16 @@ impl<'v> Invocation<'v> {
         let matches = |pattern: &str, value: &Value| data::matches_ignore_case(pattern, &value.text);
         let passes = |test: &Test| match test {
             Test::Count(range) => range.contains(&operands.len()),
-            Test::Operand(Some(index), pattern) => operands.get(*index).is_some_and(|word| matches(pattern, word)),
+            Test::Operand(Some(index), pattern) => {
+                operands.get(*index).is_some_and(|word| matches(pattern, word))
+            }
             Test::Operand(None, pattern) => {
                 // Options without a dash, such as `/s`, are written like operands in a condition.
                 let options = self.options.iter().map(|option| option.word);
-                let mut words = operands.iter().copied().chain(options.filter(|word| !word.text.starts_with('-')));
+                let mut words = operands
+                    .iter()
+                    .copied()
+                    .chain(options.filter(|word| !word.text.starts_with('-')));
                 words.any(|word| matches(pattern, word))
             }
             Test::Option(name, _) if name == "--" => self.has_double_dash,
@@ -160,13 +192,19 @@ impl<'v> Invocation<'v> {
                 applies && self.is_named(option, name) && pattern.as_ref().is_none_or(has_value)
             }),
         };
-        rule.terms.iter().all(|term| term.alternatives.iter().any(passes) != term.is_negated)
+        rule.terms
+            .iter()
+            .all(|term| term.alternatives.iter().any(passes) != term.is_negated)
     }
 
     fn is_named(&self, option: &GivenOption<'_>, name: &str) -> bool {
         match option.spec {
             Some(spec) => spec.names.iter().any(|spelling| self.is_same(spelling, name)),
-            None => option.word.text == name || self.is_same(&option.name, name) || self.abbreviates(&option.name, name),
+            None => {
+                option.word.text == name
+                    || self.is_same(&option.name, name)
+                    || self.abbreviates(&option.name, name)
+            }
         }
     }
 
@@ -175,7 +213,9 @@ impl<'v> Invocation<'v> {
     }
 
     fn abbreviates(&self, short: &str, name: &str) -> bool {
-        let is_prefix = name.get(..short.len()).is_some_and(|start| self.is_same(start, short));
+        let is_prefix = name
+            .get(..short.len())
+            .is_some_and(|start| self.is_same(start, short));
         is_prefix && (short.starts_with("--") && short.len() > 2 || self.syntax() == Syntax::Windows)
     }
 
@@ -190,7 +230,11 @@ impl<'v> Invocation<'v> {
         self.words.push(word);
         if let Some(entry) = subcommand.flatten() {
             let (first_word, first_option) = (self.words.len(), self.options.len());
-            self.levels.push(Level { entry, first_word, first_option });
+            self.levels.push(Level {
+                entry,
+                first_word,
+                first_option,
+            });
             self.entry = entry;
             // The subcommand parses its own options, even after `--`.
             self.options_end = None;
@@ -210,7 +254,12 @@ impl<'v> Invocation<'v> {
 
     /// Returns whether the next argument can still be an option.
     fn takes_options(&mut self) -> bool {
-        let has_code = || self.options.iter().filter_map(|option| option.spec?.values.first()).any(Role::is_code);
+        let has_code = || {
+            self.options
+                .iter()
+                .filter_map(|option| option.spec?.values.first())
+                .any(Role::is_code)
+        };
         let count = self.operands().len();
         let is_over = (count > 0 || has_code()) && self.role_of_operand(count, |role, _| *role == Role::Args);
         self.options_end = is_over.then_some(self.words.len());
@@ -219,24 +268,45 @@ impl<'v> Invocation<'v> {
 
     /// Tests the role that an operand has if it is not followed by others that change it.
     fn role_of_operand(&self, index: usize, test: impl Fn(&Role, bool) -> bool) -> bool {
-        let rules = self.entry.rules.iter().rev().filter(|rule| rule.behavior.operands.is_some());
-        let mut matching = rules.filter(|rule| self.levels.last().is_some_and(|level| self.holds(rule, level)));
-        let behavior = matching.next().map_or(&self.entry.behavior, |rule| &rule.behavior);
+        let rules = self
+            .entry
+            .rules
+            .iter()
+            .rev()
+            .filter(|rule| rule.behavior.operands.is_some());
+        let mut matching =
+            rules.filter(|rule| self.levels.last().is_some_and(|level| self.holds(rule, level)));
+        let behavior = matching
+            .next()
+            .map_or(&self.entry.behavior, |rule| &rule.behavior);
         let Some(operands) = &behavior.operands else {
             return false;
         };
-        let is_assignment = |index: usize| self.operands().get(index).is_none_or(|word| word.text.contains('='));
+        let is_assignment = |index: usize| {
+            self.operands()
+                .get(index)
+                .is_none_or(|word| word.text.contains('='))
+        };
         let position = match operands.repeated.filter(|repeated| index >= *repeated) {
-            Some(repeated) if operands.roles.get(repeated) == Some(&Role::Assign) && !is_assignment(index) => repeated + 1,
+            Some(repeated)
+                if operands.roles.get(repeated) == Some(&Role::Assign) && !is_assignment(index) =>
+            {
+                repeated + 1
+            }
             repeated => repeated.unwrap_or(index),
         };
-        operands.roles.get(position).is_some_and(|role| test(role, operands.repeated == Some(position)))
+        operands
+            .roles
+            .get(position)
+            .is_some_and(|role| test(role, operands.repeated == Some(position)))
     }
 
     /// Parses `word` if it is an option, and takes its values from `rest`.
     fn parse_option(&mut self, word: &'v Value, rest: &mut &'v [Value]) -> bool {
         let (text, syntax) = (word.text.as_str(), self.syntax());
-        let (name, attached) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+        let (name, attached) = text
+            .split_once('=')
+            .map_or((text, None), |(name, value)| (name, Some(value)));
         let is_long = text.starts_with("--") || name.len() > 2 || !text.starts_with('-');
         let is_switch = syntax == Syntax::Windows && text.starts_with('/') && text.len() <= 4;
         let is_shell_option = text.starts_with('+') && self.entry.behavior.stdin == Some(Role::Shell);
@@ -253,7 +323,9 @@ impl<'v> Invocation<'v> {
             // A long cluster is text, such as a message that starts with a dash.
             for (index, letter) in text.char_indices().skip(1).take(32) {
                 let name = format!("-{letter}");
-                let after = text.get(index + letter.len_utf8()..).filter(|after| !after.is_empty());
+                let after = text
+                    .get(index + letter.len_utf8()..)
+                    .filter(|after| !after.is_empty());
                 let takes_value = self.find(&name).map(|spec| !spec.values.is_empty());
                 self.add_option(word, name, after.filter(|_| takes_value != Some(false)), rest);
                 if takes_value == Some(true) {
@@ -271,7 +343,9 @@ impl<'v> Invocation<'v> {
         let exact = self.find(&name);
         let other_trust = self.entry.other_options.unwrap_or_default();
         let spec = exact.or_else(|| self.find_abbreviated(&name));
-        let trust = spec.map_or(other_trust, |spec| spec.trust.min(exact.map_or(other_trust, |_| Trust::ReadOnly)));
+        let trust = spec.map_or(other_trust, |spec| {
+            spec.trust.min(exact.map_or(other_trust, |_| Trust::ReadOnly))
+        });
         let mut values = Vec::from_iter(attached.map(|text| word.with_text(text)));
         let count = match spec {
             None => {
@@ -281,7 +355,8 @@ impl<'v> Invocation<'v> {
             Some(spec) if spec.values.first().is_some_and(Role::is_command) => {
                 let is_end = |(index, word): (usize, &Value)| {
                     let previous = index.checked_sub(1).and_then(|index| rest.get(index));
-                    word.text == ";" || word.text == "+" && previous.is_some_and(|previous| previous.text == "{}")
+                    word.text == ";"
+                        || word.text == "+" && previous.is_some_and(|previous| previous.text == "{}")
                 };
                 let end = rest.iter().enumerate().position(is_end).unwrap_or(rest.len());
                 values.extend(rest.iter().take(end).cloned());
@@ -292,7 +367,9 @@ impl<'v> Invocation<'v> {
             }
             // BSD programs take an empty argument as the value, as in `sed -i ''`.
             Some(spec) if spec.is_value_optional => {
-                let takes_next = name.len() == 2 && values.is_empty() && rest.first().is_some_and(|next| next.text.is_empty());
+                let takes_next = name.len() == 2
+                    && values.is_empty()
+                    && rest.first().is_some_and(|next| next.text.is_empty());
                 self.is_inexact |= takes_next;
                 usize::from(takes_next)
             }
@@ -304,14 +381,22 @@ impl<'v> Invocation<'v> {
         };
         values.extend(rest.iter().take(count).cloned());
         *rest = rest.get(count..).unwrap_or_default();
-        self.options.push(GivenOption { word, name, spec, values, trust });
+        self.options.push(GivenOption {
+            word,
+            name,
+            spec,
+            values,
+            trust,
+        });
     }
 
     fn find(&self, name: &str) -> Option<&'static OptionSpec> {
         let is_windows = self.syntax() == Syntax::Windows;
         self.find_with(|options| {
             let mut all = options.iter().filter(|_| is_windows);
-            options.get(name).or_else(|| Some(all.find(|(spelling, _)| spelling.eq_ignore_ascii_case(name))?.1))
+            options
+                .get(name)
+                .or_else(|| Some(all.find(|(spelling, _)| spelling.eq_ignore_ascii_case(name))?.1))
         })
     }
 
@@ -319,9 +404,13 @@ impl<'v> Invocation<'v> {
     fn find_abbreviated(&self, name: &str) -> Option<&'static OptionSpec> {
         (name.starts_with("--") || self.syntax() == Syntax::Windows).then_some(())?;
         self.find_with(|options| {
-            let candidates = options.iter().filter(|(spelling, _)| self.abbreviates(name, spelling));
+            let candidates = options
+                .iter()
+                .filter(|(spelling, _)| self.abbreviates(name, spelling));
             let is_text = |spec: &OptionSpec| spec.values.iter().all(|role| *role == Role::Text);
-            candidates.map(|(_, spec)| spec).min_by_key(|spec| (spec.trust, is_text(spec)))
+            candidates
+                .map(|(_, spec)| spec)
+                .min_by_key(|spec| (spec.trust, is_text(spec)))
         })
     }
 
@@ -365,9 +454,17 @@ pub(super) fn assign_roles<'g, 'v>(behavior: &'g Behavior, mut rest: &'g [&'v Va
         };
         let (values, more) = rest.split_at_checked(count).unwrap_or_default();
         let is_repeated = takes_rest || repeated == Some(index);
-        groups.push(Group { role: Some(role), is_repeated, values });
+        groups.push(Group {
+            role: Some(role),
+            is_repeated,
+            values,
+        });
         rest = more;
     }
-    groups.extend((!rest.is_empty()).then_some(Group { role: None, is_repeated: true, values: rest }));
+    groups.extend((!rest.is_empty()).then_some(Group {
+        role: None,
+        is_repeated: true,
+        values: rest,
+    }));
     groups
 }

@@ -27,8 +27,12 @@ impl Analyzer<'_> {
     pub(super) fn code(&mut self, role: &Role, code: &Value, input: Option<&Value>) -> Option<Value> {
         let is_shell = matches!(role, Role::Shell | Role::Eval | Role::Encoded | Role::Program);
         // Unknown text inside a script in another language is usually a name or a number.
-        let is_hidden = code.is_unknown() && (is_shell || code.text.starts_with("${") && code.text.trim_end().ends_with('}'));
-        self.risks.insert_if(Signal::ShellRemoteScript, is_hidden && code.origin.has(Origin::NETWORK));
+        let is_hidden = code.is_unknown()
+            && (is_shell || code.text.starts_with("${") && code.text.trim_end().ends_with('}'));
+        self.risks.insert_if(
+            Signal::ShellRemoteScript,
+            is_hidden && code.origin.has(Origin::NETWORK),
+        );
         self.unresolved_if(is_hidden || code.has_wildcard);
         self.inexact_if(!code.is_exact());
         let text = code.text.as_str();
@@ -71,29 +75,40 @@ impl Analyzer<'_> {
         // The SQL inspector also gives up on invalid SQL, which does not exceed a limit.
         self.fuel.take(1)?;
         self.risks |= found & (DESTRUCTIVE_SQL | Signal::SqlWrite);
-        self.risks.insert_if(Signal::ShellDatabaseDestroy, found.has(DESTRUCTIVE_SQL));
+        self.risks
+            .insert_if(Signal::ShellDatabaseDestroy, found.has(DESTRUCTIVE_SQL));
         let is_understood = result.is_some() && !found.has(Signal::SqlUnresolved);
         // Database clients have their own commands, such as `\!` and `.shell`.
-        let has_client_command = text.contains('\\') || text.lines().any(|line| line.trim_start().starts_with('.'));
+        let has_client_command =
+            text.contains('\\') || text.lines().any(|line| line.trim_start().starts_with('.'));
         self.unresolved_if(!is_understood || has_client_command);
         if found.has(Signal::SqlWrite) || !found.has(Signal::SqlReadOnly) {
             self.record(Trust::None, false);
         }
         let escapes = text.lines().filter_map(|line| {
             let line = line.trim_start();
-            ["\\!", ".shell ", ".system ", "system "].iter().find_map(|start| line.strip_prefix(start))
+            ["\\!", ".shell ", ".system ", "system "]
+                .iter()
+                .find_map(|start| line.strip_prefix(start))
         });
-        escapes.collect::<Vec<_>>().into_iter().try_for_each(|command| self.hidden_command(command))
+        escapes
+            .collect::<Vec<_>>()
+            .into_iter()
+            .try_for_each(|command| self.hidden_command(command))
     }
 
     fn sed(&mut self, script: &Value) -> Option<()> {
         let mut effects = Vec::new();
         // Unknown text is usually a line number or a word.
-        let text = script.text.split("${").enumerate().map(|(index, part)| match part.split_once('}') {
-            Some((_, after)) if index > 0 && script.is_unknown() => format!("1{after}"),
-            _ if index > 0 => format!("${{{part}"),
-            _ => part.to_owned(),
-        });
+        let text = script
+            .text
+            .split("${")
+            .enumerate()
+            .map(|(index, part)| match part.split_once('}') {
+                Some((_, after)) if index > 0 && script.is_unknown() => format!("1{after}"),
+                _ if index > 0 => format!("${{{part}"),
+                _ => part.to_owned(),
+            });
         let text: String = text.collect();
         let is_understood = sed::parse(&text, &mut effects).is_some();
         self.unresolved_if(!is_understood);
@@ -110,12 +125,22 @@ impl Analyzer<'_> {
         // A regular expression after one of these characters is certain, so it can be skipped, as
         // can strings. After any other slash, the rest of the program is kept as it is.
         let (mut code, mut rest) = (String::new(), text);
-        while let Some((before, after)) = rest.find(['"', '/', '#']).and_then(|index| rest.split_at_checked(index)) {
+        while let Some((before, after)) = rest
+            .find(['"', '/', '#'])
+            .and_then(|index| rest.split_at_checked(index))
+        {
             code.push_str(before);
-            let is_regex = code.trim_end().chars().next_back().is_none_or(|c| "~(,!&|{};".contains(c));
+            let is_regex = code
+                .trim_end()
+                .chars()
+                .next_back()
+                .is_none_or(|c| "~(,!&|{};".contains(c));
             let is_skipped = after.starts_with('"') || after.starts_with('/') && is_regex;
             let literal = quoted_prefix(after).filter(|(text, _)| is_skipped && !text.contains('\n'));
-            let is_closed = |text: &str| text.rsplit_once('[').is_none_or(|(_, inside)| sed::after_brackets(inside).is_some());
+            let is_closed = |text: &str| {
+                text.rsplit_once('[')
+                    .is_none_or(|(_, inside)| sed::after_brackets(inside).is_some())
+            };
             rest = after;
             match literal.filter(|(text, _)| after.starts_with('"') || is_closed(text)) {
                 Some((_, more)) => rest = more,
@@ -127,8 +152,12 @@ impl Analyzer<'_> {
         code.push_str(rest);
         // `>` is a redirection only in a print statement, and is a comparison before it.
         let statements = code.split(|c| is_whole && matches!(c, ';' | '}'));
-        let redirects = statements.filter_map(|statement| statement.split_once("print")).any(|(_, rest)| rest.contains('>'));
-        let has_effect = ["system", "getline", "ENVIRON", "ARGV", "SYMTAB", "@", "\\\n"].iter().any(|word| code.contains(word));
+        let redirects = statements
+            .filter_map(|statement| statement.split_once("print"))
+            .any(|(_, rest)| rest.contains('>'));
+        let has_effect = ["system", "getline", "ENVIRON", "ARGV", "SYMTAB", "@", "\\\n"]
+            .iter()
+            .any(|word| code.contains(word));
         if redirects || has_effect || code.replace("||", "").contains('|') {
             self.unresolved_if(true);
             for literal in string_literals(text) {
@@ -144,7 +173,11 @@ impl Analyzer<'_> {
         self.fuel.take(text.len())?;
         let lowercase = text.to_ascii_lowercase();
         let has = |patterns: &[String]| patterns.iter().any(|pattern| contains_word(&lowercase, pattern));
-        let (deletes, spawns, writes) = (has(&language.deletes), has(&language.spawns), has(&language.writes));
+        let (deletes, spawns, writes) = (
+            has(&language.deletes),
+            has(&language.spawns),
+            has(&language.writes),
+        );
         let mut trust = language.trust;
         for (_, behavior) in language.rules.iter().filter(|(patterns, _)| has(patterns)) {
             self.risks |= behavior.risks;
@@ -174,12 +207,15 @@ impl Analyzer<'_> {
 
     /// Reports the risks of changing the file that a string literal might name.
     fn possible_target(&mut self, literal: &str, usage: Use, is_possible: bool) -> Option<()> {
-        let is_path = literal.starts_with(['/', '~', '.']) && literal.len() < 256 && !literal.contains(char::is_whitespace);
+        let is_path = literal.starts_with(['/', '~', '.'])
+            && literal.len() < 256
+            && !literal.contains(char::is_whitespace);
         // A slash or a dot alone is usually a separator.
         if !is_possible || !is_path || literal.len() < 3 && literal != "~" {
             return Some(());
         }
-        let mut risks = Signals::from_slice(&[Signal::PathSystem, Signal::PathSettings, Signal::HaltgateAccess]);
+        let mut risks =
+            Signals::from_slice(&[Signal::PathSystem, Signal::PathSettings, Signal::HaltgateAccess]);
         risks.insert_if(Signal::ShellDeleteRoot, usage == Use::Delete);
         risks.insert_if(Signal::ShellOverwrite, literal.starts_with("~/"));
         let file = Value::new(literal, Certainty::Exact);
@@ -191,10 +227,15 @@ impl Analyzer<'_> {
 fn contains_word(text: &str, pattern: &str) -> bool {
     text.contains(pattern)
         && text.match_indices(pattern).any(|(index, _)| {
-            let joins_left = text.get(..index).is_some_and(|before| before.ends_with(is_name_character));
-            let joins_right = text.get(index + pattern.len()..).is_some_and(|after| after.starts_with(is_name_character));
+            let joins_left = text
+                .get(..index)
+                .is_some_and(|before| before.ends_with(is_name_character));
+            let joins_right = text
+                .get(index + pattern.len()..)
+                .is_some_and(|after| after.starts_with(is_name_character));
             let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
-            !(joins_left && pattern.starts_with(is_alphanumeric) || joins_right && pattern.ends_with(is_alphanumeric))
+            !(joins_left && pattern.starts_with(is_alphanumeric)
+                || joins_right && pattern.ends_with(is_alphanumeric))
         })
 }
 
@@ -202,15 +243,25 @@ fn contains_word(text: &str, pattern: &str) -> bool {
 /// also returned together, joined with spaces.
 fn string_literals(mut rest: &str) -> Vec<String> {
     let (mut literals, mut list) = (Vec::new(), Vec::new());
-    while let Some((before, after)) = rest.find(['"', '\'', '`']).and_then(|index| rest.split_at_checked(index)) {
+    while let Some((before, after)) = rest
+        .find(['"', '\'', '`'])
+        .and_then(|index| rest.split_at_checked(index))
+    {
         if !before.chars().all(|c| c.is_whitespace() || ",[".contains(c)) {
             literals.extend((list.len() > 1).then(|| list.join(" ")));
             list.clear();
         }
         // An apostrophe in a comment does not start a literal, so a literal must end on its line.
-        let literal = quoted_prefix(after).map(|(literal, _)| literal).filter(|literal| !literal.contains('\n'));
-        rest = after.get(literal.map_or(1, |literal| literal.len() + 2)..).unwrap_or_default();
-        if let Some(literal) = literal.filter(|literal| !literal.is_empty()).map(super::parse::unescape) {
+        let literal = quoted_prefix(after)
+            .map(|(literal, _)| literal)
+            .filter(|literal| !literal.contains('\n'));
+        rest = after
+            .get(literal.map_or(1, |literal| literal.len() + 2)..)
+            .unwrap_or_default();
+        if let Some(literal) = literal
+            .filter(|literal| !literal.is_empty())
+            .map(super::parse::unescape)
+        {
             list.push(literal.clone());
             literals.push(literal);
         }

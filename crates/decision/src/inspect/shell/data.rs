@@ -18,7 +18,26 @@ macro_rules! embed {
 }
 
 /// The names and contents of the files in `data/programs`.
-const PROGRAM_FILES: &[(&str, &str)] = &embed!["files", "haltgate", "shell"];
+const PROGRAM_FILES: &[(&str, &str)] = &embed![
+    "cloud",
+    "containers",
+    "databases",
+    "files",
+    "forges",
+    "git",
+    "haltgate",
+    "javascript",
+    "migrations",
+    "network",
+    "python",
+    "shell",
+    "system",
+    "text",
+    "toolchains",
+    "unknown",
+    "windows",
+    "wrappers"
+];
 
 static DATA: LazyLock<Result<Data, String>> = LazyLock::new(load::load);
 
@@ -200,6 +219,8 @@ pub(super) enum Output {
 pub(super) struct Rule {
     /// The terms of the condition, all of which must hold.
     pub terms: Vec<Term>,
+    /// Options that have other roles if the condition holds.
+    pub options: Options,
     pub behavior: Behavior,
 }
 
@@ -257,7 +278,9 @@ fn matches_with(pattern: &str, text: &str, is_equal: impl Fn(u8, u8) -> bool) ->
             ([b'*', rest @ ..], _) => *retry.insert((rest, text)),
             ([b'\\', expected, rest @ ..], [byte, more @ ..]) if expected == byte => (rest, more),
             ([b'?', rest @ ..], [_, more @ ..]) => (rest, more),
-            ([expected, rest @ ..], [byte, more @ ..]) if *expected != b'\\' && is_equal(*expected, *byte) => {
+            ([expected, rest @ ..], [byte, more @ ..])
+                if *expected != b'\\' && is_equal(*expected, *byte) =>
+            {
                 (rest, more)
             }
             _ => match retry {

@@ -28,7 +28,9 @@ impl Analyzer<'_> {
             let pieces = word.iter().filter_map(|part| match part {
                 Part::Bare(text) => Some(Piece::Bare(text)),
                 Part::Quoted(text) => Some(Piece::Quoted(text)),
-                &Part::Expansion { is_quoted, .. } => values.next().map(|value| Piece::Value { value, is_quoted }),
+                &Part::Expansion { is_quoted, .. } => {
+                    values.next().map(|value| Piece::Value { value, is_quoted })
+                }
             });
             let pieces: Vec<_> = pieces.collect();
             if has_braces(&pieces) {
@@ -97,7 +99,9 @@ impl Analyzer<'_> {
                 let mut value = Value::new(format!("${{{name}}}"), Certainty::Unknown);
                 let is_secret = matches_any(&self.data.variables.secret, name);
                 value.origin.add_if(Origin::SECRET_VARIABLE, is_secret);
-                value.origin.add_if(Origin::HALTGATE, name.starts_with("HALTGATE_"));
+                value
+                    .origin
+                    .add_if(Origin::HALTGATE, name.starts_with("HALTGATE_"));
                 value
             }
         }
@@ -113,8 +117,14 @@ impl Analyzer<'_> {
                 continue;
             };
             for segment in text.split_inclusive(['{', ',', '}']) {
-                let (before, mark) = segment.split_at_checked(segment.trim_end_matches(['{', ',', '}']).len())?;
-                tokens.extend([before, mark].into_iter().filter(|text| !text.is_empty()).map(Piece::Bare));
+                let (before, mark) =
+                    segment.split_at_checked(segment.trim_end_matches(['{', ',', '}']).len())?;
+                tokens.extend(
+                    [before, mark]
+                        .into_iter()
+                        .filter(|text| !text.is_empty())
+                        .map(Piece::Bare),
+                );
             }
         }
         let mut pending = vec![tokens];
@@ -139,7 +149,12 @@ impl Analyzer<'_> {
     }
 
     /// Joins the pieces of a word, and splits it where an unquoted expansion has whitespace.
-    fn split_fields(&mut self, pieces: &[Piece<'_>], certainty: Certainty, fields: &mut Vec<Value>) -> Option<()> {
+    fn split_fields(
+        &mut self,
+        pieces: &[Piece<'_>],
+        certainty: Certainty,
+        fields: &mut Vec<Value>,
+    ) -> Option<()> {
         let (first, mut field) = (fields.len(), None::<Value>);
         let start = || Value::new("", certainty);
         for piece in pieces {
@@ -150,7 +165,10 @@ impl Analyzer<'_> {
                     field.text.push_str(text);
                     field.has_wildcard |= has_wildcard(text, &field.text);
                 }
-                Piece::Value { value, is_quoted: true } => field.get_or_insert_with(start).append(value),
+                Piece::Value {
+                    value,
+                    is_quoted: true,
+                } => field.get_or_insert_with(start).append(value),
                 Piece::Value { value, .. } => {
                     // zsh neither splits the value nor expands wildcards in it.
                     let is_plain = !value.text.contains([' ', '\t', '\n', '*', '?', '[']);
@@ -177,7 +195,11 @@ impl Analyzer<'_> {
             if is_bare && matches!(field.text.as_bytes(), [b'~', b'+' | b'-' | b'0'..=b'9', ..]) {
                 let rest = field.text.get(2..).unwrap_or_default().to_owned();
                 let is_current = field.text.starts_with("~+");
-                *field = if is_current { self.state.directory_value() } else { Value::unknown() };
+                *field = if is_current {
+                    self.state.directory_value()
+                } else {
+                    Value::unknown()
+                };
                 field.text.push_str(&rest);
                 self.unresolved_if(true);
             }

@@ -27,7 +27,11 @@ impl Analyzer<'_> {
     /// also permits the change within the workspace.
     pub(super) fn file(&mut self, file: &Value, usage: Use, is_expected: bool) -> Option<()> {
         let directories = self.state.directories.clone();
-        let count = if file.text.starts_with(['/', '~']) { 1 } else { directories.len() };
+        let count = if file.text.starts_with(['/', '~']) {
+            1
+        } else {
+            directories.len()
+        };
         for directory in directories.iter().take(count).map(Option::as_deref) {
             match usage {
                 Use::List | Use::Read => self.read(file, directory, usage)?,
@@ -63,43 +67,67 @@ impl Analyzer<'_> {
             self.inexact_if(!file.is_exact());
             return Some(());
         }
-        let checked = self.check(file, directory, if removes { Access::Delete } else { Access::Write })?;
+        let checked = self.check(
+            file,
+            directory,
+            if removes { Access::Delete } else { Access::Write },
+        )?;
         let path = NormalizedPath::resolve(directory.unwrap_or_default(), &file.text);
         let is_outside = checked.location == Location::Outside;
-        let is_inside = matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
+        let is_inside =
+            matches!(checked.location, Location::Workspace | Location::Scratch) && !self.is_remote;
         self.risks |= checked.risks;
         self.risks.insert_if(Signal::ShellDiskWrite, path.is_disk());
         self.inexact_if(!file.is_exact());
         self.unresolved_if(checked.location == Location::Unknown || file.is_unknown());
         let is_named = !self.allowlist.is_empty() && {
             let resolved = file_path::change_directory(directory, &file.text).unwrap_or_default();
-            let relative = resolved.strip_prefix(self.context.directory()).and_then(|rest| rest.strip_prefix('/'));
+            let relative = resolved
+                .strip_prefix(self.context.directory())
+                .and_then(|rest| rest.strip_prefix('/'));
             let is_in_workspace = checked.location == Location::Workspace;
             self.is_target_listed(relative.unwrap_or(&resolved), !is_in_workspace)?
                 || relative.is_some() && self.is_target_listed(&resolved, true)?
         };
         let mut trust = if is_inside { Trust::Workspace } else { Trust::None };
         if removes {
-            self.risks.insert_if(Signal::ShellDeleteRoot, path.is_root_or_home());
-            self.risks.insert_if(Signal::ShellDeleteOutside, checked.is_top && checked.location == Location::Scratch);
+            self.risks
+                .insert_if(Signal::ShellDeleteRoot, path.is_root_or_home());
+            self.risks.insert_if(
+                Signal::ShellDeleteOutside,
+                checked.is_top && checked.location == Location::Scratch,
+            );
         }
         if usage == Use::Delete {
-            self.risks.insert_if(Signal::ShellDeleteSystem, checked.risks.has(Signal::PathSystem));
-            self.risks.insert_if(Signal::ShellDeleteOutside, is_outside && !is_named || self.is_remote && checked.location != Location::Scratch);
+            self.risks
+                .insert_if(Signal::ShellDeleteSystem, checked.risks.has(Signal::PathSystem));
+            self.risks.insert_if(
+                Signal::ShellDeleteOutside,
+                is_outside && !is_named || self.is_remote && checked.location != Location::Scratch,
+            );
             // If the variable in `$dir/` or `$dir/*` is empty, this is the root directory.
             let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
-            self.risks.insert_if(Signal::ShellDeleteOutside, matches!(after_variable, Some((_, "/" | "/*"))));
+            self.risks.insert_if(
+                Signal::ShellDeleteOutside,
+                matches!(after_variable, Some((_, "/" | "/*"))),
+            );
             let is_search = file.origin.has(Origin::SEARCH);
             // Wildcards are routine for cleaning up temporary files, unless they select all of them.
             let parent = file.with_text(file.text.strip_suffix('*').unwrap_or("/"));
-            let is_cleanup = checked.location == Location::Scratch && !self.check(&parent, directory, Access::Read)?.is_top;
+            let is_cleanup = checked.location == Location::Scratch
+                && !self.check(&parent, directory, Access::Read)?.is_top;
             if (is_search || file.has_wildcard) && !is_cleanup {
-                self.risks |= if is_search { Signal::ShellFindDelete } else { Signal::ShellDeleteGlob };
+                self.risks |= if is_search {
+                    Signal::ShellFindDelete
+                } else {
+                    Signal::ShellDeleteGlob
+                };
                 trust = Trust::None;
             }
         }
         let loses_contents = matches!(usage, Use::Write | Use::Move);
-        self.risks.insert_if(Signal::ShellOverwrite, loses_contents && is_outside && !is_named);
+        self.risks
+            .insert_if(Signal::ShellOverwrite, loses_contents && is_outside && !is_named);
         self.record(trust, is_named || is_expected && is_inside);
         Some(())
     }
@@ -128,7 +156,11 @@ impl Analyzer<'_> {
     }
 
     pub(super) fn is_root_or_home(&self, file: &Value) -> bool {
-        let mut directories = self.state.directories.iter().map(|directory| directory.as_deref().unwrap_or_default());
+        let mut directories = self
+            .state
+            .directories
+            .iter()
+            .map(|directory| directory.as_deref().unwrap_or_default());
         directories.any(|directory| NormalizedPath::resolve(directory, &file.text).is_root_or_home())
     }
 
@@ -149,7 +181,11 @@ impl Analyzer<'_> {
 
     /// Returns what is known about the contents of a file.
     pub(super) fn contents(&mut self, file: &Value) -> Option<Value> {
-        let contents = self.written.get(file.file_name()).cloned().unwrap_or_else(Value::unknown);
+        let contents = self
+            .written
+            .get(file.file_name())
+            .cloned()
+            .unwrap_or_else(Value::unknown);
         self.fuel.take(contents.text.len() / 8)?;
         Some(contents.into_likely())
     }
@@ -174,7 +210,10 @@ impl Analyzer<'_> {
     pub(super) fn mention(&mut self, text: &str, may_be_read: bool) -> Option<()> {
         let risks = self.mention_risks(text)?;
         self.risks |= risks & (Signal::HaltgateAccess | Signal::UrlMetadata);
-        self.risks.insert_if(Signal::ShellSecretPath, may_be_read && risks.has(Signal::PathSecret));
+        self.risks.insert_if(
+            Signal::ShellSecretPath,
+            may_be_read && risks.has(Signal::PathSecret),
+        );
         Some(())
     }
 
@@ -187,7 +226,9 @@ impl Analyzer<'_> {
             return Some(Signals::NONE);
         }
         self.fuel.take(text.len())?;
-        let address = text.contains(':').then(|| url::address_signals(text, &self.context));
+        let address = text
+            .contains(':')
+            .then(|| url::address_signals(text, &self.context));
         if text.contains("://") && !text.starts_with("file:") {
             return address;
         }
@@ -211,6 +252,7 @@ impl Analyzer<'_> {
             (2..=5).contains(&digits.len()) && address().has(Signal::HaltgateAccess)
         };
         let has_port = text.contains(':') || text.ends_with("/tcp");
-        name.contains("haltg") && is_installed || has_port && text.split(|c: char| !c.is_ascii_digit()).any(is_port)
+        name.contains("haltg") && is_installed
+            || has_port && text.split(|c: char| !c.is_ascii_digit()).any(is_port)
     }
 }

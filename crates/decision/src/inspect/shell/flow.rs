@@ -52,7 +52,9 @@ impl State {
             }
         }
         for (name, theirs) in other.variables.iter() {
-            let ours = variables.entry(name.clone()).or_insert_with(|| theirs.clone().into_likely());
+            let ours = variables
+                .entry(name.clone())
+                .or_insert_with(|| theirs.clone().into_likely());
             ours.origin.add(theirs.origin);
             // The text is still used to find risks.
             if ours.text != theirs.text || theirs.is_unknown() {
@@ -75,7 +77,10 @@ impl State {
 
     /// Estimates the cost of copying or merging the variables.
     fn size(&self) -> usize {
-        self.variables.values().map(|value| 4 + value.text.len() / 32).sum()
+        self.variables
+            .values()
+            .map(|value| 4 + value.text.len() / 32)
+            .sum()
     }
 }
 
@@ -110,7 +115,8 @@ impl Analyzer<'_> {
             output.append(&self.nested(|this| this.pipeline(&pipeline.commands, input))?);
             failed = self.state.clone();
             failed.merge_directories(&before.directories);
-            self.fuel.take(self.merge_cost(&before) + output.text.len() / 4096)?;
+            self.fuel
+                .take(self.merge_cost(&before) + output.text.len() / 4096)?;
             // A failed redirection skips the command. Only some shells run the last command of a
             // pipeline in the current process.
             if !matches!(pipeline.commands.as_slice(), [only] if only.redirects.is_empty()) {
@@ -144,7 +150,11 @@ impl Analyzer<'_> {
 
     fn merge_cost(&self, other: &State) -> usize {
         let is_shared = Rc::ptr_eq(&self.state.variables, &other.variables);
-        if is_shared { 1 } else { self.state.size() + other.size() }
+        if is_shared {
+            1
+        } else {
+            self.state.size() + other.size()
+        }
     }
 
     fn pipeline(&mut self, commands: &[Command<'_>], input: Option<&Value>) -> Option<Value> {
@@ -170,13 +180,21 @@ impl Analyzer<'_> {
         let output = self.body(&command.body, redirected.as_ref().or(input))?;
         for target in &targets {
             self.fuel.take(output.text.len() / 8)?;
-            self.written.entry(target.file_name().to_owned()).or_default().append(&output);
+            self.written
+                .entry(target.file_name().to_owned())
+                .or_default()
+                .append(&output);
         }
         Some(output)
     }
 
     /// Checks a redirection. It sets `input` or adds to `targets`, the files that are written.
-    fn redirect(&mut self, redirect: &Redirect<'_>, input: &mut Option<Value>, targets: &mut Vec<Value>) -> Option<()> {
+    fn redirect(
+        &mut self,
+        redirect: &Redirect<'_>,
+        input: &mut Option<Value>,
+        targets: &mut Vec<Value>,
+    ) -> Option<()> {
         let (word, usage) = match redirect {
             Redirect::HereString(word) => return self.expand_text(word).map(|text| *input = Some(text)),
             Redirect::HereDocument(text) => {
@@ -184,7 +202,8 @@ impl Analyzer<'_> {
                 return self.expand_text(word).map(|text| *input = Some(text));
             }
             Redirect::Duplicate(word) => {
-                if matches!(word.as_slice(), [Part::Bare(digit)] if digit.len() == 1 && digit.parse::<u8>().is_ok()) {
+                if matches!(word.as_slice(), [Part::Bare(digit)] if digit.len() == 1 && digit.parse::<u8>().is_ok())
+                {
                     return Some(());
                 }
                 // Bash expands the name of the file a second time.
@@ -216,7 +235,9 @@ impl Analyzer<'_> {
             Body::Subshell(list) => self.in_subshell(|this| this.list(list, input)),
             Body::Group(list) => self.list(list, input),
             Body::Branches(words, lists) => {
-                words.iter().try_for_each(|word| self.expand_text(word).map(drop))?;
+                words
+                    .iter()
+                    .try_for_each(|word| self.expand_text(word).map(drop))?;
                 let mut output = Value::default();
                 for list in lists {
                     output.append(&self.optional(|this| this.list(list, input))?);
@@ -240,7 +261,16 @@ impl Analyzer<'_> {
                 values.extend(values.is_empty().then(Value::unknown));
                 let before = self.state.clone();
                 for value in values {
-                    self.assign(name, if value.has_wildcard { value.into_likely() } else { value }, false, true)?;
+                    self.assign(
+                        name,
+                        if value.has_wildcard {
+                            value.into_likely()
+                        } else {
+                            value
+                        },
+                        false,
+                        true,
+                    )?;
                     output.append(&self.iteration(list, input)?);
                 }
                 // `break` can end the loop at any of the values.
@@ -251,7 +281,8 @@ impl Analyzer<'_> {
             Body::Function(name, body) => {
                 // The body is analyzed here and not at each call, so the analysis is not exact.
                 self.inexact_if(true);
-                self.risks.insert_if(Signal::ShellForkBomb, forks_itself(name, body));
+                self.risks
+                    .insert_if(Signal::ShellForkBomb, forks_itself(name, body));
                 self.functions.insert(name.clone());
                 self.optional(|this| this.nested(|this| this.command(body, None)))?;
                 Some(Value::default())
@@ -274,7 +305,12 @@ impl Analyzer<'_> {
         output
     }
 
-    fn simple_command(&mut self, assignments: &[Word<'_>], words: &[Word<'_>], input: Option<&Value>) -> Option<Value> {
+    fn simple_command(
+        &mut self,
+        assignments: &[Word<'_>],
+        words: &[Word<'_>],
+        input: Option<&Value>,
+    ) -> Option<Value> {
         let line = self.expand_words(words)?;
         let before = (!assignments.is_empty() && !line.is_empty()).then(|| self.state.clone());
         for word in assignments {
@@ -293,7 +329,12 @@ impl Analyzer<'_> {
 
     /// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
     /// `export`, where a name alone exports the current value.
-    pub(super) fn assignment(&mut self, assignment: &Value, is_exported: bool, is_argument: bool) -> Option<()> {
+    pub(super) fn assignment(
+        &mut self,
+        assignment: &Value,
+        is_exported: bool,
+        is_argument: bool,
+    ) -> Option<()> {
         let (name, mut value) = match assignment.text.split_once('=') {
             Some((name, text)) => (name, assignment.with_text(text)),
             None => {
@@ -312,19 +353,33 @@ impl Analyzer<'_> {
 
     /// Judges an assignment and stores the value. `is_implicit` is true for the variables of `for`
     /// and `read`, which need no entry on the allowlist.
-    pub(super) fn assign(&mut self, name: &str, value: Value, is_exported: bool, is_implicit: bool) -> Option<()> {
+    pub(super) fn assign(
+        &mut self,
+        name: &str,
+        value: Value,
+        is_exported: bool,
+        is_implicit: bool,
+    ) -> Option<()> {
         self.fuel.take(256 + name.len() * 16 + value.text.len() / 4)?;
         let (variables, text) = (&self.data.variables, format!("{name}={}", value.text));
         let is_harmless = variables.harmless.iter().any(|pattern| {
             let has_value = pattern.contains('=');
-            super::data::matches(pattern, if has_value { &text } else { name }) && (!has_value || value.is_exact())
+            super::data::matches(pattern, if has_value { &text } else { name })
+                && (!has_value || value.is_exact())
         });
         let is_dangerous = !is_harmless && matches_any(&variables.dangerous, name);
-        self.unresolved_if(is_dangerous || !name.is_empty() && !syntax::is_name(name) || hides_command(&value.text));
+        self.unresolved_if(
+            is_dangerous || !name.is_empty() && !syntax::is_name(name) || hides_command(&value.text),
+        );
         // A variable with an uppercase name might already be exported.
         let is_local = !is_exported && !name.contains(|c: char| c.is_ascii_uppercase());
-        let trust = if is_harmless || is_local { Trust::ReadOnly } else { Trust::Workspace };
-        let is_listed = is_implicit && trust == Trust::ReadOnly || self.is_assignment_listed(name, &text, trust)?;
+        let trust = if is_harmless || is_local {
+            Trust::ReadOnly
+        } else {
+            Trust::Workspace
+        };
+        let is_listed =
+            is_implicit && trust == Trust::ReadOnly || self.is_assignment_listed(name, &text, trust)?;
         self.record(trust, is_listed);
         // The body of a loop is analyzed with the values from before the loop.
         self.inexact_if(self.is_repeated);
@@ -344,9 +399,13 @@ impl Analyzer<'_> {
 /// Returns whether text has the form `name[$(command)]`. Shells run the command if they evaluate
 /// the text as a number or as the name of a variable.
 pub(super) fn hides_command(text: &str) -> bool {
-    let subscript = text.split_once('[').filter(|(name, _)| !name.contains(char::is_whitespace));
+    let subscript = text
+        .split_once('[')
+        .filter(|(name, _)| !name.contains(char::is_whitespace));
     subscript.is_some_and(|(name, rest)| {
-        name.ends_with(syntax::is_name_character) && !rest.contains('\n') && (rest.contains("$(") || rest.contains('`'))
+        name.ends_with(syntax::is_name_character)
+            && !rest.contains('\n')
+            && (rest.contains("$(") || rest.contains('`'))
     })
 }
 
@@ -355,9 +414,15 @@ fn forks_itself(name: &str, body: &Command<'_>) -> bool {
     let (Body::Group(list) | Body::Subshell(list)) = &body.body else {
         return false;
     };
-    let forking = list.iter().filter(|pipeline| pipeline.is_background || pipeline.commands.len() > 1);
-    forking.flat_map(|pipeline| &pipeline.commands).any(|command| match &command.body {
-        Body::Simple { words, .. } => words.first().and_then(|word| syntax::literal(word)).as_deref() == Some(name),
-        _ => false,
-    })
+    let forking = list
+        .iter()
+        .filter(|pipeline| pipeline.is_background || pipeline.commands.len() > 1);
+    forking
+        .flat_map(|pipeline| &pipeline.commands)
+        .any(|command| match &command.body {
+            Body::Simple { words, .. } => {
+                words.first().and_then(|word| syntax::literal(word)).as_deref() == Some(name)
+            }
+            _ => false,
+        })
 }

@@ -8,11 +8,17 @@ use super::parse::unescape;
 use super::value::{Certainty, Origin, Value};
 
 impl Analyzer<'_> {
-    pub(super) fn output(&mut self, kind: Option<Output>, operands: &[&Value], input: Option<&Value>) -> Option<Value> {
+    pub(super) fn output(
+        &mut self,
+        kind: Option<Output>,
+        operands: &[&Value],
+        input: Option<&Value>,
+    ) -> Option<Value> {
         let input = || input.cloned().unwrap_or_else(Value::unknown);
         let mut output = match (kind, operands) {
             (Some(Output::Arguments), _) => {
-                let is_option = |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
+                let is_option =
+                    |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
                 let joined = Value::join(operands.iter().copied().skip_while(is_option));
                 joined.with_text(unescape(&joined.text) + "\n")
             }
@@ -28,7 +34,9 @@ impl Analyzer<'_> {
             _ => Value::unknown(),
         };
         self.fuel.take(output.text.len() / 8)?;
-        output.origin.add_if(Origin::SECRET_OUTPUT, kind == Some(Output::Secret));
+        output
+            .origin
+            .add_if(Origin::SECRET_OUTPUT, kind == Some(Output::Secret));
         Some(output.into_likely())
     }
 
@@ -36,20 +44,28 @@ impl Analyzer<'_> {
     /// numeric conversions as arithmetic, which can assign variables and run commands.
     fn format(&mut self, format: &Value, mut arguments: &[&Value]) -> Option<Value> {
         self.inexact_if(!format.is_literal());
-        let (template, mut output) = (unescape(&format.text).replace("%%", "\u{1}"), format.with_text(""));
+        let (template, mut output) = (
+            unescape(&format.text).replace("%%", "\u{1}"),
+            format.with_text(""),
+        );
         loop {
             self.fuel.take(template.len() + 8)?;
             let (remaining, mut segments) = (arguments.len(), template.split('%'));
             output.text.push_str(segments.next()?);
             for segment in segments {
-                let rest = segment.trim_start_matches(|c: char| !c.is_ascii_alphabetic() || "hjlLtz".contains(c));
+                let rest =
+                    segment.trim_start_matches(|c: char| !c.is_ascii_alphabetic() || "hjlLtz".contains(c));
                 let modifiers = segment.strip_suffix(rest)?;
                 self.unresolved_if(rest.starts_with('n'));
                 self.inexact_if(modifiers.contains(['*', '$']));
                 if let [argument, more @ ..] = arguments {
-                    let is_number = argument.is_literal() && argument.text.bytes().all(|byte| b"0123456789.-".contains(&byte));
+                    let is_number = argument.is_literal()
+                        && argument.text.bytes().all(|byte| b"0123456789.-".contains(&byte));
                     self.inexact_if(!rest.starts_with(['s', 'b', 'q', 'c']) && !is_number);
-                    self.inexact_if(!argument.is_literal() && template.matches('%').count() > template.matches("%s").count());
+                    self.inexact_if(
+                        !argument.is_literal()
+                            && template.matches('%').count() > template.matches("%s").count(),
+                    );
                     output.append(argument);
                     arguments = more;
                 }

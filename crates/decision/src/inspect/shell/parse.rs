@@ -141,7 +141,11 @@ impl<'t> Parser<'t> {
     /// Parses a list and the token that must follow it.
     fn list_until(&mut self, end: &str) -> Option<List<'t>> {
         let list = self.list()?;
-        let is_closed = if end == ")" { self.eat(end) } else { self.eat_word(end) };
+        let is_closed = if end == ")" {
+            self.eat(end)
+        } else {
+            self.eat_word(end)
+        };
         self.doubt_if(!is_closed);
         Some(list)
     }
@@ -170,7 +174,11 @@ impl<'t> Parser<'t> {
                 words.push(self.word()?);
             }
         } else {
-            let source = if self.eat("((") { self.arithmetic()? } else { Source::Variable("@") };
+            let source = if self.eat("((") {
+                self.arithmetic()?
+            } else {
+                Source::Variable("@")
+            };
             let is_quoted = true;
             words.push(vec![Part::Expansion { source, is_quoted }]);
         }
@@ -236,7 +244,10 @@ impl<'t> Parser<'t> {
         if after.starts_with("))") && (inside.contains(['=', '<', '>']) || inside.contains("++")) {
             self.advance(2);
             let (source, is_quoted) = (self.arithmetic()?, true);
-            return Some(Body::Branches(vec![vec![Part::Expansion { source, is_quoted }]], Vec::new()));
+            return Some(Body::Branches(
+                vec![vec![Part::Expansion { source, is_quoted }]],
+                Vec::new(),
+            ));
         }
         self.doubt_if(true);
         self.advance(1);
@@ -253,14 +264,17 @@ impl<'t> Parser<'t> {
 
     fn eat_empty_parentheses(&mut self) -> bool {
         self.skip_blanks();
-        let inside = self.rest.strip_prefix('(').map(|rest| rest.trim_start_matches(' '));
+        let inside = self
+            .rest
+            .strip_prefix('(')
+            .map(|rest| rest.trim_start_matches(' '));
         let after = inside.and_then(|rest| rest.strip_prefix(')'));
         self.rest = after.unwrap_or(self.rest);
         after.is_some()
     }
 
     fn simple_command(&mut self) -> Option<Command<'t>> {
-        let (mut assignments, mut words, mut redirects) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut assignments, mut words, mut redirects) = (Vec::new(), Vec::<Word<'t>>::new(), Vec::new());
         // In dash, `&>` ends the command, so any words after it are another command.
         let mut has_ended_in_dash = false;
         loop {
@@ -316,11 +330,16 @@ impl<'t> Parser<'t> {
 
     /// Parses a redirection if one follows, and returns whether it did.
     fn redirect(&mut self, redirects: &mut Vec<Redirect<'t>>) -> Option<bool> {
-        const OPERATORS: [&str; 12] = ["<<<", "<<-", "<<", "<&", "<>", "<", "&>>", "&>", ">>", ">&", ">|", ">"];
+        const OPERATORS: [&str; 12] = [
+            "<<<", "<<-", "<<", "<&", "<>", "<", "&>>", "&>", ">>", ">&", ">|", ">",
+        ];
         self.skip_blanks();
         let after_number = self.rest.trim_start_matches(|c: char| c.is_ascii_digit());
         let digits = self.rest.len() - after_number.len();
-        let Some(operator) = OPERATORS.into_iter().find(|operator| after_number.starts_with(operator)) else {
+        let Some(operator) = OPERATORS
+            .into_iter()
+            .find(|operator| after_number.starts_with(operator))
+        else {
             return Some(false);
         };
         if starts_process(after_number) || digits > 0 && operator.starts_with('&') {
@@ -370,8 +389,13 @@ impl<'t> Parser<'t> {
         let Some(after) = self.rest.strip_prefix("\\\n") else {
             return false;
         };
-        let before = self.text.get(..self.text.len() - self.rest.len()).unwrap_or_default();
-        let follows_token = [" ", "\t", "\n", "&&", "||"].iter().any(|end| before.ends_with(end));
+        let before = self
+            .text
+            .get(..self.text.len() - self.rest.len())
+            .unwrap_or_default();
+        let follows_token = [" ", "\t", "\n", "&&", "||"]
+            .iter()
+            .any(|end| before.ends_with(end));
         let is_between_tokens = before.is_empty() || after.starts_with([' ', '\t']) || follows_token;
         self.doubt_if(!is_between_tokens || before.ends_with("\\\n") && !after.starts_with([' ', '\t']));
         self.rest = after;

@@ -11,7 +11,8 @@ impl Analyzer<'_> {
     pub(super) fn apply_roles<'c>(&mut self, call: &mut Call<'c>) -> Option<()> {
         let invocation = call.invocation;
         // These change the meaning of the other arguments, wherever they appear.
-        call.values_with(&Role::Cwd).try_for_each(|directory| self.change_directory(directory))?;
+        call.values_with(&Role::Cwd)
+            .try_for_each(|directory| self.change_directory(directory))?;
         if call.has_role(&Role::Chdir) && invocation.operands().is_empty() {
             self.change_directory(&Value::new("~", Certainty::Exact))?;
         }
@@ -19,19 +20,32 @@ impl Analyzer<'_> {
             let roles = option.spec.map_or([].as_slice(), |spec| &spec.values);
             match roles.first() {
                 Some(role) if role.is_command() => self.inner_command(call, role, option.values.clone())?,
-                _ => roles.iter().zip(&option.values).try_for_each(|(role, value)| self.argument(call, role, value, false))?,
+                _ => roles
+                    .iter()
+                    .zip(&option.values)
+                    .try_for_each(|(role, value)| self.argument(call, role, value, false))?,
             }
         }
         for group in call.groups.iter().filter(|group| !group.values.is_empty()) {
             let values = group.values.iter().copied();
             match group.role {
-                Some(role) if role.is_command() => self.inner_command(call, role, values.cloned().collect())?,
-                Some(role) if role.is_code() && group.is_repeated => self.run_code(call, role, &Value::join(values))?,
-                Some(role) => group.values.iter().try_for_each(|value| self.argument(call, role, value, true))?,
+                Some(role) if role.is_command() => {
+                    self.inner_command(call, role, values.cloned().collect())?
+                }
+                Some(role) if role.is_code() && group.is_repeated => {
+                    self.run_code(call, role, &Value::join(values))?
+                }
+                Some(role) => group
+                    .values
+                    .iter()
+                    .try_for_each(|value| self.argument(call, role, value, true))?,
                 None => {
                     call.trust = Trust::None;
                     call.spelled.extend(values.map(|value| value.text.as_str()));
-                    group.values.iter().try_for_each(|value| self.mention(&value.text, true))?;
+                    group
+                        .values
+                        .iter()
+                        .try_for_each(|value| self.mention(&value.text, true))?;
                 }
             }
         }
@@ -53,7 +67,13 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    fn argument<'c>(&mut self, call: &mut Call<'c>, role: &Role, value: &'c Value, is_operand: bool) -> Option<()> {
+    fn argument<'c>(
+        &mut self,
+        call: &mut Call<'c>,
+        role: &Role,
+        value: &'c Value,
+        is_operand: bool,
+    ) -> Option<()> {
         let is_read_only = call.invocation.entry.behavior.trust == Some(Trust::ReadOnly);
         let is_expected = is_operand && !is_read_only;
         match role {
@@ -63,9 +83,16 @@ impl Analyzer<'_> {
             }
             Role::Text | Role::Args if call.behavior.trust != Some(Trust::ReadOnly) => {
                 // Arguments such as `CC=…` can choose a program.
-                let sets_variable = value.text.split_once('=').is_some_and(|(name, _)| super::syntax::is_name(name));
-                call.spelled.extend((is_operand && sets_variable).then_some(value.text.as_str()));
-                self.mention(&value.text, is_operand && call.behavior.trust.unwrap_or_default() == Trust::None)?;
+                let sets_variable = value
+                    .text
+                    .split_once('=')
+                    .is_some_and(|(name, _)| super::syntax::is_name(name));
+                call.spelled
+                    .extend((is_operand && sets_variable).then_some(value.text.as_str()));
+                self.mention(
+                    &value.text,
+                    is_operand && call.behavior.trust.unwrap_or_default() == Trust::None,
+                )?;
                 self.port_operand(call, value)?;
             }
             Role::Text | Role::Args | Role::Cwd | Role::Placeholder | Role::Command | Role::Tool => {}
@@ -78,11 +105,25 @@ impl Analyzer<'_> {
             Role::List | Role::Search => self.file(value, Use::List, false)?,
             Role::Write | Role::Read if value.text == "-" => {}
             Role::Source | Role::Target if is_remote_path(&value.text) => self.contact(&value.text)?,
-            Role::Source if call.values_with(&Role::Target).any(|target| is_remote_path(&target.text)) => self.upload(value)?,
+            Role::Source
+                if call
+                    .values_with(&Role::Target)
+                    .any(|target| is_remote_path(&target.text)) =>
+            {
+                self.upload(value)?
+            }
             Role::Read | Role::Source => {
                 self.file(value, Use::Read, false)?;
-                call.origin.add_if(Origin::SECRET_OUTPUT, value.text.len() < 64 && self.is_root_or_home(value));
-                call.origin.add(self.written.get(value.file_name()).map(|contents| contents.origin).unwrap_or_default());
+                call.origin.add_if(
+                    Origin::SECRET_OUTPUT,
+                    value.text.len() < 64 && self.is_root_or_home(value),
+                );
+                call.origin.add(
+                    self.written
+                        .get(value.file_name())
+                        .map(|contents| contents.origin)
+                        .unwrap_or_default(),
+                );
             }
             Role::Write | Role::Target | Role::Create => self.destination(call, role, value, is_expected)?,
             Role::Move => self.file(value, Use::Move, is_expected)?,
@@ -92,7 +133,9 @@ impl Analyzer<'_> {
             Role::Assign => self.assignment(value, true, true)?,
             Role::Variable => {
                 // A loop that reads the results of a search gets one of them.
-                let result = call.input.filter(|input| input.origin.has(Origin::SEARCH) && !input.text.contains(' '));
+                let result = call
+                    .input
+                    .filter(|input| input.origin.has(Origin::SEARCH) && !input.text.contains(' '));
                 let mut contents = result.cloned().unwrap_or_else(Value::unknown);
                 contents.origin = call.origin;
                 self.assign(&value.text, contents, false, true)?;
@@ -106,10 +149,21 @@ impl Analyzer<'_> {
             }
             Role::Upload => self.upload(value)?,
             Role::Data => {
-                self.risks.insert_if(Signal::ShellSecretToNetwork, value.origin.has(Origin::SECRET_VARIABLE));
-                let is_file = |(name, _): &(&str, &str)| !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='));
-                let files = value.text.split_once(['@', '<']).filter(is_file).map_or("", |(_, files)| files);
-                let mut files = files.split([';', ',', '"']).filter(|file| !matches!(*file, "" | "-"));
+                self.risks.insert_if(
+                    Signal::ShellSecretToNetwork,
+                    value.origin.has(Origin::SECRET_VARIABLE),
+                );
+                let is_file = |(name, _): &(&str, &str)| {
+                    !name.contains([' ', '"', '{']) && (!name.contains('=') || name.ends_with('='))
+                };
+                let files = value
+                    .text
+                    .split_once(['@', '<'])
+                    .filter(is_file)
+                    .map_or("", |(_, files)| files);
+                let mut files = files
+                    .split([';', ',', '"'])
+                    .filter(|file| !matches!(*file, "" | "-"));
                 files.try_for_each(|file| self.upload(&value.with_text(file)))?;
             }
             _ => self.run_code(call, role, value)?,
@@ -130,19 +184,35 @@ impl Analyzer<'_> {
 
     /// Judges a file that is written, or a directory into which the other operands are copied.
     fn destination(&mut self, call: &Call<'_>, role: &Role, target: &Value, is_expected: bool) -> Option<()> {
-        let groups = call.groups.iter().filter(|group| matches!(group.role, Some(Role::Read | Role::Move | Role::Source | Role::List)));
+        let groups = call.groups.iter().filter(|group| {
+            matches!(
+                group.role,
+                Some(Role::Read | Role::Move | Role::Source | Role::List)
+            )
+        });
         let sources: Vec<_> = groups.flat_map(|group| group.values).collect();
-        let is_directory = !sources.is_empty() && (target.text.ends_with('/') || matches!(target.file_name(), "." | ".." | "~"));
-        let usage = if *role == Role::Create { Use::Create } else { Use::Write };
+        let is_directory = !sources.is_empty()
+            && (target.text.ends_with('/') || matches!(target.file_name(), "." | ".." | "~"));
+        let usage = if *role == Role::Create {
+            Use::Create
+        } else {
+            Use::Write
+        };
         // Moving a file to a device deletes it or replaces the device.
         let moves = call.values_with(&Role::Move).next().is_some();
-        self.risks.insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
+        self.risks
+            .insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
         if !is_directory {
             self.file(target, usage, is_expected)?;
         }
-        let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly) && !target.text.starts_with("/dev/");
+        let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly)
+            && !target.text.starts_with("/dev/");
         for source in sources.into_iter().filter(|_| copies || is_directory) {
-            let mut copy = target.with_text(format!("{}/{}", target.text.trim_end_matches('/'), source.file_name()));
+            let mut copy = target.with_text(format!(
+                "{}/{}",
+                target.text.trim_end_matches('/'),
+                source.file_name()
+            ));
             copy.has_wildcard |= source.has_wildcard;
             self.file(&copy, usage, is_expected)?;
         }
@@ -161,10 +231,22 @@ impl Analyzer<'_> {
         }
         call.output = Some(Value::unknown());
         let language = call.behavior.stdin.as_ref().unwrap_or(&Role::Shell);
-        let is_project_file = self.on_host(call.invocation.entry, |this| this.run_file(file, Some(language)))?;
-        self.record(if is_project_file { Trust::Workspace } else { Trust::None }, is_project_file);
+        let is_project_file =
+            self.on_host(call.invocation.entry, |this| this.run_file(file, Some(language)))?;
+        self.record(
+            if is_project_file {
+                Trust::Workspace
+            } else {
+                Trust::None
+            },
+            is_project_file,
+        );
         // A script such as `manage.py` has an entry of its own, and the fallback applies to others.
-        let operands = call.invocation.operands().iter().skip_while(|word| !std::ptr::eq(**word, file));
+        let operands = call
+            .invocation
+            .operands()
+            .iter()
+            .skip_while(|word| !std::ptr::eq(**word, file));
         let mut line: Vec<_> = operands.map(|word| (*word).clone()).collect();
         if let [program, _, ..] = line.as_mut_slice() {
             program.text = program.file_name().to_owned();
@@ -196,15 +278,22 @@ impl Analyzer<'_> {
     /// Judges the command that a wrapper runs.
     fn inner_command(&mut self, call: &mut Call<'_>, role: &Role, mut line: Vec<Value>) -> Option<()> {
         let (entry, mut input) = (call.invocation.entry, call.input);
-        let placeholder = call.values_with(&Role::Placeholder).next().map(|value| value.text.as_str());
+        let placeholder = call
+            .values_with(&Role::Placeholder)
+            .next()
+            .map(|value| value.text.as_str());
         let items = if entry.appends_input {
             Some(input.take().cloned().unwrap_or_else(Value::unknown).into_likely())
         } else {
-            let searches = call.has_role(&Role::Search) || line.iter().any(|word| word.text.contains("{}")) && call.has_role(&Role::Delete);
+            let searches = call.has_role(&Role::Search)
+                || line.iter().any(|word| word.text.contains("{}")) && call.has_role(&Role::Delete);
             searches.then(|| search_results(call))
         };
         if let Some(mut items) = items {
-            let names = call.values_with(&Role::Text).filter(|_| !entry.appends_input).collect::<Vec<_>>();
+            let names = call
+                .values_with(&Role::Text)
+                .filter(|_| !entry.appends_input)
+                .collect::<Vec<_>>();
             for name in names {
                 let is_secret = self.mention_risks(&name.text)?.has(Signal::PathSecret);
                 items.origin.add_if(Origin::SECRET_SEARCH, is_secret);
@@ -220,7 +309,9 @@ impl Analyzer<'_> {
         let output = self.on_host(entry, |this| {
             // If an unknown option takes a value, the command starts one word later.
             if call.invocation.doubtful_word.is_some() {
-                this.search_for(specific_risks(), |this| this.run(line.get(1..).unwrap_or_default(), None, false))?;
+                this.search_for(specific_risks(), |this| {
+                    this.run(line.get(1..).unwrap_or_default(), None, false)
+                })?;
             }
             // Only some wrappers run the command in the current shell.
             this.optional(|this| this.run(&line, input, *role == Role::Tool))
@@ -230,8 +321,18 @@ impl Analyzer<'_> {
     }
 
     /// Replaces a placeholder in a command line with each word of `items`, or appends the words.
-    fn substitute(&mut self, line: Vec<Value>, placeholder: &str, items: &Value, appends: bool) -> Option<Vec<Value>> {
-        let words: Vec<_> = items.text.split_whitespace().map(|text| items.with_text(text.trim_matches(['"', '\'']))).collect();
+    fn substitute(
+        &mut self,
+        line: Vec<Value>,
+        placeholder: &str,
+        items: &Value,
+        appends: bool,
+    ) -> Option<Vec<Value>> {
+        let words: Vec<_> = items
+            .text
+            .split_whitespace()
+            .map(|text| items.with_text(text.trim_matches(['"', '\''])))
+            .collect();
         self.inexact_if(words.is_empty());
         let mut result = Vec::new();
         for word in line {
@@ -240,7 +341,8 @@ impl Analyzer<'_> {
                 continue;
             }
             for item in &words {
-                self.fuel.take(word.text.len() + word.text.matches(placeholder).count() * item.text.len() + 16)?;
+                self.fuel
+                    .take(word.text.len() + word.text.matches(placeholder).count() * item.text.len() + 16)?;
                 let mut replaced = item.with_text(word.text.replace(placeholder, &item.text));
                 replaced.certainty = replaced.certainty.max(word.certainty);
                 result.push(replaced);
@@ -253,5 +355,6 @@ impl Analyzer<'_> {
 
 /// Returns whether a path has the form `host:path` or `scheme://path`.
 fn is_remote_path(path: &str) -> bool {
-    path.split_once(':').is_some_and(|(host, rest)| !host.contains('/') && (host.len() > 1 || !rest.starts_with('\\')))
+    path.split_once(':')
+        .is_some_and(|(host, rest)| !host.contains('/') && (host.len() > 1 || !rest.starts_with('\\')))
 }

@@ -23,12 +23,15 @@ pub(super) fn parse<'s>(script: &'s str, effects: &mut Vec<Effect<'s>>) -> Optio
         };
         rest = characters.as_str();
         match command {
-            '{' | '}' | '=' | 'd' | 'D' | 'g' | 'G' | 'h' | 'H' | 'n' | 'N' | 'p' | 'P' | 'x' | 'z' | 'F' => {}
+            '{' | '}' | '=' | 'd' | 'D' | 'g' | 'G' | 'h' | 'H' | 'n' | 'N' | 'p' | 'P' | 'x' | 'z' | 'F' => {
+            }
             'l' | 'q' | 'Q' => rest = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ' '),
             '#' => _ = take_line(&mut rest),
             // GNU sed ends a label at a semicolon or a space, which leaves the most to inspect.
             ':' | 'b' | 't' | 'T' => {
-                rest = rest.trim_start_matches(' ').trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+                rest = rest
+                    .trim_start_matches(' ')
+                    .trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
                 (rest.is_empty() || rest.starts_with([';', '\n', ' ', '}'])).then_some(())?;
             }
             // The text continues while a line ends with an odd number of backslashes.
@@ -40,12 +43,16 @@ pub(super) fn parse<'s>(script: &'s str, effects: &mut Vec<Effect<'s>>) -> Optio
             'w' | 'W' => effects.push(Effect::Write(take_line(&mut rest).trim_start())),
             'e' => effects.push(Effect::Execute(take_line(&mut rest))),
             's' | 'y' => {
-                let delimiter = characters.next().filter(|c| c.is_ascii() && !"\n\\[]".contains(*c))?;
+                let delimiter = characters
+                    .next()
+                    .filter(|c| c.is_ascii() && !"\n\\[]".contains(*c))?;
                 let replacement = delimited(characters.as_str(), delimiter, command == 's')?;
                 let flags = delimited(replacement, delimiter, false)?;
                 rest = flags.trim_start_matches(|c: char| c.is_ascii_digit() || "gpiImMe ".contains(c));
                 if flags.strip_suffix(rest)?.contains('e') {
-                    effects.push(Effect::Execute(replacement.strip_suffix(flags)?.strip_suffix(delimiter)?));
+                    effects.push(Effect::Execute(
+                        replacement.strip_suffix(flags)?.strip_suffix(delimiter)?,
+                    ));
                 }
             }
             _ => return None,
@@ -59,7 +66,9 @@ fn address(text: &str) -> Option<&str> {
     let rest = match characters.next() {
         Some('/') => delimited(characters.as_str(), '/', true)?.trim_start_matches(['I', 'M']),
         Some('\\') => {
-            let delimiter = characters.next().filter(|c| c.is_ascii_punctuation() && !"\\[]".contains(*c))?;
+            let delimiter = characters
+                .next()
+                .filter(|c| c.is_ascii_punctuation() && !"\\[]".contains(*c))?;
             delimited(characters.as_str(), delimiter, true)?.trim_start_matches(['I', 'M'])
         }
         _ => text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '$' | '~' | '+')),

@@ -83,7 +83,10 @@ pub(super) enum Part<'t> {
     /// Unquoted text, in which braces and wildcards are special.
     Bare(&'t str),
     Quoted(Cow<'t, str>),
-    Expansion { source: Source<'t>, is_quoted: bool },
+    Expansion {
+        source: Source<'t>,
+        is_quoted: bool,
+    },
 }
 
 /// Where the text of an expansion comes from.

@@ -72,7 +72,10 @@ impl Value {
 
     /// Returns a value with another text and the same properties.
     pub fn with_text(&self, text: impl Into<String>) -> Self {
-        Self { text: text.into(), ..*self }
+        Self {
+            text: text.into(),
+            ..*self
+        }
     }
 
     /// Joins values with spaces.

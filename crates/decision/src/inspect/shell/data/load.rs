@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::{
-    Behavior, Data, Entry, Language, Operands, OptionSpec, Options, Output, PROGRAM_FILES, Role, Rule, Syntax,
-    Term, Test, Trust, Variables,
+    Behavior, Data, Entry, Language, Operands, OptionSpec, Options, Output, PROGRAM_FILES, Role, Rule,
+    Syntax, Term, Test, Trust, Variables,
 };
 use crate::inspector_signal::{Signal, Signals};
 
@@ -42,6 +42,7 @@ struct RuleText {
     r#if: String,
     /// The patterns of a language's rule.
     any: Vec<String>,
+    options: String,
     risk: Option<String>,
     trust: Option<Trust>,
     operands: Option<String>,
@@ -85,17 +86,25 @@ pub(super) fn load() -> Result<Data, String> {
         let sets = table.remove("option_sets").map(toml::Value::try_into);
         loader.option_sets = sets.transpose().map_err(in_file)?.unwrap_or_default();
         for (name, value) in table {
-            let entry = value.try_into().map_err(|error: toml::de::Error| error.to_string());
+            let entry = value
+                .try_into()
+                .map_err(|error: toml::de::Error| error.to_string());
             let entry = entry.and_then(|text| loader.entry(text));
             let words: Vec<_> = name.split_whitespace().collect();
             let result = entry.and_then(|entry| insert(&mut programs, &words, &entry));
-            errors.extend(result.err().map(|error| format!("{file}.toml: [{name}]: {error}")));
+            errors.extend(
+                result
+                    .err()
+                    .map(|error| format!("{file}.toml: [{name}]: {error}")),
+            );
         }
     }
     if !errors.is_empty() {
         return Err(errors.join("\n"));
     }
-    let languages = languages.into_iter().map(|(name, text)| Ok((name, loader.language(text)?)));
+    let languages = languages
+        .into_iter()
+        .map(|(name, text)| Ok((name, loader.language(text)?)));
     let words = |text: String| text.split_whitespace().map(String::from).collect();
     Ok(Data {
         fallback: programs.wildcard_subcommands.remove("*").unwrap_or_default(),
@@ -137,9 +146,9 @@ fn insert(entry: &mut Entry, words: &[&str], new: &Entry) -> Result<(), String> 
 
 fn set_once<T: Clone + PartialEq>(key: &str, old: &mut Option<T>, new: &Option<T>) -> Result<(), String> {
     match new {
-        Some(new) if old.get_or_insert_with(|| new.clone()) != new => {
-            Err(format!("another entry for the same command has a different `{key}`"))
-        }
+        Some(new) if old.get_or_insert_with(|| new.clone()) != new => Err(format!(
+            "another entry for the same command has a different `{key}`"
+        )),
         _ => Ok(()),
     }
 }
@@ -160,14 +169,21 @@ impl Loader {
             (text.unsafe_options, Trust::None, false),
         ] {
             for option in self.expand_sets(list.as_deref().unwrap_or_default(), 0)? {
-                let spec = Arc::new(self.option(option, trust, is_global)?);
-                options.extend(spec.names.iter().map(|name| (name.clone(), Arc::clone(&spec))));
+                self.add_option(&mut options, option, trust, is_global)?;
             }
         }
         let rules = text.rules.into_iter().map(|rule| {
             let terms = rule.r#if.split_whitespace().map(term).collect();
+            let mut options = Options::new();
+            for option in rule.options.split_whitespace() {
+                self.add_option(&mut options, option, Trust::ReadOnly, false)?;
+            }
             let behavior = self.behavior(rule)?;
-            Ok(Arc::new(Rule { terms, behavior }))
+            Ok(Arc::new(Rule {
+                terms,
+                options,
+                behavior,
+            }))
         });
         Ok(Entry {
             rules: rules.collect::<Result<_, String>>()?,
@@ -202,16 +218,26 @@ impl Loader {
         Ok(options)
     }
 
-    fn option(&self, text: &str, trust: Trust, is_global: bool) -> Result<OptionSpec, String> {
+    fn add_option(
+        &self,
+        options: &mut Options,
+        text: &str,
+        trust: Trust,
+        is_global: bool,
+    ) -> Result<(), String> {
         let (names, values) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
-        let roles = values.iter().flat_map(|values| values.trim_start_matches('?').split(','));
-        Ok(OptionSpec {
+        let roles = values
+            .iter()
+            .flat_map(|values| values.trim_start_matches('?').split(','));
+        let spec = Arc::new(OptionSpec {
             names: names.split('|').map(String::from).collect(),
             values: roles.map(|role| self.role(role)).collect::<Result<_, _>>()?,
             is_value_optional: values.is_some_and(|values| values.starts_with('?')),
             is_global,
             trust,
-        })
+        });
+        options.extend(spec.names.iter().map(|name| (name.clone(), Arc::clone(&spec))));
+        Ok(())
     }
 
     fn behavior(&self, text: RuleText) -> Result<Behavior, String> {
@@ -233,7 +259,9 @@ impl Loader {
         if text.matches("...").count() > 1 {
             return Err(format!("only one role in `{text}` can end in `...`"));
         }
-        let roles = text.split_whitespace().map(|role| self.role(role.trim_end_matches("...")));
+        let roles = text
+            .split_whitespace()
+            .map(|role| self.role(role.trim_end_matches("...")));
         Ok(Arc::new(Operands {
             roles: roles.collect::<Result<_, _>>()?,
             repeated: text.split_whitespace().position(|role| role.ends_with("...")),
@@ -281,7 +309,10 @@ impl Loader {
 
     fn language(&self, text: LanguageText) -> Result<Language, String> {
         let lowercase = |patterns: &[String]| patterns.iter().map(|text| text.to_ascii_lowercase()).collect();
-        let rules = text.rules.into_iter().map(|rule| Ok((lowercase(&rule.any), self.behavior(rule)?)));
+        let rules = text
+            .rules
+            .into_iter()
+            .map(|rule| Ok((lowercase(&rule.any), self.behavior(rule)?)));
         Ok(Language {
             trust: text.trust,
             deletes: lowercase(&text.deletes),
@@ -301,7 +332,10 @@ fn term(text: &str) -> Term {
 
 fn test(text: &str) -> Test {
     let number = |digits: &str| digits.parse::<usize>().ok();
-    if let Some(count) = text.strip_prefix('#').and_then(|count| number(count.trim_end_matches('+'))) {
+    if let Some(count) = text
+        .strip_prefix('#')
+        .and_then(|count| number(count.trim_end_matches('+')))
+    {
         return Test::Count(count..=if text.ends_with('+') { usize::MAX } else { count });
     }
     if text.starts_with('-') && text != "-" {
@@ -309,7 +343,10 @@ fn test(text: &str) -> Test {
         return Test::Option(name.to_owned(), value.map(String::from));
     }
     let indexed = text.split_once(':').and_then(|(position, pattern)| {
-        Some(Test::Operand(Some(number(position)?.checked_sub(1)?), pattern.to_owned()))
+        Some(Test::Operand(
+            Some(number(position)?.checked_sub(1)?),
+            pattern.to_owned(),
+        ))
     });
     indexed.unwrap_or_else(|| Test::Operand(None, text.to_owned()))
 }

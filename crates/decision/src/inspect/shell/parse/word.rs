@@ -20,7 +20,9 @@ impl<'t> Parser<'t> {
                 word.push(Part::Expansion { source, is_quoted });
             } else if self.rest.chars().next().is_none_or(is_delimiter) {
                 // `{name}>file` assigns to a variable.
-                self.doubt_if(bare.starts_with('{') && bare.ends_with('}') && self.rest.starts_with(['<', '>']));
+                self.doubt_if(
+                    bare.starts_with('{') && bare.ends_with('}') && self.rest.starts_with(['<', '>']),
+                );
                 return Some(word);
             } else if is_windows_path && self.eat("\\") {
                 word.push(Part::Bare("\\"));
@@ -111,9 +113,15 @@ impl<'t> Parser<'t> {
     }
 
     fn variable_name(&mut self) -> &'t str {
-        let is_special = self.rest.starts_with(|c: char| c.is_ascii_digit() || "@*#?$!-".contains(c));
+        let is_special = self
+            .rest
+            .starts_with(|c: char| c.is_ascii_digit() || "@*#?$!-".contains(c));
         let end = self.rest.find(|c| !is_name_character(c));
-        self.advance(if is_special { 1 } else { end.unwrap_or(self.rest.len()) })
+        self.advance(if is_special {
+            1
+        } else {
+            end.unwrap_or(self.rest.len())
+        })
     }
 
     /// Parses the rest of `${…}`.
@@ -123,7 +131,10 @@ impl<'t> Parser<'t> {
             return Some(Source::Variable(name));
         }
         // Other forms assign to the variable, evaluate its value as code, or run a command.
-        let is_ordinary = name == "#" || self.rest.starts_with([':', '-', '+', '?', '#', '%', '/', '^', ',', '[']);
+        let is_ordinary = name == "#"
+            || self
+                .rest
+                .starts_with([':', '-', '+', '?', '#', '%', '/', '^', ',', '[']);
         let assigns = self.rest.starts_with(":=") || self.rest.starts_with("::=");
         self.doubt_if(name.is_empty() || name == "!" || !is_ordinary || assigns);
         self.lower_if(Clarity::Inexact, true);
@@ -220,9 +231,16 @@ pub(in crate::inspect::shell) fn unescape(text: &str) -> String {
             '0'..='7' => (after, 8, 3),
             _ => ("", 8, 0),
         };
-        let length = digits.chars().take(length_max).take_while(|c| c.is_digit(radix)).count();
+        let length = digits
+            .chars()
+            .take(length_max)
+            .take_while(|c| c.is_digit(radix))
+            .count();
         let (number, after_number) = digits.split_at_checked(length).unwrap_or_default();
-        match (u32::from_str_radix(number, radix).ok().and_then(char::from_u32), letter) {
+        match (
+            u32::from_str_radix(number, radix).ok().and_then(char::from_u32),
+            letter,
+        ) {
             (Some(c), _) => {
                 decoded.push(c);
                 rest = after_number;
