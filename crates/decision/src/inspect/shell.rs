@@ -46,13 +46,13 @@ use flow::State;
 pub use syntax::{SimpleCommand, simple_commands};
 use value::Value;
 
-use super::proofs::SHELL_ASSURANCES;
 use super::{Context, can_be_workspace};
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::Inspect;
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
 
+const SHELL_ASSURANCES: Signals = Signals(Signals::SHELL.0 & Signals::ASSURANCES.0);
 /// The maximum nesting depth of lists and of commands that run other commands. It limits the use of
 /// the stack.
 const DEPTH_MAX: u32 = 32;

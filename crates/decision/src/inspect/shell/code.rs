@@ -15,6 +15,7 @@ use crate::tool_catalog::{Inspect, Kind};
 const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
     Signal::SqlDropTable,
     Signal::SqlDropDatabase,
+    Signal::SqlDropObject,
     Signal::SqlTruncate,
     Signal::SqlDeleteAll,
     Signal::SqlUpdateAll,
