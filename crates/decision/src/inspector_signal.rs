@@ -84,6 +84,7 @@ signals! {
     68 PathSettings "path.settings" "changes settings that can run programs, such as shell startup files or Git, agent, editor or CI settings";
     69 PathInside "path.inside" "refers only to paths inside the allowlisted directories";
     70 PathUnresolved "path.unresolved" "contains a path that cannot be resolved reliably, such as one with a variable or a wildcard";
+    71 PathReadOutside "path.read_outside" "reads a file outside the workspace";
     76 UrlPrivate "url.private" "refers to a private network address";
     77 UrlMetadata "url.metadata" "refers to a cloud instance metadata service";
     78 UrlOutside "url.outside" "refers to a host that is not on the allowlist";

@@ -9,7 +9,7 @@ mod inspector_helpers;
 use std::collections::BTreeSet;
 
 use decision::params::json::Value;
-use decision::tool_catalog::{Dialect, Kind};
+use decision::tool_catalog::{Access, Dialect, Kind};
 use decision::{DenyReason, Reason, Signal, Signals};
 
 const DENIAL_REASONS: &str = include_str!("../../../docs/reference/denial-reasons.md");
@@ -75,6 +75,11 @@ fn every_signal_is_documented_with_a_working_example() {
         // The examples for Haltgate's own commands and files are shell commands.
         let prefix = if prefix == "haltgate" { "shell" } else { prefix };
         let inspect = Kind::from_name(prefix).map(|kind| {
+            if *signal == Signal::PathReadOutside {
+                let mut inspect = inspector_helpers::inspect(kind, Dialect::Generic, []);
+                inspect.access = Access::Read;
+                return inspect;
+            }
             let allowlist: &[&str] = match kind {
                 Kind::Shell => &["git status", "git diff *"],
                 Kind::Sql => &[],

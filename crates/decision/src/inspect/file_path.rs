@@ -99,7 +99,13 @@ fn inspect_path(
     // A temporary file is neither inside the workspace nor a reason for concern.
     let is_scratch = uses_workspace && is_scratch(&path, context);
     found.insert_if(Signal::PathInside, root.is_some());
-    found.insert_if(Signal::PathOutside, root.is_none() && !is_scratch);
+    // An allowlist restricts any access, but a workspace is mainly about what may be changed.
+    let outside = if uses_workspace && access == Access::Read {
+        Signal::PathReadOutside
+    } else {
+        Signal::PathOutside
+    };
+    found.insert_if(outside, root.is_none() && !is_scratch);
     Some(())
 }
 
