@@ -74,7 +74,10 @@ impl HookCall<'_> {
     /// Shows a notice while the hook is still running. Copilot CLI and the OpenCode plugin display
     /// progress lines. The other agents show nothing until the hook exits.
     fn announce(&self, notice: &str) {
-        output::note(notice);
+        // Codex would pass this text to the model as the reason for a later denial.
+        if self.args.agent != CodingAgent::Codex {
+            output::note(notice);
+        }
         if matches!(self.args.agent, CodingAgent::Copilot | CodingAgent::OpenCode) {
             output::respond(&json!({ "type": "progress", "message": notice }));
         }

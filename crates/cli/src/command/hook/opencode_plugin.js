@@ -32,7 +32,8 @@ function runHook(event, onProgress) {
     hook.stderr.setEncoding("utf8").on("data", (text) => (errors += text));
     hook.on("error", (error) => fail(error.message));
     hook.on("close", (status, signal) => {
-      if (reply?.decision === "deny" || (reply?.decision === "allow" && status === 0)) resolve(reply);
+      const isAllowed = reply?.decision === "allow" && status === 0;
+      if (isAllowed || reply?.decision === "deny") resolve(reply);
       else fail(errors.trim() || `the hook ended with ${signal ?? `status ${status}`}`);
     });
     // The hook can exit before it has read the event. Its exit status then shows the reason.
@@ -52,10 +53,10 @@ async function optional(request) {
 
 export const HaltgatePlugin = async ({ client, directory }) => {
   const running = new Map();
-  const show = (message) =>
-    optional(() =>
-      client.tui.showToast({ body: { title: "Haltgate", message, variant: "warning", duration: 60000 } }),
-    );
+  // The conversations to abort, by the session whose call was denied.
+  const stopped = new Map();
+  const toast = { title: "Haltgate", variant: "warning", duration: 60000 };
+  const show = (message) => optional(() => client.tui.showToast({ body: { ...toast, message } }));
 
   // Each subagent has its own session in OpenCode, but it shares the limits of its conversation.
   async function identify(sessionID) {
@@ -73,33 +74,40 @@ export const HaltgatePlugin = async ({ client, directory }) => {
     const key = `${sessionID}/${callID}`;
     const call = running.get(key);
     if (!running.delete(key)) return;
-    await optional(() => runHook({ ...call, hook_event_name: "tool.execute.after", ...outcome }, show));
+    const event = { ...call, ...outcome, hook_event_name: "tool.execute.after" };
+    await optional(() => runHook(event, show));
   }
 
   return {
     "tool.execute.before": async ({ tool, sessionID, callID }, { args }) => {
       // Some models reuse their call IDs, so each call gets a new one.
-      const call = { ...(await identify(sessionID)), tool_name: tool, tool_use_id: randomUUID() };
-      const event = { ...call, hook_event_name: "tool.execute.before", cwd: directory, tool_input: args ?? {} };
+      const session = await identify(sessionID);
+      const call = { ...session, cwd: directory, tool_name: tool, tool_use_id: randomUUID() };
+      const event = { ...call, tool_input: args ?? {}, hook_event_name: "tool.execute.before" };
       const reply = await runHook(event, show);
       if (reply.decision === "allow") {
-        running.set(`${sessionID}/${callID}`, { ...call, cwd: directory });
+        running.set(`${sessionID}/${callID}`, call);
         if (running.size > RUNNING_CALLS_MAX) running.delete(running.keys().next().value);
         return;
       }
       const notice = reply.stopReason ?? reply.systemMessage;
       if (notice) await show(notice);
-      // OpenCode waits for this function when it aborts the turn, so do not wait for the abort.
-      if (reply.continue === false) void optional(() => client.session.abort({ path: { id: call.session_id } }));
+      if (reply.continue === false) stopped.set(sessionID, call.session_id);
       throw new Error(reply.reason);
     },
 
-    "tool.execute.after": (call, result) => report(call, { tool_response: result?.output ?? result?.content }),
+    "tool.execute.after": (call, result) =>
+      report(call, { tool_response: result?.output ?? result?.content }),
 
-    // OpenCode does not call `tool.execute.after` for a tool that fails.
     event: async ({ event }) => {
       const part = event.type === "message.part.updated" ? event.properties.part : undefined;
-      if (part?.type === "tool" && part.state.status === "error") await report(part, { error: part.state.error });
+      if (part?.type !== "tool" || part.state.status !== "error") return;
+      // End the turn only now that the denial is recorded, because an abort would replace its text.
+      const id = stopped.get(part.sessionID);
+      stopped.delete(part.sessionID);
+      if (id) await optional(() => client.session.abort({ path: { id } }));
+      // OpenCode does not call `tool.execute.after` for a tool that fails.
+      await report(part, { error: part.state.error });
     },
   };
 };
