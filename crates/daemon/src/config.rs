@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use machine::Guard;
+use pipeline::evaluate::Protected;
 use serde::Deserialize;
 use store::Member;
 use wire::ValidationError;
@@ -129,7 +130,7 @@ macro_rules! from_variable {
 }
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
-from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<MemberEntry> }
+from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
 from_variable! { false: Option<u64>, BTreeMap<String, u64> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
@@ -149,6 +150,10 @@ section! { "node" NodeSection
     /// It is read when the node starts.
     #[serde(default)]
     price_table: Option<PathBuf>;
+    /// Further files and directories that the presets keep agents away from, such as the
+    /// credentials of administrators.
+    #[serde(default)]
+    protected_paths: Vec<PathBuf>;
 }
 
 section! { "listen" ListenSection
@@ -481,6 +486,7 @@ impl Config {
         let mut paths = vec![&mut self.node.data_dir, &mut tls.ca, &mut tls.cert, &mut tls.key];
         paths.extend(&mut tls.crl);
         paths.extend(&mut self.node.price_table);
+        paths.extend(&mut self.node.protected_paths);
         paths.extend(&mut self.listen.socket);
         paths.extend(&mut self.audit.signing_key);
         if let Some(oidc) = &mut self.console.oidc {
@@ -576,6 +582,24 @@ impl Config {
             guard_config::guard(&self.guard)
         };
         guard.map_err(|error| ConfigError::invalid("guard", error))
+    }
+
+    /// Returns the files and ports whose use by an agent has the signal `haltgate.access`.
+    pub(crate) fn protected(&self) -> Protected {
+        let own = [&self.node.data_dir, &self.tls.key, &self.signing_key()].map(PathBuf::clone);
+        let paths = own
+            .iter()
+            .chain(&self.node.protected_paths)
+            .chain(&self.listen.socket);
+        let absolute = |path: &PathBuf| Some(std::path::absolute(path).ok()?.to_str()?.to_owned());
+        let addresses = self.listen.https.iter().chain([&self.listen.grpc]);
+        Protected {
+            paths: paths.filter_map(absolute).collect(),
+            ports: addresses
+                .map(SocketAddr::port)
+                .filter(|port| *port != 0)
+                .collect(),
+        }
     }
 
     /// Returns this node's member record, with the addresses that it advertises.

@@ -23,6 +23,7 @@ use cluster::{Clock as _, Node, Priority, QuotaPool, SystemClock};
 use decision::SessionId;
 use machine::row::{Read as _, Session};
 use machine::{Command, Overlay, Refusal, Reply};
+use pipeline::evaluate::Protected;
 use pipeline::proposal::{parse_reply, simulate};
 use store::StateView;
 use tokio::sync::watch;
@@ -54,6 +55,7 @@ pub struct ServerState {
     pub metrics: Arc<Metrics>,
     pub tls: Arc<Tls>,
     pub prices: PriceTable,
+    pub protected: Protected,
     pub admission: Admission,
     pub limits: RateLimits,
     pub audit_quota: AuditQuota,
@@ -103,6 +105,7 @@ impl ServerState {
                 .iter()
                 .map(|setting| Arc::new(Channel::new(setting.clone(), config.console_url())))
                 .collect(),
+            protected: config.protected(),
             rules_in_use: AtomicBool::new(false),
             session_owners: BoundedSet::default(),
             node,

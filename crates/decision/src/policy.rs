@@ -27,6 +27,7 @@ mod decimal;
 mod expr;
 mod input;
 mod predicate;
+mod rule_mask;
 mod state_condition;
 mod value;
 
@@ -36,6 +37,7 @@ pub use decimal::Decimal;
 pub use expr::{Expr, ExprError};
 pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
+pub use rule_mask::RuleMask;
 pub use state_condition::{LabelTest, StateCondition};
 pub use value::Scalar;
 
@@ -48,7 +50,7 @@ use crate::value::wildcard_pattern::{Pattern, ToolPattern};
 use crate::work_limit::Fuel;
 
 /// The maximum number of rules in a guard. [`Hits`] has one bit for each.
-pub const RULES_MAX: usize = 64;
+pub const RULES_MAX: usize = 256;
 /// The maximum number of predicates in a rule.
 pub const PREDICATES_MAX: usize = 16;
 /// The maximum number of tool patterns in a rule.
@@ -67,15 +69,15 @@ pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
 }
 
 crate::stored! {
-    /// The result of evaluating one guard's rules for a call. Bit N of each mask refers to rule N.
+    /// The result of evaluating one guard's rules for a call.
     #[derive(Copy, Default)]
     pub struct Hits {
         /// The rules whose conditions are met.
-        0 matching: u64,
+        0 matching: RuleMask,
         /// The rules that could not be evaluated.
-        1 unevaluable: u64,
+        1 unevaluable: RuleMask,
         /// The deny and ask rules that might match if an unresolved inspection had succeeded.
-        2 unresolved: u64,
+        2 unresolved: RuleMask,
     }
 }
 
@@ -88,18 +90,19 @@ impl Hits {
         fuel: &mut Fuel,
     ) -> Hits {
         let mut hits = Hits::default();
-        for (bit, rule) in selected(rules, u64::MAX) {
+        let risks = context.signals.possible_risks();
+        for (index, rule) in rules.iter().enumerate() {
             match rule.call_conditions_met(call, context, fuel) {
-                Some(true) => hits.matching |= bit,
+                Some(true) => hits.matching.insert(index),
                 Some(false) => {}
-                None => hits.unevaluable |= bit,
+                None => hits.unevaluable.insert(index),
             }
         }
-        let risks = context.signals.possible_risks();
         if risks != Signals::NONE {
-            for (bit, rule) in selected(rules, !(hits.matching | hits.unevaluable)) {
-                if rule.may_match_risks(risks, call, context, fuel) {
-                    hits.unresolved |= bit;
+            let decided = hits.matching.union(hits.unevaluable);
+            for (index, rule) in rules.iter().enumerate() {
+                if !decided.contains(index) && rule.may_match_risks(risks, call, context, fuel) {
+                    hits.unresolved.insert(index);
                 }
             }
         }
@@ -108,23 +111,31 @@ impl Hits {
 
     /// Adds the results of another evaluation of the same rules.
     pub fn merge(&mut self, other: Hits) {
-        self.matching |= other.matching;
-        self.unevaluable |= other.unevaluable;
-        self.unresolved = (self.unresolved | other.unresolved) & !self.matching;
+        self.matching = self.matching.union(other.matching);
+        self.unevaluable = self.unevaluable.union(other.unevaluable);
+        self.unresolved = self.unresolved.union(other.unresolved).without(self.matching);
     }
 
     /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
     pub fn filter_by_state(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
-        let is_met = |rule: &Rule| rule.given.as_ref().is_none_or(|given| given.is_met(tool, labels));
-        let remaining: u64 = selected(rules, self.matching | self.unevaluable | self.unresolved)
-            .filter(|(_, rule)| is_met(rule))
-            .map(|(bit, _)| bit)
-            .sum();
+        let mut unmet = RuleMask::default();
+        for (index, rule) in selected(
+            rules,
+            self.matching.union(self.unevaluable).union(self.unresolved),
+        ) {
+            if rule
+                .given
+                .as_ref()
+                .is_some_and(|given| !given.is_met(tool, labels))
+            {
+                unmet.insert(index);
+            }
+        }
         Self {
-            matching: self.matching & remaining,
-            unevaluable: self.unevaluable & remaining,
-            unresolved: self.unresolved & remaining,
+            matching: self.matching.without(unmet),
+            unevaluable: self.unevaluable.without(unmet),
+            unresolved: self.unresolved.without(unmet),
         }
     }
 
@@ -149,11 +160,11 @@ impl Hits {
     /// no arguments, such a rule sets [`Matched::params_needed`] instead.
     pub fn effects(self, rules: &[Rule], has_params: bool) -> Matched {
         let mut matched = Matched::default();
-        for (bit, rule) in selected(rules, self.matching | self.unevaluable) {
-            if self.matching & bit != 0 {
+        for (index, rule) in selected(rules, self.matching.union(self.unevaluable)) {
+            if self.matching.contains(index) {
                 matched.apply_effect(rule);
             }
-            match (self.unevaluable & bit != 0, has_params) {
+            match (self.unevaluable.contains(index), has_params) {
                 (true, true) => {
                     matched.deny(RuleId::error(), false);
                     matched.unevaluable_rule.get_or_insert_with(|| rule.id.clone());
@@ -170,12 +181,12 @@ impl Hits {
     }
 }
 
-/// Returns each rule whose bit is set in `bits`, together with that bit.
-fn selected(rules: &[Rule], bits: u64) -> impl Iterator<Item = (u64, &Rule)> {
-    (0..RULES_MAX)
-        .map(|index| 1 << index)
-        .zip(rules)
-        .filter(move |(bit, _)| bits & bit != 0)
+/// Returns each rule in `mask`, together with its position.
+fn selected(rules: &[Rule], mask: RuleMask) -> impl Iterator<Item = (usize, &Rule)> {
+    rules
+        .iter()
+        .enumerate()
+        .filter(move |(index, _)| mask.contains(*index))
 }
 
 crate::stored! {
@@ -531,7 +542,7 @@ pub struct RuleError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleListError {
     /// There are more than [`RULES_MAX`] rules.
-    #[error("a guard can have at most 64 rules")]
+    #[error("a guard can have at most 256 rules")]
     TooMany,
     /// Two rules have this ID.
     #[error("duplicate rule ID {0}; each rule in a guard needs a unique ID")]

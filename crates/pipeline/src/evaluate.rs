@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use decision::inspect::Inspectors;
 use decision::{AgentId, OrganizationId, Reason, Verdict};
 use machine::command::{PreExec, Principal, Register, RuleFacts};
-use machine::guard::evaluate::evaluate_arguments;
+use machine::guard::evaluate::{Surroundings, evaluate_arguments};
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows, Session};
 use machine::{GuardPath, Overlay};
@@ -76,12 +76,22 @@ pub fn expect_verdict(outcome: PreExecOutcome) -> Result<VerdictReply, RpcError>
     })
 }
 
+/// The files and ports of a node that agents must not access, in addition to the default ones.
+#[derive(Debug, Default)]
+pub struct Protected {
+    /// The absolute paths of files and directories.
+    pub paths: Vec<String>,
+    /// The administrative ports.
+    pub ports: Vec<u16>,
+}
+
 /// Evaluates the policy rules of all guards that apply to the session against the call's
 /// parameters. Returns `None` if there are no rules or the session does not exist.
 pub fn evaluate_call<R: Rows>(
     rows: &R,
     call: &PreExec,
     input: &RuleInput<'_>,
+    protected: &Protected,
     inspectors: &mut Inspectors,
 ) -> Result<Option<RuleFacts>, Fault> {
     let Some(session) = rows.get::<Session>(&call.session)? else {
@@ -90,7 +100,20 @@ pub fn evaluate_call<R: Rows>(
     let tags = BTreeMap::from_iter(input.tags.clone());
     let path = GuardPath::for_session(rows, &session)?;
     let arguments = (&tags, input.params.as_ref());
-    Ok(evaluate_arguments(&path, &session, call, arguments, inspectors))
+    let surroundings = Surroundings {
+        cwd: input.cwd,
+        project_dir: input.project_dir,
+        protected_paths: &protected.paths,
+        protected_ports: &protected.ports,
+    };
+    Ok(evaluate_arguments(
+        &path,
+        &session,
+        call,
+        arguments,
+        surroundings,
+        inspectors,
+    ))
 }
 
 /// Returns the command with which an agent opens a new session with default settings.

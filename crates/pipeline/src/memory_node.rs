@@ -12,7 +12,7 @@ use wire::RpcError;
 use wire::agent::report::{self, ParsedReport};
 use wire::proto::shackle::v1 as proto;
 
-use crate::evaluate::{dry_run, evaluate_call, expect_verdict};
+use crate::evaluate::{Protected, dry_run, evaluate_call, expect_verdict};
 use crate::prices::PriceTable;
 use crate::proposal::{Proposal, parse_reply};
 use crate::request::{self, ReportedModel};
@@ -114,7 +114,13 @@ impl MemoryNode {
     ) -> Result<(proto::PreExecResponse, Signals), RpcError> {
         let parsed = request::parse_call(message, by, &self.prices)?;
         let call = parsed.call;
-        let rules = evaluate_call(&self.rows, &call, &parsed.rule_input, &mut Inspectors::default());
+        let rules = evaluate_call(
+            &self.rows,
+            &call,
+            &parsed.rule_input,
+            &Protected::default(),
+            &mut Inspectors::default(),
+        );
         let rules = rules.map_err(RpcError::internal)?;
         let inspections = rules.iter().flat_map(|facts| &facts.inspected);
         let signals = inspections.map(|inspection| inspection.signals).collect();

@@ -15,6 +15,7 @@ pub(crate) mod enum_serde;
 pub mod file;
 mod limits;
 mod presence;
+pub mod presets;
 mod prices;
 mod rules;
 pub(crate) mod setting;
@@ -35,6 +36,28 @@ use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};
 
+/// Parses and validates a guard, and adds the content of the presets that it extends. For optimistic
+/// concurrency control, `version` may name the stored version that this guard replaces. Otherwise it
+/// is 0.
+///
+/// # Errors
+/// Fails if a field is invalid. The error contains the path of that field.
+pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
+    with_presets(config, presets::resolve)
+}
+
+fn with_presets(
+    config: &proto::GuardConfig,
+    resolve: fn(&proto::GuardConfig) -> Result<proto::GuardConfig, ValidationError>,
+) -> Result<Guard, ValidationError> {
+    // The guard is first parsed alone, so that an error has a position that its author can find.
+    let own = own_settings(config)?;
+    if config.extends.is_empty() {
+        return Ok(own);
+    }
+    own_settings(&resolve(config)?)
+}
+
 /// Converts the combined settings of a guard path to a message, including those that have their
 /// default values. Lists that each guard applies separately, such as the rules, are left out.
 pub fn effective_config(guard: &Guard) -> proto::GuardConfig {
@@ -48,7 +71,7 @@ pub fn effective_config(guard: &Guard) -> proto::GuardConfig {
     )
 }
 
-/// Defines [`guard`] and [`guard_config`]. Each entry maps a field of [`Guard`] to one or two
+/// Defines `own_settings` and [`guard_config`]. Each entry maps a field of [`Guard`] to one or two
 /// fields of `GuardConfig`. The [`Setting`] implementation for their types performs the conversion,
 /// and [`Field`] determines whether the message sets them. Of two fields, the second is the main
 /// one.
@@ -56,12 +79,8 @@ pub fn effective_config(guard: &Guard) -> proto::GuardConfig {
 /// The message is listed exhaustively, so a field without an entry is a compile error.
 macro_rules! settings {
     ($($setting:ident = $field_name:ident $(, $main_field:ident)?;)*) => {
-        /// Parses and validates a guard. For optimistic concurrency control, `version` may name the
-        /// stored version that this guard replaces. Otherwise it is 0.
-        ///
-        /// # Errors
-        /// Fails if a field is invalid. The error contains the path of that field.
-        pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
+        /// Parses and validates a guard, ignoring its `extends`.
+        fn own_settings(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
             let proto::GuardConfig {
                 extends: _, breakers, tool_prices, model_prices, other_models, $($field_name $(, $main_field)?),*
             } = config.clone();

@@ -54,7 +54,7 @@ const CALL_NUMBER: u64 = 2;
 
 /// The guard of the preset `sp1`, to which each case adds its own settings.
 static SP1: LazyLock<Guard> = LazyLock::new(|| {
-    let config = toml::from_str(include_str!("../../cli/presets/sp1.toml")).unwrap();
+    let config = toml::from_str(include_str!("../presets/sp1.toml")).unwrap();
     wire::guard_config::guard(&config).unwrap()
 });
 

@@ -4,7 +4,7 @@
 //! The `describe!` table below covers each type that a fact can have.
 
 use decision::facts::{Mode, Shortfall};
-use decision::policy::Hits;
+use decision::policy::{Hits, RULES_MAX, RuleMask};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
     RuleSet, Signals, Status, Terminal, Transition,
@@ -47,7 +47,7 @@ describe! {
     // The policy rules that matched, followed by those whose conditions could not be decided.
     Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
         .into_iter()
-        .filter(|(_, rules)| *rules != 0)
+        .filter(|(_, rules)| !rules.is_empty())
         .fold(indexes(value.matching), |text, (label, rules)| text + label + &indexes(rules));
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");
@@ -90,7 +90,7 @@ describe! {
 }
 
 /// Formats a bit mask of policy rules as a list of zero-based indexes.
-fn indexes(bits: u64) -> String {
-    let indexes: Vec<_> = (0..u64::BITS).filter(|index| bits >> index & 1 == 1).collect();
+fn indexes(rules: RuleMask) -> String {
+    let indexes: Vec<_> = (0..RULES_MAX).filter(|index| rules.contains(*index)).collect();
     format!("{indexes:?}")
 }

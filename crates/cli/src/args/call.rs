@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{MeterArgs, RemoteArgs, parse_duration, parse_pair};
+use super::{DirectoryArgs, MeterArgs, RemoteArgs, parse_duration, parse_pair};
 
 #[derive(Debug, Args)]
 pub struct Call {
@@ -35,6 +35,8 @@ pub struct Call {
     pub cost: Option<String>,
     #[command(flatten)]
     pub metered: MeterArgs,
+    #[command(flatten)]
+    pub directories: DirectoryArgs,
     /// Sequence number of the call within its session.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub number: u64,

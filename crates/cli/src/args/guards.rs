@@ -53,14 +53,16 @@ pub enum Guard {
     /// List the guards that you may access, with the main limits that each one sets.
     #[command(after_help = examples!["haltgate guard list"])]
     List(RemoteArgs),
-    /// Print predefined policy rules to append to a guard file.
+    /// Print the rules and settings of presets.
     ///
-    /// Start with one of `solo`, `repo`, `team` and `prod`. They include the `content` rules, which
-    /// act on risks found by the inspectors (the analyzers for shell commands, SQL, paths, URLs and
-    /// email addresses). They differ in how they treat an unknown call: one whose tool is not in
-    /// the guard's tool catalog, whose shell command is not on the allowlist, or whose arguments
-    /// cannot be analyzed. See docs/reference/signals.md.
-    #[command(after_help = examples!["haltgate guard preset team flow >> guard.toml"])]
+    /// To use a preset, write `extends = ["team"]` in a guard file. Use this command to read its
+    /// rules, or to append them to a guard file as a starting point for your own.
+    ///
+    /// Start with one of `solo`, `team`, `repo` and `prod`. They all stop the risks that the
+    /// inspectors find in shell commands, SQL, paths and URLs. They differ in how they treat an
+    /// unknown call: one whose tool is not in the catalog, whose shell command is not known to be
+    /// safe, or whose arguments cannot be analyzed. See docs/how-to/use-presets.md.
+    #[command(after_help = examples!["haltgate guard preset team", "haltgate guard preset team flow >> guard.toml"])]
     Preset {
         /// Presets to print.
         #[arg(value_enum, required = true)]
@@ -115,8 +117,11 @@ pub struct ChangeGuard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Preset {
     /// Behave as the SP/1.0 protocol specifies: pause the session for an approval, trip on every
-    /// denial and allow three identical calls. These settings belong at the start of a guard file.
+    /// denial and allow three identical calls.
     Sp1,
+    /// Describe the tools of coding agents, and protect Haltgate from them. All presets except
+    /// `sp1` include this one.
+    Base,
     /// Deny, require approval for or record each detected risk, depending on its severity.
     Content,
     /// Require approval for side effects after a session has read untrusted or private data.
@@ -130,6 +135,30 @@ pub enum Preset {
     /// Require approval for unknown calls and irreversible or critical tools, and add the `flow`
     /// rules.
     Prod,
+}
+
+impl Preset {
+    /// Returns the name by which `extends` refers to the preset.
+    pub fn name(self) -> String {
+        self.to_possible_value()
+            .map_or(String::new(), |value| value.get_name().to_owned())
+    }
+}
+
+/// The directories that a call reports.
+#[derive(Debug, Args)]
+pub struct DirectoryArgs {
+    /// Working directory of the call. The default is the first workspace root.
+    #[arg(long, value_name = "DIR", value_parser = parse_directory)]
+    pub cwd: Option<String>,
+    /// Project directory of the call, which `.` stands for in a guard's `workspace`.
+    #[arg(long, value_name = "DIR", value_parser = parse_directory)]
+    pub project_dir: Option<String>,
+}
+
+/// Makes a path absolute. The directory does not have to exist.
+fn parse_directory(path: &str) -> Result<String, std::io::Error> {
+    Ok(std::path::absolute(path)?.to_string_lossy().into_owned())
 }
 
 #[derive(Debug, Subcommand)]
@@ -261,6 +290,8 @@ pub struct CheckPolicy {
     pub cost: Option<String>,
     #[command(flatten)]
     pub metered: MeterArgs,
+    #[command(flatten)]
+    pub directories: DirectoryArgs,
     /// Tag that policy rules can match. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub tag: Vec<(String, String)>,
@@ -278,16 +309,22 @@ pub struct Check {
     pub text: Option<String>,
     /// Guard file whose rules apply. The default is the `team` preset. The command finds the first
     /// tool in the guard that uses the inspector, and evaluates a call to that tool with the text
-    /// as its argument.
+    /// as its argument. With a preset, that is `Bash` for a command and `Write` for a path.
     #[arg(long, value_name = "FILE")]
     pub guard: Option<PathBuf>,
     /// Command, SQL function, directory, host or email address to treat as allowlisted. Can be
     /// repeated.
     #[arg(long, value_name = "PATTERN", conflicts_with = "guard")]
     pub allowlist: Vec<String>,
-    /// SQL dialect: `postgres`, `mysql`, `sqlite` or `mssql`.
+    /// SQL dialect: `postgres`, `mysql`, `sqlite`, `mssql`, `bigquery` or `snowflake`.
     #[arg(long, conflicts_with = "guard")]
     pub dialect: Option<String>,
+    /// Directory in which the agent may change files and run project code. It replaces the guard's
+    /// `workspace`. Can be repeated.
+    #[arg(long, value_name = "DIR", value_parser = parse_directory)]
+    pub workspace: Vec<String>,
+    #[command(flatten)]
+    pub directories: DirectoryArgs,
 }
 
 #[derive(Debug, Subcommand)]

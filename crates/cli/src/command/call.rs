@@ -57,6 +57,8 @@ async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
         model: call.metered.model.clone().unwrap_or_default(),
         estimated_tokens: call.metered.tokens.unwrap_or_default(),
         tags: call.tag.iter().cloned().collect(),
+        cwd: call.directories.cwd.clone().unwrap_or_default(),
+        project_dir: call.directories.project_dir.clone().unwrap_or_default(),
         nonce: call.nonce.unwrap_or_else(|| derive_nonce(&request_id)),
         approval_id: call.approval.clone().unwrap_or_default(),
         request_id,

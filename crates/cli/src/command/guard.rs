@@ -29,7 +29,7 @@ const COLUMNS: &str =
 pub async fn run(command: Guard, output: Output) -> Result<(), CliError> {
     match command {
         Guard::Put(args) => put(args, output).await?,
-        Guard::Preset { presets } => output::outln!("{}", files::presets(&presets).trim_end()),
+        Guard::Preset { presets } => output::outln!("{}", files::preset_text(&presets)?.trim_end()),
         Guard::Limits { file } => output::outln!("{}", files::read_as_limits(&file)?),
         Guard::Tools(Tools::Import { file, prefix }) => import_tools::run(&file, &prefix)?,
         Guard::Bundle(command) => bundle::run(command, output).await?,

@@ -49,6 +49,8 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         params_json: check.params.unwrap_or_default().into_bytes(),
         estimated_cost_nanos: check.cost.as_deref().map(dollars_to_nanos).transpose()?,
         tags: check.tag.into_iter().collect(),
+        cwd: check.directories.cwd.unwrap_or_default(),
+        project_dir: check.directories.project_dir.unwrap_or_default(),
         model: check.metered.model.unwrap_or_default(),
         estimated_tokens: check.metered.tokens.unwrap_or_default(),
     };

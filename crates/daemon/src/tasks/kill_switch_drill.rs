@@ -252,7 +252,13 @@ fn with_rules<R: Rows>(rows: &R, call: PreExec) -> Result<PreExec, Fault> {
         tags: &HashMap::new(),
         params: Some(Value::Object(Vec::new())),
     };
-    let rules = evaluate_call(rows, &call, &no_params, &mut Default::default())?;
+    let rules = evaluate_call(
+        rows,
+        &call,
+        &no_params,
+        &Default::default(),
+        &mut Default::default(),
+    )?;
     Ok(PreExec { rules, ..call })
 }
 

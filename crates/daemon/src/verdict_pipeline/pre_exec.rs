@@ -59,7 +59,7 @@ pub async fn pre_exec(
     state.check_session_owner(ctx, &request.call.session).await?;
     let reply = if request.dry_run {
         let dry_run = |view: &StateView<'_>| {
-            let rules = evaluate_rules(&state.metrics, view, &request)?;
+            let rules = evaluate_rules(state, view, &request)?;
             evaluate::dry_run(view, log_index(view), &request.call, rules)
         };
         state.cluster.read(ctx, dry_run).await??
@@ -110,7 +110,7 @@ async fn decide(
     let mut rules = if state.rules_in_use.load(Ordering::Relaxed) {
         // This cached read is not a consistent snapshot. That is safe, because the state machine
         // rejects results that do not match the current rules.
-        evaluate_rules(&state.metrics, &state.node.reader().cached(), request).unwrap_or_default()
+        evaluate_rules(state, &state.node.reader().cached(), request).unwrap_or_default()
     } else {
         None
     };
@@ -131,7 +131,7 @@ async fn decide(
         }
         rules = state
             .cluster
-            .read_local(|view| evaluate_rules(&state.metrics, view, request))?;
+            .read_local(|view| evaluate_rules(state, view, request))?;
     }
     let reason =
         "the policy rules of this session kept changing while the call was evaluated; retry the call";
@@ -141,13 +141,22 @@ async fn decide(
 /// Evaluates the policy rules of a parsed request. If an inspector (an analyzer of tool arguments)
 /// panics, this counts the panic in the metrics.
 fn evaluate_rules<R: Rows>(
-    metrics: &Metrics,
+    state: &ServerState,
     rows: &R,
     request: &ParsedPreExec<'_>,
 ) -> Result<Option<RuleFacts>, Fault> {
     let mut inspectors = Inspectors::default();
-    let facts = evaluate_call(rows, &request.call, &request.rule_input, &mut inspectors);
-    metrics.inspector_faults_total.inc_by(inspectors.panics.into());
+    let facts = evaluate_call(
+        rows,
+        &request.call,
+        &request.rule_input,
+        &state.protected,
+        &mut inspectors,
+    );
+    state
+        .metrics
+        .inspector_faults_total
+        .inc_by(inspectors.panics.into());
     facts
 }
 

@@ -13,7 +13,7 @@ use crate::console::{Browser, get};
 use crate::fixture::TestNode;
 use crate::http_api::{CALLS, Caller, approve, send_json, start_with_api_key};
 
-const SP1: &str = include_str!("../../../cli/presets/sp1.toml");
+const SP1: &str = "extends = [\"sp1\"]\n";
 const ASK_FOR_PAY: &str = r#"rules = [{ id = "pay", effect = "ask", tools = ["pay"] }]"#;
 
 /// A node with default settings and a budget of 5 USD, and an agent that calls it over HTTP.

@@ -22,10 +22,8 @@ async fn denial(node: &TestNode, key: &str, id: &str, tool: &str, input: Value) 
 async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
     let (node, root, key) = start_with_api_key().await;
     let guard = [
-        include_str!("../../../cli/presets/content.toml"),
-        include_str!("../../../cli/presets/solo.toml"),
+        "extends = [\"solo\"]\nworkspace = [\"/w\"]",
         "[[rules]]\nid = \"marker\"\neffect = \"deny\"\nexpr = \"has(args.content) && args.content.lower().contains('forbidden')\"",
-        "[[tools]]\ntool = \"Bash\"\ninspect = [{ path = [\"command\"], as = \"shell\" }]",
     ];
     install_guard(&root, &guard.join("\n")).await;
     let fill = |line: &str| line.repeat(900_000 / line.len());
@@ -56,7 +54,8 @@ async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
             "shell.delete_root",
         ),
     ] {
-        let reason = denial(&node, &key.key, rule, tool, json!({ field: value })).await;
+        let input = json!({ "file_path": "/w/a.txt", field: value });
+        let reason = denial(&node, &key.key, rule, tool, input).await;
         assert!(
             reason.as_ref().is_some_and(|reason| reason.contains(rule)),
             "{rule}: {reason:?}"

@@ -20,6 +20,7 @@ mod model_prices;
 mod notification_channels;
 mod oidc;
 mod outcome_reports;
+mod presets;
 mod protocol_adapters;
 mod resource_limits;
 mod revoked_credentials;

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use decision::policy::Effect;
 use decision::tool_catalog::Kind;
 use decision::{Keyword, Signal, Signals};
 
@@ -99,13 +100,13 @@ pub fn lint_warnings(
             }
         }
     }
-    // A signal's name starts with the kind of parameter that produces it. Warn if the rules test
-    // signals of a kind for which no tool has a parameter.
+    // A signal's name starts with the kind of parameter that produces it. Warn if a rule that stops
+    // calls tests only signals of a kind for which no tool has a parameter.
     let all_signals: Signals = Signal::ALL.iter().copied().collect();
-    let tested_signals: Signals = guard
-        .rules
-        .iter()
+    let rules = guard.rules.iter().filter(|rule| rule.effect != Effect::Note);
+    let tested_signals: Vec<Signals> = rules
         .map(|rule| rule.matching_signals(all_signals))
+        .filter(|signals| *signals != Signals::NONE)
         .collect();
     // URLs are left out, because every string is searched for them.
     for kind in [Kind::Shell, Kind::Sql, Kind::Path, Kind::Mail] {
@@ -113,7 +114,11 @@ pub fn lint_warnings(
             .flat_map(|tool| &tool.inspect)
             .any(|inspect| inspect.kind == kind);
         let is_of_kind = |signal: Signal| signal.as_str().starts_with(kind.as_str());
-        if !is_inspected && tested_signals.iter().any(is_of_kind) {
+        if !is_inspected
+            && tested_signals
+                .iter()
+                .any(|signals| signals.iter().all(is_of_kind))
+        {
             warnings.push(format!(
                 "rules on {kind}.*: no tool in this guard or its ancestors has a parameter that is inspected as {kind}"
             ));

@@ -15,6 +15,9 @@
 //! ancestors. They are evaluated again as each descendant's catalog is added. A rule applies if it
 //! matches in any of these evaluations.
 //!
+//! The same holds for workspaces. A guard's rules are first evaluated with its own workspace, or
+//! else with that of its nearest ancestor, and again with each other workspace of a descendant.
+//!
 //! INVARIANT: a guard in observe mode never affects an enforced guard. The enforced guards are
 //! evaluated without its catalog, and it cannot add a label that one of their rules tests.
 //!
@@ -26,7 +29,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::facts::Mode;
-use decision::inspect::{INSPECTORS_VERSION, Inspectors};
+use decision::inspect::{Context, INSPECTORS_VERSION, Inspectors, can_be_workspace};
 use decision::params::json::Value;
 use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
 use decision::session_labels::{Findings, Inconclusive};
@@ -37,7 +40,34 @@ use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_cost::ModelCost;
+use crate::row::guard::PROJECT_DIRECTORY;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
+
+/// Where a call runs, and what the receiving node protects from it. All paths are absolute.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Surroundings<'s> {
+    /// The working directory that the call reports.
+    pub cwd: Option<&'s str>,
+    /// The project directory that the call reports.
+    pub project_dir: Option<&'s str>,
+    /// The node's own files and directories.
+    pub protected_paths: &'s [String],
+    /// The node's administrative ports.
+    pub protected_ports: &'s [u16],
+}
+
+impl Surroundings<'_> {
+    /// Returns a guard's workspace roots, with the project directory in place of `.`. A project
+    /// directory that is too broad, such as a home directory, is left out.
+    fn workspace(&self, roots: &[String]) -> Vec<String> {
+        let project_dir = self.project_dir.filter(|directory| can_be_workspace(directory));
+        let resolve = |root: &String| match root.as_str() {
+            PROJECT_DIRECTORY => project_dir.map(str::to_owned),
+            _ => Some(root.clone()),
+        };
+        roots.iter().filter_map(resolve).collect()
+    }
+}
 
 /// Runs the first phase, which evaluates the rules' conditions on the call. Returns `None` if no
 /// guard on the path has rules or a tool catalog.
@@ -46,6 +76,7 @@ pub fn evaluate_arguments(
     session: &Session,
     call: &PreExec,
     (tags, params): (&BTreeMap<String, String>, Option<&Value<'_>>),
+    surroundings: Surroundings<'_>,
     inspectors: &mut Inspectors,
 ) -> Option<RuleFacts> {
     let input = CallInput {
@@ -70,7 +101,7 @@ pub fn evaluate_arguments(
             guard: session.guard.as_ref().map_or("", GuardId::as_str),
             ..CallContext::default()
         };
-        facts.inspected = Some(inspect(path, &input, context, inspectors));
+        facts.inspected = Some(inspect(path, (&input, surroundings), context, inspectors));
     } else if path.has_rules() {
         for (_, guard) in path.guards() {
             facts.matched.push(evaluate(&guard.rules, &input));
@@ -84,7 +115,7 @@ pub fn evaluate_arguments(
 /// Inspects the parameters and evaluates each guard's rules.
 fn inspect<'p>(
     path: &'p GuardPath,
-    input: &CallInput<'_>,
+    call: (&CallInput<'_>, Surroundings<'_>),
     context: CallContext<'p>,
     inspectors: &mut Inspectors,
 ) -> Inspected {
@@ -93,9 +124,9 @@ fn inspect<'p>(
         signals: Signals::NONE,
         hits: vec![Hits::default(); path.guards().len()],
     };
-    let mut signals = inspect_in_mode(path, Mode::Enforce, input, context, inspectors, &mut inspected);
+    let mut signals = inspect_in_mode(path, Mode::Enforce, call, context, inspectors, &mut inspected);
     if path.observed().is_some() {
-        signals = inspect_in_mode(path, Mode::Observe, input, context, inspectors, &mut inspected);
+        signals = inspect_in_mode(path, Mode::Observe, call, context, inspectors, &mut inspected);
     }
     inspected.signals |= signals;
     inspected
@@ -116,14 +147,16 @@ fn visible_guards(path: &GuardPath, mode: Mode) -> impl Iterator<Item = (usize, 
 fn inspect_in_mode<'p>(
     path: &'p GuardPath,
     mode: Mode,
-    input: &CallInput<'_>,
+    (input, surroundings): (&CallInput<'_>, Surroundings<'_>),
     mut context: CallContext<'p>,
     inspectors: &mut Inspectors,
     inspected: &mut Inspected,
 ) -> Signals {
     // `tool` accumulates what the catalogs so far say about the tool. `inspected_catalog_rows` is
-    // the number of catalog entries that it had at the last inspection.
+    // the number of catalog entries that it had at the last inspection, and `completed` is the
+    // number of its inspections that have run with the current workspace.
     let (mut tool, mut inspected_catalog_rows) = (Tool::default(), None);
+    let (mut workspace, mut completed) = (Vec::new(), 0);
     let mut inspection = input.params.map(|params| inspectors.begin(params));
     context.is_partial = inspection
         .as_ref()
@@ -135,6 +168,19 @@ fn inspect_in_mode<'p>(
     let mut guards = visible_guards(path, mode).peekable();
     while let Some((index, guard)) = guards.next() {
         tool.merge(guard.tools.as_ref(), input.tool);
+        if let Some(roots) = guard
+            .workspace
+            .as_ref()
+            .map(|roots| surroundings.workspace(roots))
+            && roots != workspace
+        {
+            // The findings so far hold only for the previous workspace.
+            if completed > 0 {
+                drop(inspection);
+                inspection = input.params.map(|params| inspectors.begin(params));
+            }
+            (workspace, completed, inspected_catalog_rows) = (roots, 0, None);
+        }
         let ignores_context = guard.rules.iter().all(Rule::is_plain);
         if guard.mode == mode {
             evaluated.insert(index, (guard, ignores_context));
@@ -144,10 +190,17 @@ fn inspect_in_mode<'p>(
         needs_inspection |= !ignores_context || guards.peek().is_none();
         let previous_context = context;
         if needs_inspection && inspected_catalog_rows.replace(tool.entry_count) != Some(tool.entry_count) {
-            let new_inspections = tool.inspect.drain(..);
+            let new_inspections = tool.inspect.iter().skip(completed).copied();
+            let location = Context {
+                workspace: &workspace,
+                cwd: surroundings.cwd,
+                protected_paths: surroundings.protected_paths,
+                protected_ports: surroundings.protected_ports,
+            };
             context.signals = inspection.as_mut().map_or(Signals::NONE, |inspection| {
-                inspection.run(new_inspections, &Default::default())
+                inspection.run(new_inspections, &location)
             });
+            completed = tool.inspect.len();
             if !tool.is_listed && !input.tool.is_model_call() {
                 context.signals |= Signal::ToolUnlisted;
             }
@@ -163,7 +216,7 @@ fn inspect_in_mode<'p>(
                     .matching_rules(&guard.rules)
                     .map(|rule| rule.matching_signals(context.signals))
                     .collect::<Signals>();
-                if new_hits.unresolved != 0 {
+                if !new_hits.unresolved.is_empty() {
                     inspected.signals |= context.signals & Signals::UNRESOLVED;
                 }
                 hits.merge(new_hits);

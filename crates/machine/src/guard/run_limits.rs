@@ -66,6 +66,7 @@ const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
 const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::rules,
     Setting::tools,
+    Setting::workspace,
     Setting::types,
     Setting::allowed_types,
     Setting::allowed_tools,
@@ -156,8 +157,12 @@ pub(crate) fn changes(
         changes.push((0, next_version(values)));
     }
     let is_new = |setting: &&Setting| layers.iter().all(|(_, layer)| !setting.is_equal(layer, limits));
-    let lists: SettingSet = LAYERED_SETTINGS.iter().filter(is_given).filter(is_new).collect();
+    let mut lists: SettingSet = LAYERED_SETTINGS.iter().filter(is_given).filter(is_new).collect();
     if lists != SettingSet::EMPTY {
+        // New rules must be evaluated with the workspace that they came with.
+        if settings.contains(&Setting::workspace) {
+            lists.insert(&Setting::workspace);
+        }
         if count >= LIMIT_LAYERS_MAX {
             let error = PreconditionError::TooManyLimitLayers(run.clone(), LIMIT_LAYERS_MAX);
             return Ok(Err(error.into()));

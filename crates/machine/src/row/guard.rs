@@ -43,8 +43,8 @@ pub const PROJECT_DIRECTORY: &str = ".";
 /// The maximum number of policy keys in one guard. Every node tries each key on a signature.
 pub const POLICY_KEYS_MAX: usize = 4;
 
-/// The maximum encoded size of a guard, which is enough for a few hundred typical rules.
-pub const GUARD_BYTES_MAX: usize = 16 << 10;
+/// The maximum encoded size of a guard, which is enough for a preset and a long allowlist.
+pub const GUARD_BYTES_MAX: usize = 32 << 10;
 
 /// The limit on an agent's open sessions if its guard sets none.
 pub const DEFAULT_MAX_AGENT_SESSIONS: u32 = 1_000;

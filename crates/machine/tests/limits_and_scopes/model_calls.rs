@@ -60,6 +60,7 @@ fn send(world: &mut World, mut call: PreExec) -> Result<VerdictReply, Refusal> {
         &session,
         &call,
         (&BTreeMap::new(), None),
+        Default::default(),
         &mut Default::default(),
     );
     match world.apply(Command::PreExec(call)) {

@@ -32,6 +32,7 @@ pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Opt
         &session,
         call,
         (&session.metadata, params),
+        Default::default(),
         &mut Default::default(),
     )?;
     Some(RuleFacts {

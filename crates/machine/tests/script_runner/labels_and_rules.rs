@@ -51,6 +51,7 @@ impl Script {
                     &session,
                     &call,
                     metadata_and_params,
+                    Default::default(),
                     &mut Default::default(),
                 );
                 Command::PreExec(call)

@@ -79,6 +79,8 @@ pub fn check(
         tool_params_hash,
         nonce: 1,
         tags: message.tags,
+        cwd: message.cwd,
+        project_dir: message.project_dir,
         model: message.model,
         estimated_tokens: message.estimated_tokens,
         params_json: message.params_json,

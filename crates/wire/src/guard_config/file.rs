@@ -1,29 +1,56 @@
-//! Reads the TOML of a guard file.
+//! Reads and writes the TOML of a guard file.
+//!
+//! TOML allows no top-level key after a table. So that text can be appended to a file, the keys of
+//! a `[settings]` table, or of several `[[settings]]` tables, also count as top-level keys.
 
 use serde::de::Error as _;
 use toml::de::Error;
+use toml::{Table, Value};
 
 use crate::proto::shackle::v1::GuardConfig;
 
-/// Parses a guard file without validating its settings.
-///
-/// The keys of the table `[settings]` count as top-level keys. TOML allows no top-level key after a
-/// table, so a preset that is appended to a file needs that table.
+/// Parses a guard file without validating its settings or resolving its presets.
 ///
 /// # Errors
-/// Fails if the text is not valid TOML, has an unknown key, or sets a key twice.
+/// Fails if the text is not valid TOML, has an unknown key, or sets a key other than `extends`
+/// twice.
 pub fn parse(text: &str) -> Result<GuardConfig, Error> {
-    let mut file: toml::Table = toml::from_str(text)?;
-    let Some(toml::Value::Table(settings)) = file.remove("settings") else {
+    let mut file: Table = toml::from_str(text)?;
+    let tables: Vec<Table> = match file.remove("settings") {
+        Some(Value::Table(table)) => vec![table],
+        Some(tables @ Value::Array(_)) => tables.try_into()?,
         // Parsing the text again gives errors a line number.
-        return toml::from_str(text);
+        _ => return toml::from_str(text),
     };
-    for (key, value) in settings {
-        if file.insert(key.clone(), value).is_some() {
-            return Err(Error::custom(format!(
-                "`{key}` is set both at the top of the file and under `[settings]`; remove one of them"
-            )));
+    for (key, value) in tables.into_iter().flatten() {
+        match (file.get_mut(&key), value) {
+            (None, value) => drop(file.insert(key, value)),
+            (Some(Value::Array(names)), Value::Array(more)) if key == "extends" => names.extend(more),
+            (Some(_), _) => {
+                return Err(Error::custom(format!(
+                    "`{key}` is set both at the top of the file and under `[settings]`; remove one of them"
+                )));
+            }
         }
     }
     file.try_into()
+}
+
+/// Formats a guard as text that can be appended to any guard file.
+///
+/// # Errors
+/// Fails if a number is too large for TOML.
+pub fn appendable(config: GuardConfig) -> Result<String, toml::ser::Error> {
+    #[derive(serde::Serialize)]
+    struct Settings {
+        settings: [GuardConfig; 1],
+    }
+    let mut settings = config;
+    let tables = GuardConfig {
+        rules: std::mem::take(&mut settings.rules),
+        tools: std::mem::take(&mut settings.tools),
+        ..GuardConfig::default()
+    };
+    let settings = toml::to_string(&Settings { settings: [settings] })?;
+    Ok(format!("{settings}\n{}", toml::to_string(&tables)?))
 }

@@ -7,7 +7,7 @@ use machine::guard::run_limits::forbidden_setting;
 use machine::{Guard, Setting, SettingSet};
 use serde_json::Value;
 
-use super::{guard, guard_config};
+use super::{guard_config, presets, with_presets};
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, reject};
 
@@ -21,7 +21,7 @@ pub fn limits(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
 }
 
 fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
-    let limits = guard(config)?;
+    let limits = with_presets(config, presets::resolve_limits)?;
     // In a guard, zero means no budget. A caller who passes zero expects the opposite.
     if config.budget_usd.is_some() && limits.budget.is_none() {
         return reject(
@@ -37,6 +37,17 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
         "mode" | "budget_scope" | "unsettled_policy" | "hitl_mode" => "cannot have this value",
         _ => "cannot be set",
     };
+    let is_own = serde_json::to_value(config)
+        .is_ok_and(|own| own.pointer(&format!("/{}", key.replace('.', "/"))).is_some());
+    if !is_own {
+        return reject(
+            "extends",
+            format!(
+                "names a preset that sets `{key}`, which {subject} in the limits of a run; use `team` and `flow` \
+                 in place of `prod`, or ask an operator to store the preset in a guard"
+            ),
+        );
+    }
     Err(ValidationError {
         field: Cow::Owned(key),
         reason: format!(

@@ -131,11 +131,10 @@ fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) ->
     let mut rules = Vec::new();
     for (digest, hits) in metadata.guards.iter().chain(&single_guard).zip(&metadata.rules) {
         for index in 0..decision::policy::RULES_MAX {
-            // Each mask has one bit per rule of the guard.
-            let remark = match (hits.unevaluable >> index & 1, hits.matching >> index & 1) {
-                (1, _) => " (could not be evaluated)",
-                (_, 1) => "",
-                _ if hits.unresolved >> index & 1 == 1 => " (may apply, because an inspection is unresolved)",
+            let remark = match index {
+                _ if hits.unevaluable.contains(index) => " (could not be evaluated)",
+                _ if hits.matching.contains(index) => "",
+                _ if hits.unresolved.contains(index) => " (may apply, because an inspection is unresolved)",
                 _ => continue,
             };
             let number = index + 1;

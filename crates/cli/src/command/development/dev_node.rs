@@ -55,6 +55,8 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
     }
     let mut config = Config::load(&file)?;
+    let credentials = ["clients", "ca.key"].map(|name| args.dir.join(name));
+    config.node.protected_paths.extend(credentials);
     let port = config.listen.grpc.port();
     if args.base_port.is_some_and(|base| base != 0 && base != port) {
         let message = format!("{} was created with --base-port {port}", args.dir.display());

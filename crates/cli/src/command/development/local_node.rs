@@ -370,6 +370,7 @@ async fn serve(dir: &Path, idle_timeout: Duration) -> Result<(), CliError> {
     // Leave the terminal's session, so that its signals do not reach the node.
     setsid().map_err(|error| CliError::failure(error).context("cannot detach from the terminal"))?;
     let (mut config, users) = (load_config(dir)?, open(dir, USERS_LOCK)?);
+    config.node.protected_paths.push(dir.to_owned());
     let price_table = dir.join(PRICE_TABLE_FILE);
     if price_table.exists() {
         config.node.price_table = Some(price_table);

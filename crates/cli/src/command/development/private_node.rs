@@ -117,6 +117,8 @@ async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Opt
             persistent_authority(&data_dir.join("authority"))?
         }
     };
+    let authority_dir = config.node.data_dir.with_file_name("authority");
+    config.node.protected_paths = vec![dir.to_owned(), authority_dir];
     config.tls.ca = authority.cert_path();
     config.listen.https = args.console.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     issue_certificates(&authority, dir)?;

@@ -1,11 +1,11 @@
-//! Reads guard files and assembles the built-in presets.
+//! Reads guard files and prints presets.
 //!
-//! A guard is a set of limits and policy rules, written in TOML. A preset is a predefined list of
-//! rules that can be appended to a guard file.
+//! A guard is a set of limits and policy rules, written in TOML. A preset is a built-in guard that
+//! other guards can extend.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
+use wire::guard_config::{file, presets};
 use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
@@ -49,87 +49,17 @@ pub fn parse(text: &str) -> Result<GuardConfig, GuardFileError> {
     if text.trim().is_empty() {
         return Err(GuardFileError::Empty);
     }
-    let config = wire::guard_config::file::parse(text)?;
+    let config = file::parse(text)?;
     wire::guard_config::guard(&config)?;
     Ok(config)
 }
 
-/// Returns the TOML of the given presets and of those that they include, without duplicates.
-pub fn presets(selected: &[Preset]) -> String {
-    let includes = |preset: &Preset| -> &'static [Preset] {
-        match preset {
-            Preset::Sp1 | Preset::Content | Preset::Flow => &[],
-            Preset::Solo | Preset::Repo | Preset::Team => &[Preset::Content],
-            Preset::Prod => &[Preset::Content, Preset::Flow, Preset::Team],
-        }
-    };
-    let mut all = BTreeSet::from_iter(selected.iter().copied());
-    all.extend(selected.iter().flat_map(includes));
-    let text = |preset: &Preset| match preset {
-        Preset::Sp1 => include_str!("../../../presets/sp1.toml"),
-        Preset::Content => include_str!("../../../presets/content.toml"),
-        Preset::Flow => include_str!("../../../presets/flow.toml"),
-        Preset::Solo => include_str!("../../../presets/solo.toml"),
-        Preset::Repo => include_str!("../../../presets/repo.toml"),
-        Preset::Team => include_str!("../../../presets/team.toml"),
-        Preset::Prod => include_str!("../../../presets/prod.toml"),
-    };
-    let text = |preset: &Preset| match preset {
-        Preset::Content if all.contains(&Preset::Solo) => ignoring_unresolved(text(preset)),
-        _ => text(preset).to_owned(),
-    };
-    // `sp1` sorts first, because its top-level keys must precede the other presets' tables.
-    all.iter().map(text).collect::<Vec<_>>().join("\n")
-}
-
-/// Sets `ignore_unresolved` in every deny and ask rule of a preset.
-fn ignoring_unresolved(rules: &str) -> String {
-    ["deny", "ask"].iter().fold(rules.to_owned(), |rules, effect| {
-        let line = format!("effect = \"{effect}\"\n");
-        rules.replace(&line, &format!("{line}ignore_unresolved = true\n"))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use decision::{Signal, Signals};
-
-    use super::{Preset, parse, presets};
-
-    #[test]
-    fn prod_preset_extends_labels_and_trips_to_the_agent() {
-        let preset = presets(&[Preset::Prod]);
-        for existing in ["", "max_total_calls = 9\n[[tools]]\ntool = \"read\"\n"] {
-            let config = parse(&format!("{existing}{preset}")).unwrap();
-            let guard = wire::guard_config::guard(&config).unwrap();
-            assert_eq!(guard.label_hold, Some(decision::DurationNs::from_secs(86_400)));
-            assert_eq!(guard.latch_scope, machine::LatchScope::Agent);
-        }
-        let error = parse(&format!("latch_scope = \"session\"\n{preset}")).unwrap_err();
-        assert!(
-            error.to_string().starts_with("`latch_scope` is set both"),
-            "{error}"
-        );
-    }
-
-    #[test]
-    fn presets_without_shared_state_are_valid_limits_of_a_run() {
-        for preset in [Preset::Solo, Preset::Repo, Preset::Team] {
-            wire::guard_config::limits(&parse(&presets(&[preset])).unwrap()).unwrap();
-        }
-    }
-
-    #[test]
-    fn content_preset_has_one_rule_per_risk_signal() {
-        let rules = parse(&presets(&[Preset::Content])).unwrap().rules;
-        for signal in Signal::ALL {
-            // A signal is a finding of an inspector. It is a risk unless it proves that a call is
-            // safe (`PROOFS`) or its name ends in `.unlisted` or `.unresolved`.
-            let is_risk = !Signals::PROOFS.has(*signal) && !signal.as_str().contains(".un");
-            let matching = rules
-                .iter()
-                .filter(|rule| rule.id == signal.as_str() && rule.signals == [signal.as_str()]);
-            assert_eq!(matching.count(), usize::from(is_risk), "{signal}");
-        }
-    }
+/// Returns the rules and settings of presets, as text that can be appended to a guard file.
+pub fn preset_text(selected: &[Preset]) -> Result<String, CliError> {
+    let names = Vec::from_iter(selected.iter().map(|preset| preset.name()));
+    let config = presets::expand(&names).map_err(CliError::usage)?;
+    let text = file::appendable(config).map_err(CliError::failure)?;
+    Ok(format!(
+        "# The content of `extends = {names:?}`. The keys under [[settings]] count as top-level keys.\n{text}"
+    ))
 }

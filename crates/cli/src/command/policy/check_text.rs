@@ -10,9 +10,10 @@ use daemon::OfflineSession;
 use decision::Signals;
 use decision::session_labels::Findings;
 use serde_json::json;
+use wire::guard_config::presets;
 use wire::proto::shackle::v1::{GuardConfig, Inspect, PreExecRequest, PreExecResponse, ToolFact, Verdict};
 
-use crate::args::{Check, Output, Preset};
+use crate::args::{Check, DirectoryArgs, Output, Preset};
 use crate::command::guard::files;
 use crate::command::policy::{explanation, text_kind, verdict_result};
 use crate::error::{CliError, ExitStatus};
@@ -31,10 +32,7 @@ const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 pub fn run(check: &Check, output: Output) -> Result<(), CliError> {
     let (kind, text) = kind_and_text(check)?;
-    let guard = match &check.guard {
-        Some(path) => files::read(path)?,
-        None => default_guard()?,
-    };
+    let guard = check.guard.as_deref().map(files::read).transpose()?;
     let (response, signals) = decide(guard, check, kind, &text)?;
     let outcome = match response.verdict() {
         Verdict::Allow => "would be allowed",
@@ -101,58 +99,63 @@ fn kind_and_text(check: &Check) -> Result<(&'static str, String), CliError> {
     let kind = match (kind, text_kind::detect(&text)) {
         (Some(kind), _) => kind,
         // A text such as `select 1; rm -rf /` only starts like SQL.
-        (None, "sql") if decide(default_guard()?, check, "shell", &text)?.0.verdict() == Verdict::Deny => {
-            "shell"
-        }
+        (None, "sql") if decide(None, check, "shell", &text)?.0.verdict() == Verdict::Deny => "shell",
         (None, detected) => detected,
     };
     Ok((kind, text))
 }
 
-fn default_guard() -> Result<GuardConfig, CliError> {
-    files::parse(&files::presets(&[Preset::Team])).map_err(CliError::usage)
-}
-
-/// Decides a call that has `text` as the argument that the inspector `kind` reads.
+/// Decides a call that has `text` as the argument that the inspector `kind` reads. Without a guard,
+/// the preset `team` applies.
 fn decide(
-    mut guard: GuardConfig,
+    guard: Option<GuardConfig>,
     check: &Check,
     kind: &str,
     text: &str,
 ) -> Result<(PreExecResponse, Signals), CliError> {
-    let has_kind = |inspect: &&Inspect| inspect.r#as == kind;
+    let keys = vec!["text".to_owned()];
+    let new_tool = ToolFact {
+        tool: format!("check_{kind}"),
+        inspect: vec![Inspect {
+            path: keys.clone(),
+            r#as: kind.to_owned(),
+            allowlist: check.allowlist.clone(),
+            dialect: (check.dialect.clone().filter(|_| kind == "sql")).unwrap_or_default(),
+            ..Inspect::default()
+        }],
+        ..ToolFact::default()
+    };
+    let guard = guard.unwrap_or_else(|| GuardConfig {
+        extends: vec![Preset::Team.name()],
+        tools: vec![new_tool.clone()],
+        ..GuardConfig::default()
+    });
+    let mut guard = presets::resolve(&guard).map_err(CliError::usage)?;
+    if !check.workspace.is_empty() {
+        guard.workspace.clone_from(&check.workspace);
+    }
     // Use the guard's first tool that has this inspector, or else add such a tool to the guard.
     let existing_tool = guard.tools.iter().find_map(|entry| {
-        let inspect = entry.inspect.iter().find(has_kind)?;
+        let inspect = entry.inspect.iter().find(|inspect| inspect.r#as == kind)?;
         // The entry's name may be a pattern, so replace its wildcards to get a matching name.
         Some((entry.tool.replace('*', "x"), inspect.path.clone()))
     });
     let (tool_name, keys) = existing_tool.unwrap_or_else(|| {
-        let keys = vec!["text".to_owned()];
-        let inspect = Inspect {
-            path: keys.clone(),
-            r#as: kind.to_owned(),
-            allowlist: check.allowlist.clone(),
-            optional: false,
-            dialect: check
-                .dialect
-                .clone()
-                .filter(|_| kind == "sql")
-                .unwrap_or_default(),
-            ..Inspect::default()
-        };
-        guard.tools.push(ToolFact {
-            tool: kind.to_owned(),
-            inspect: vec![inspect],
-            ..ToolFact::default()
-        });
-        (kind.to_owned(), keys)
+        let name = new_tool.tool.clone();
+        guard.tools.push(new_tool);
+        (name, keys)
     });
+    // A coding agent's project is the directory in which it was started.
+    let current_dir = || Some(std::env::current_dir().ok()?.to_str()?.to_owned());
+    let DirectoryArgs { cwd, project_dir } = &check.directories;
+    let project_dir = project_dir.clone().or_else(|| cwd.clone()).or_else(current_dir);
     // Nest the text under the keys. For example, `["a", "b"]` gives `{"a": {"b": text}}`.
     let params = keys.iter().rfold(json!(text), |inner, key| json!({ key: inner }));
     let call = PreExecRequest {
         tool_name,
         params_json: params.to_string().into_bytes(),
+        cwd: cwd.clone().unwrap_or_default(),
+        project_dir: project_dir.unwrap_or_default(),
         ..PreExecRequest::default()
     };
     // The organization and agent names are placeholders.

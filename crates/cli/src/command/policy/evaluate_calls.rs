@@ -37,6 +37,8 @@ struct Call {
     params: Option<Map<String, Value>>,
     tags: Option<HashMap<String, String>>,
     model: Option<String>,
+    cwd: Option<String>,
+    project_dir: Option<String>,
     /// The cost in US dollars.
     cost: Option<String>,
 }
@@ -86,6 +88,8 @@ fn decide(
             .into_bytes(),
         tags: call.tags.unwrap_or_default(),
         model: call.model.unwrap_or_default(),
+        cwd: call.cwd.unwrap_or_default(),
+        project_dir: call.project_dir.unwrap_or_default(),
         estimated_cost_nanos: cost.map(NanoUsd::nanos),
         ..PreExecRequest::default()
     };

@@ -41,6 +41,10 @@ struct Case {
     tags: HashMap<String, String>,
     #[serde(default)]
     model: String,
+    #[serde(default)]
+    cwd: String,
+    #[serde(default)]
+    project_dir: String,
     cost: Option<String>,
     verdict: String,
     reason: Option<String>,
@@ -84,6 +88,8 @@ fn failures(cases: Cases, guard: &GuardConfig) -> Result<Vec<String>, CliError> 
             params_json: Value::Object(case.params).to_string().into_bytes(),
             tags: case.tags,
             model: case.model,
+            cwd: case.cwd,
+            project_dir: case.project_dir,
             estimated_cost_nanos: case.cost.as_deref().map(dollars_to_nanos).transpose()?,
             ..PreExecRequest::default()
         };
@@ -113,20 +119,28 @@ mod tests {
     use crate::args::Preset;
 
     #[test]
-    fn each_preset_passes_its_test_cases() {
-        let mut cases: BTreeMap<String, Cases> =
-            toml::from_str(include_str!("../../../presets/tests/calls.toml")).unwrap();
+    fn each_preset_passes_its_test_cases_whether_extended_or_appended() {
+        let tools = include_str!("../../../tests/presets/tools.toml");
         for preset in Preset::value_variants() {
-            let guard =
-                include_str!("../../../presets/tests/tools.toml").to_owned() + &files::presets(&[*preset]);
-            let preset_cases = cases
-                .remove(preset.to_possible_value().unwrap().get_name())
-                .unwrap();
-            assert_eq!(
-                failures(preset_cases, &files::parse(&guard).unwrap()).unwrap(),
-                [""; 0],
-                "{preset:?}"
-            );
+            let extended = format!("extends = [{:?}]\n{tools}", preset.name());
+            let appended = tools.to_owned() + &files::preset_text(&[*preset]).unwrap();
+            for guard in [extended, appended] {
+                let mut cases: BTreeMap<String, Cases> =
+                    toml::from_str(include_str!("../../../tests/presets/calls.toml")).unwrap();
+                let cases = cases.remove(&preset.name()).unwrap();
+                let failed = failures(cases, &files::parse(&guard).unwrap()).unwrap();
+                assert_eq!(failed, [""; 0], "{preset:?}");
+            }
         }
+    }
+
+    #[test]
+    fn built_in_catalog_describes_the_tools_of_coding_agents() {
+        let guard = files::parse("extends = ['team']\nworkspace = ['.']").unwrap();
+        let mut cases: Cases = toml::from_str(include_str!("../../../tests/presets/clients.toml")).unwrap();
+        for case in cases.calls.iter_mut().filter(|case| case.project_dir.is_empty()) {
+            case.project_dir = "/srv/app".to_owned();
+        }
+        assert_eq!(failures(cases, &guard).unwrap(), [""; 0]);
     }
 }

@@ -20,7 +20,7 @@ use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
-use crate::auth::admission::{Admission, RequestContext};
+use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
 use crate::state::ServerState;
 use crate::state::cluster_access::{log_index, storage_error};
@@ -206,7 +206,7 @@ pub async fn check(
         state.admission.check_role(ctx, target)?;
     }
     let request = wire::agent::pre_exec(&call, ctx.principal())?;
-    let check = |view: &StateView<'_>| Ok(evaluate_check(&state.admission, view, ctx, &subject, &request));
+    let check = |view: &StateView<'_>| Ok(evaluate_check(state, view, ctx, &subject, &request));
     let checked = state.cluster.read(ctx, check).await??;
     Ok(dry_run::check_response(&checked))
 }
@@ -214,7 +214,7 @@ pub async fn check(
 /// Decides the call on an overlay, which is a temporary copy of the state whose changes are
 /// discarded.
 fn evaluate_check(
-    admission: &Admission,
+    state: &ServerState,
     view: &StateView<'_>,
     ctx: &RequestContext,
     subject: &Subject,
@@ -227,7 +227,7 @@ fn evaluate_check(
     let session = overlay.session(&id).map_err(storage_error)?;
     let session = session.ok_or(Refusal::SessionNotFound)?;
     if !ctx.principal().may_access(&session.organization) {
-        return Err(admission.deny_foreign_session(ctx, &id));
+        return Err(state.admission.deny_foreign_session(ctx, &id));
     }
     // Build the call as the session's agent would send it next, and evaluate the policy rules of
     // the guard path, which consists of all guards that apply to the session.
@@ -240,7 +240,13 @@ fn evaluate_check(
         nonce: evaluate::random_nonce(),
         ..request.call.clone()
     };
-    let rules = evaluate::evaluate_call(&overlay, &call, &request.rule_input, &mut Default::default());
+    let rules = evaluate::evaluate_call(
+        &overlay,
+        &call,
+        &request.rule_input,
+        &state.protected,
+        &mut Default::default(),
+    );
     call.rules = rules.map_err(storage_error)?;
     let now = overlay.cluster().map_err(storage_error)?.unwrap_or_default().now;
     let evaluation =

@@ -59,8 +59,8 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
     const TOOLS: &str = r#"tools = [{ tool = "*", adds_labels = ["private"], inspect = [{ path = ["command"], as = "shell", allowlist = ["grep *"] }] }]"#;
     let mut guard = sp::GuardConfig::default();
     if args.presets {
-        let rules = files::presets(&[Preset::Content, Preset::Flow]);
-        guard = files::parse(&format!("{TOOLS}\n{rules}")).map_err(CliError::usage)?;
+        guard = files::parse(TOOLS).map_err(CliError::usage)?;
+        guard.extends = vec![Preset::Content.name(), Preset::Flow.name()];
     }
     let (admin, scope) = (cluster.remote("admin")?, format!("org/{ORGANIZATION}"));
     admin.set_budget(&scope, ORGANIZATION_BUDGET, "").await?;
