@@ -132,9 +132,9 @@ async fn failing_test_can_run_30_times_but_not_forever() {
         }
         allowed += 1;
         assert!(allowed < 40);
-        let (session, number) = (response["session"].as_str().unwrap(), &response["call_number"]);
-        let path = format!("/v1/sessions/{session}/calls/{number}/outcome");
-        agent.post(&path, &json!({ "success": false })).await;
+        let report = json!({ "session_key": "run", "call": response["request_id"], "success": false });
+        let settled = agent.post("/v1/calls/outcome", &report).await;
+        assert_eq!(settled["warnings"], json!([]));
     }
     assert!(allowed >= 30, "{allowed}");
     agent.node.stop().await;

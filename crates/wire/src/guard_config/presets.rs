@@ -74,6 +74,7 @@ fn extend(own: &GuardConfig, mut presets: GuardConfig) -> GuardConfig {
     }
     let preset_rules = presets.rules.len();
     let mut resolved = overlay(presets, own.clone());
+    resolved.extends.clear();
     // The first rule that applies gives the reason for a verdict. A guard's new rules are more
     // specific than those of a preset, except for the rules that protect Haltgate.
     resolved.rules.rotate_left(preset_rules);
@@ -155,7 +156,7 @@ fn remove_polling_tools(guard: &mut GuardConfig) {
     }
 }
 
-/// Places `upper` on top of `lower`. The result has no `extends`.
+/// Places `upper` on top of `lower`.
 fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
     for rule in std::mem::take(&mut upper.rules) {
         match lower.rules.iter_mut().find(|other| other.id == rule.id) {
@@ -171,7 +172,6 @@ fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
         }
     }
     lower.tools.splice(0..0, tools);
-    upper.extends.clear();
     // Merging a protobuf message replaces the fields that it sets, including those of `breakers`.
     #[expect(clippy::expect_used, reason = "the bytes encode a message of the same type")]
     lower
