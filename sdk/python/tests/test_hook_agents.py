@@ -12,6 +12,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -254,6 +255,19 @@ def test_hook_waits_for_the_approver(chat: Conversation, answer: str, decision: 
         assert progress["type"] == "progress" and approval in progress["message"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs notify-send")
+def test_waiting_call_is_announced_on_the_desktop(user: User, tmp_path: Path) -> None:
+    program, pipe = tmp_path / "notify-send", tmp_path / "notification"
+    os.mkfifo(pipe)
+    program.write_text(f'#!/bin/sh\necho "$@" > {pipe}')
+    program.chmod(0o755)
+    chat = Conversation(user, "codex")
+    chat.env.update(DISPLAY=":0", PATH=str(tmp_path))
+    with chat.waiting() as (_, approval):
+        shown = subprocess.check_output(["cat", pipe], text=True, timeout=TIMEOUT)
+    assert f"haltgate local approvals approve {approval}" in shown
+
+
 def test_wait_survives_a_crash_of_the_node(user: User) -> None:
     chat = Conversation(user, "gemini")
     with chat.waiting() as (process, approval):
@@ -397,7 +411,9 @@ def test_workspace_does_not_follow_the_model(tmp_path: Path, agent: str) -> None
 def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_path: Path) -> None:
     with Node.dev() as node:
         user, key = User(tmp_path), tmp_path / "key"
-        node.put_guard(GUARD)
+        (tmp_path / "guard.toml").write_text(GUARD)
+        put = '. "$1/env" && "$0" guard put org/acme guard.toml'
+        subprocess.run(["sh", "-c", put, node.binary, node.directory], cwd=tmp_path, check=True)
         key.write_text(f"{node.api_key}\n")
         url = f"--url=https://{node.info['https']}"
         options = [url, f"--ca={node.ca}", f"--api-key-file={key}", "--approvals=client"]

@@ -129,8 +129,11 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     let connection = AgentConnection::open(&args.connection).await?;
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
+    let uses_prompt =
+        args.approvals == ApprovalPrompt::Client && connection.is_local() && input.has_safe_prompt;
     let mut call = HookCall {
         args,
+        uses_prompt,
         cluster: Remote(connection.client.clone()),
         connection,
         context: CallContext {
@@ -139,6 +142,9 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
             request_id: request_id.unwrap_or_else(client::request_id),
             attempt: attempt_token(),
             project_dir: input.project_dir.clone(),
+            // A call that joins an open request is not evaluated until that request is approved.
+            // The prompt would skip this evaluation, and with it a rule that was added since.
+            follow_approval: !uses_prompt,
         },
         input,
     };
@@ -154,6 +160,8 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
 /// A tool call, and the connection on which it is decided.
 struct HookCall<'a> {
     args: &'a Hook,
+    /// Whether approval requests are answered in the coding agent's prompt.
+    uses_prompt: bool,
     input: Input,
     connection: AgentConnection,
     cluster: Remote,
@@ -164,7 +172,7 @@ impl HookCall<'_> {
     async fn check(&mut self, wait_until: Instant) -> Result<Reply, RpcError> {
         let mut decision = self.decide(Duration::ZERO).await?;
         if decision.approval.is_some() {
-            if let Some(question) = self.ask_in_client(&decision) {
+            if let Some(question) = self.ask_in_client(&decision).await {
                 return Ok(question);
             }
             decision = self.wait_for_approval(decision, wait_until).await?;
@@ -181,7 +189,7 @@ impl HookCall<'_> {
         } else if let Some(notice) = self.approval_notice(&decision) {
             let message = format!(
                 "{message} Tell the user: \"{notice}\" Do not run that command yourself. When the user says that the \
-                 call is approved, repeat it with exactly the same arguments."
+                 call may run, repeat it with exactly the same arguments."
             );
             Reply::Pending { message, notice }
         } else {
@@ -212,6 +220,7 @@ impl HookCall<'_> {
         let call = RunningCall {
             request_id: self.context.request_id.clone(),
             cwd: self.input.event.cwd.clone(),
+            project_dir: self.context.project_dir.clone(),
             approval_id,
         };
         let stored = call.store(&self.input.event);
@@ -229,6 +238,7 @@ impl HookCall<'_> {
             .flatten()
         {
             (self.context.request_id, self.input.event.cwd) = (call.request_id, call.cwd);
+            (self.context.project_dir, self.context.follow_approval) = (call.project_dir, false);
             if let Some(approval_id) = call.approval_id {
                 self.record_client_approval(approval_id).await?;
             }

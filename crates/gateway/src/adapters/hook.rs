@@ -101,6 +101,9 @@ pub struct CallContext {
     pub attempt: String,
     /// The absolute path of the project in which the coding agent was started, or an empty string.
     pub project_dir: String,
+    /// Whether the call can use the approval request of an earlier call with the same tool and
+    /// arguments. A model that retries a call cannot repeat its ID.
+    pub follow_approval: bool,
 }
 
 impl Event {
@@ -138,9 +141,7 @@ impl Event {
         })
     }
 
-    /// Opens or resumes the session and decides the call, waiting up to `wait` for an approver. The
-    /// call can use an approval for the same tool and arguments, because a model cannot repeat the
-    /// ID of an earlier call.
+    /// Opens or resumes the session and decides the call, waiting up to `wait` for an approver.
     ///
     /// # Errors
     /// Fails if no verdict was received. The tool must not run in that case.
@@ -169,7 +170,7 @@ impl Event {
             attempt: context.attempt.clone(),
             tool_name: self.tool_name.clone(),
             params_json: params.map_or_else(Vec::new, |input| input.get().into()),
-            follow_approval: true,
+            follow_approval: context.follow_approval,
             subagent: self.subagent(),
             // A Windows path is left out, because the inspectors cannot resolve paths against it.
             cwd: self

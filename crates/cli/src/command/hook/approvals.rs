@@ -17,7 +17,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use super::HookCall;
 use super::replies::Reply;
-use crate::args::{ApprovalPrompt, CodingAgent};
+use crate::args::CodingAgent;
 use crate::command::agent_connection::{CLUSTER_TIMEOUT, variable};
 use crate::error::CliError;
 use crate::output;
@@ -31,6 +31,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 impl HookCall<'_> {
     /// Returns the text that tells the user how to approve the call, if it needs approval.
     pub(super) fn approval_notice(&self, decision: &Decision) -> Option<String> {
+        let approval = decision.approval.as_ref()?;
+        if decision.reason.starts_with("run_halted") {
+            let hint = self.resume_hint(decision);
+            return Some(format!(
+                "The kill switch has paused this session ({}){hint}",
+                decision.reason
+            ));
+        }
         let program = if self.connection.is_local() {
             "haltgate local"
         } else {
@@ -38,9 +46,7 @@ impl HookCall<'_> {
         };
         Some(format!(
             "A call to {} needs approval ({}). To approve it, run `{program} approvals approve {}` in another terminal.",
-            self.input.event.tool_name,
-            decision.reason,
-            decision.approval.as_ref()?.id,
+            self.input.event.tool_name, decision.reason, approval.id,
         ))
     }
 
@@ -87,15 +93,13 @@ impl HookCall<'_> {
     }
 
     /// Returns the reply that makes the coding agent ask the user, if that is enabled and safe.
-    pub(super) fn ask_in_client(&self, decision: &Decision) -> Option<Reply> {
-        // The prompt must not lift a pause by the kill switch, or overrule an approver's escalation.
-        let is_open_question = !["run_halted", "hitl_transition"]
-            .iter()
-            .any(|reason| decision.reason.starts_with(reason));
-        let may_ask = self.args.approvals == ApprovalPrompt::Client
-            && self.connection.is_local()
-            && self.input.has_safe_prompt
-            && is_open_question;
+    pub(super) async fn ask_in_client(&self, decision: &Decision) -> Option<Reply> {
+        if !self.uses_prompt {
+            return None;
+        }
+        // The prompt must not lift a pause by the kill switch, and a rule's reason can hide one.
+        let session = self.connection.client.session_state(&decision.session).await;
+        let may_ask = session.is_ok_and(|session| session.halted_by.is_empty());
         let approval_id = decision.approval.as_ref()?.id.clone();
         (may_ask && self.remember(Some(approval_id))).then(|| {
             Reply::Ask(format!(
@@ -107,8 +111,12 @@ impl HookCall<'_> {
 
     /// Records that the user approved a call in the coding agent's prompt, and uses the approval up.
     pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), CliError> {
-        // This fails if the request has expired, in which case the next step opens another one.
-        let _ = self.approve(approval_id).await;
+        if self.approve(approval_id).await.is_ok()
+            && (self.decide(Duration::ZERO).await).is_ok_and(|decision| decision.verdict == "ALLOW")
+        {
+            return Ok(());
+        }
+        // The request has expired, or the user edited the call in the prompt. Open another one.
         self.context.request_id = client::request_id();
         let mut decision = self.decide(Duration::ZERO).await.map_err(CliError::failure)?;
         if let Some(pending) = decision.approval {

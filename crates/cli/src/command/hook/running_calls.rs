@@ -28,6 +28,7 @@ pub struct RunningCall {
     pub request_id: String,
     /// The working directory before the call. The call itself can change it.
     pub cwd: Option<String>,
+    pub project_dir: String,
     /// The approval request that the agent's prompt answers.
     pub approval_id: Option<String>,
 }
@@ -102,6 +103,7 @@ mod tests {
             let call = RunningCall {
                 request_id: id.to_owned(),
                 cwd: None,
+                project_dir: String::new(),
                 approval_id: None,
             };
             call.store_in(dir.path(), &event(tool)).unwrap();
