@@ -121,6 +121,10 @@ test-proxy: build-tests ## Test the LLM proxy's prices, and its budgets under lo
 test-clients: build-tests ## Run the providers' SDKs and five coding agents through the proxy.
 	@$(STEP) clients scripts/test-model-calls clients
 
+.PHONY: test-shell-parser
+test-shell-parser: setup-build setup-test ## Compare the shell inspector's parser with shfmt.
+	@$(STEP) shell-parser $(CARGO) test --locked --package haltgate-decision --test shell_parser -- --ignored
+
 .PHONY: test-llama
 test-llama: build-tests ## Compare recorded tokens with those of llama-server. Needs micromamba.
 	@$(STEP) llama scripts/test-model-calls llama
@@ -167,6 +171,10 @@ bench: release setup-bench ## Compare with Redis and etcd, or with the binary th
 .PHONY: bench-embedded
 bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rust library.
 	@$(CARGO) bench --locked --package haltgate-embedded --bench verdict
+
+.PHONY: bench-inspection
+bench-inspection: setup-build ## Measure the time to inspect a shell command.
+	@$(CARGO) bench --locked --package haltgate-decision --bench inspection
 
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.

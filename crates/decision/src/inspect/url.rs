@@ -125,11 +125,6 @@ pub(super) fn undeclared(text: &str, context: &Context<'_>) -> Signals {
     parse(text.split_whitespace().next().unwrap_or(text)).signals_in(context) | Signal::UrlOutside
 }
 
-/// Returns the signals of a command argument that a program might use as an address.
-pub(super) fn mention_signals(word: &str) -> Signals {
-    parse(word).signals & MENTION_SIGNALS
-}
-
 /// Returns the signals of an address that a program contacts. The scheme is optional.
 pub(super) fn address_signals(word: &str, context: &Context<'_>) -> Signals {
     parse(word).signals_in(context) & (MENTION_SIGNALS | Signal::HaltgateAccess)

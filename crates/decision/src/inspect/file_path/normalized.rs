@@ -1,7 +1,5 @@
 //! Lexical normalization of paths, and the properties that follow from a path's first components.
 
-use super::locations::{KNOWN, Target};
-
 /// The environment variables that name a directory, and their usual values.
 const DIRECTORY_VARIABLES: [(&str, &str); 12] = [
     ("HOME", "~"),
@@ -178,39 +176,6 @@ impl<'t> NormalizedPath<'t> {
             }
             _ => false,
         }
-    }
-
-    /// Returns whether this is a well-known location for credentials or keys.
-    pub fn is_secret(&self) -> bool {
-        KNOWN.secret.matches(&Target::new(self, false))
-    }
-
-    /// Returns whether wildcards in the path could expand to a secret file or a system directory,
-    /// as in `/e*/passwd` or `~/.ss?/id_rsa`.
-    pub fn glob_may_be_sensitive(&self) -> bool {
-        let has_wildcard = |part: &&str| has_wildcard(part);
-        let is_near_root = self.is_absolute() && self.parts.first().is_some_and(has_wildcard);
-        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
-        let mut from_first_hidden = self.parts.iter().skip_while(|part| !is_hidden(part));
-        is_near_root || self.is_system() || from_first_hidden.any(has_wildcard)
-    }
-
-    /// Treats this path as a working directory, and returns whether a plain file name in it could
-    /// refer to a secret or a system file. This is true for `/`, system directories and hidden
-    /// directories.
-    pub fn is_sensitive(&self) -> bool {
-        let is_hidden = |part: &&str| part.starts_with('.') && *part != "..";
-        self.is_system() || self.is_absolute() && self.parts.is_empty() || self.parts.iter().any(is_hidden)
-    }
-
-    pub fn is_git_metadata(&self) -> bool {
-        self.parts.iter().any(|part| part.eq_ignore_ascii_case(".git"))
-    }
-
-    /// Returns whether this could be a stream instead of a regular file, such as `/dev/stdin`.
-    pub fn may_be_stream(&self) -> bool {
-        let top_directory = self.parts.iter().find(|part| **part != "..");
-        matches!(top_directory, Some(&"dev" | &"proc"))
     }
 
     /// Returns whether this is a block device, such as `/dev/sda`.
