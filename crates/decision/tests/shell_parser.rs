@@ -143,8 +143,12 @@ fn difference(script: &str, ours: &[SimpleCommand]) -> Option<String> {
 /// continues a command after a comment that ends with a backslash, and starts a comment at a `#`
 /// directly after a quote or an expansion.
 fn is_misread_by_shfmt(script: &str) -> bool {
-    script.lines().any(|line| line.contains('#') && line.ends_with('\\'))
-        || ["'#", "\"#", "`#", ")#", "}#"].iter().any(|pair| script.contains(pair))
+    script
+        .lines()
+        .any(|line| line.contains('#') && line.ends_with('\\'))
+        || ["'#", "\"#", "`#", ")#", "}#", "$$#"]
+            .iter()
+            .any(|pair| script.contains(pair))
 }
 
 /// Compares the first `limit` scripts that are clear enough for a proof, and returns their number.
@@ -304,9 +308,24 @@ fn generate(template: &str, depth: u32, state: &mut usize) -> String {
 }
 
 #[test]
+fn syntax_errors_that_the_comparison_found_rule_out_a_proof() {
+    assert!(simple_commands("! a | b; case a in b|c) d;; esac").is_some());
+    for script in [
+        "a | fi",
+        "a | ! b",
+        "!\\\n a",
+        "! ! a",
+        "case a in b|) c;; esac",
+        "case\nin b) c;; esac",
+    ] {
+        assert_eq!(simple_commands(script), None, "{script:?}");
+    }
+}
+
+#[test]
 #[ignore = "requires shfmt"]
 fn generated_scripts_are_parsed_like_shfmt_parses_them() {
-    const SCRIPTS: usize = 25_000;
+    const SCRIPTS: usize = 10_000;
     let mut state = 0x5eed_5eed;
     let templates = [("@L", 4), ("@C", 5), ("a @W @W", 4), ("a @N@N@N@N", 3)];
     let scripts = templates

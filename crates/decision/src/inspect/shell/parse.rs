@@ -18,6 +18,8 @@ use super::syntax::{
 
 /// The maximum nesting depth of commands and expansions, which limits the use of the stack.
 const DEPTH_MAX: u32 = 24;
+/// The reserved words that start a pipeline or a compound command.
+const OPENING_WORDS: [&str; 7] = ["!", "{", "if", "while", "until", "for", "case"];
 /// The reserved words that end a list.
 const CLOSING_WORDS: [&str; 8] = ["then", "elif", "else", "fi", "do", "done", "esac", "}"];
 
@@ -92,6 +94,7 @@ impl<'t> Parser<'t> {
     fn pipeline(&mut self, condition: Condition) -> Option<Pipeline<'t>> {
         let mut is_negated = false;
         while self.eat_word("!") {
+            self.doubt_if(is_negated);
             is_negated = true;
         }
         let mut commands = vec![self.nested(Self::command)?];
@@ -191,6 +194,8 @@ impl<'t> Parser<'t> {
     }
 
     fn case_command(&mut self) -> Option<Body<'t>> {
+        let has_subject = self.is_at_word();
+        self.doubt_if(!has_subject);
         let (mut words, mut lists) = (vec![self.word()?], Vec::new());
         self.skip_lines()?;
         let mut has_item = self.eat_word("in");
@@ -200,14 +205,13 @@ impl<'t> Parser<'t> {
                 break;
             }
             self.eat("(");
-            while self.is_at_word() {
+            let mut expects_word = true;
+            while expects_word && self.is_at_word() {
                 words.push(self.word()?);
                 self.skip_blanks();
-                if !self.eat("|") {
-                    break;
-                }
+                expects_word = self.eat("|");
             }
-            let has_pattern = self.eat(")");
+            let has_pattern = self.eat(")") && !expects_word;
             self.doubt_if(!has_pattern);
             lists.push(self.list()?);
             has_item = self.eat(";;&") || self.eat(";;") || self.eat(";&");
@@ -293,7 +297,12 @@ impl<'t> Parser<'t> {
                 return self.nested(Self::command);
             }
             let mut word = self.word()?;
-            if words.is_empty() && is_assignment(&word) {
+            let is_first = words.is_empty() && assignments.is_empty() && redirects.is_empty();
+            let mut reserved = CLOSING_WORDS.iter().chain(&OPENING_WORDS);
+            if is_first && reserved.any(|reserved| is_bare(&word, reserved)) {
+                // The word is misplaced or ends in a line continuation. A command may follow it.
+                self.doubt_if(true);
+            } else if words.is_empty() && is_assignment(&word) {
                 self.array(&mut word)?;
                 assignments.push(word);
             } else {
