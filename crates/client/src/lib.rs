@@ -76,8 +76,8 @@ pub use client::{Client, Settlement};
 pub use connection_pool::{Pool, error_detail};
 pub use decision::NanoUsd;
 pub use session::{
-    ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE, attempt_token,
-    nonce, request_id,
+    ALREADY_ALLOWED, AllowedCall, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE,
+    attempt_token, nonce, request_id,
 };
 pub use tls::{Credentials, OpenError};
 pub use wire::RpcError;

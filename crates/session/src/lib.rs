@@ -6,6 +6,7 @@
 
 #![deny(missing_docs)]
 
+mod allowed_call;
 mod backend;
 mod call;
 mod id_generation;
@@ -13,6 +14,7 @@ mod outcome_report;
 mod registration;
 mod session;
 
+pub use allowed_call::AllowedCall;
 pub use backend::{Backend, BackendFuture, Stop};
 pub use call::{Call, RunError, ToolOutput};
 pub use id_generation::{attempt_token, nonce, request_id};

@@ -34,10 +34,11 @@ pub(crate) struct Outcome {
 
 /// The report for a call that may hold budget. Until [`start`](Self::start) is called, it says that
 /// the tool never started.
+#[derive(Debug)]
 pub(crate) struct OutcomeReport {
     backend: Arc<dyn Backend>,
     /// The report to send, or `None` if it has been sent or discarded.
-    report: Option<sp::PostExecNotification>,
+    pub report: Option<sp::PostExecNotification>,
     /// Whether the request resubmits a call that was waiting for approval, and has no verdict yet.
     is_resubmitting: bool,
 }
@@ -98,18 +99,20 @@ impl OutcomeReport {
         }
     }
 
-    fn send(&mut self) -> Option<JoinHandle<()>> {
+    /// Sends the report from a task, which returns whether the report was accepted.
+    pub fn send(&mut self) -> Option<JoinHandle<bool>> {
         let (backend, report) = (Arc::clone(&self.backend), self.report.take()?);
         // Without a runtime, the program is exiting, and the reservation is left to expire.
         let (runtime, is_resubmitting) = (Handle::try_current().ok()?, self.is_resubmitting);
         Some(runtime.spawn(async move {
-            deliver(&*backend, &report).await;
+            let is_delivered = deliver(&*backend, &report).await;
             // If the report overtook the request, it found the call still pending and had no effect.
             if is_resubmitting {
                 tokio::time::sleep(RETRY_PERIOD).await;
                 let request_id = request_id();
                 deliver(&*backend, &sp::PostExecNotification { request_id, ..report }).await;
             }
+            is_delivered
         }))
     }
 }
@@ -120,7 +123,7 @@ impl Drop for OutcomeReport {
     }
 }
 
-async fn deliver(backend: &dyn Backend, report: &sp::PostExecNotification) {
+async fn deliver(backend: &dyn Backend, report: &sp::PostExecNotification) -> bool {
     let started = Instant::now();
     while let Err(error) = backend.post_exec(report).await {
         // NOT_FOUND means that the report arrived before the call's PreExec request.
@@ -129,15 +132,16 @@ async fn deliver(backend: &dyn Backend, report: &sp::PostExecNotification) {
             Code::NotFound | Code::DaemonUnavailable | Code::RateLimited
         );
         if !may_succeed || started.elapsed() >= RETRY_PERIOD {
-            return;
+            return false;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+    true
 }
 
 /// Cuts an error message to the part that the cluster reads, so that it cannot make the report too
 /// large to send.
-fn truncate(mut error: String) -> String {
+pub(crate) fn truncate(mut error: String) -> String {
     error.truncate(error.floor_char_boundary(wire::agent::report::ERROR_MESSAGE_BYTES_MAX));
     error
 }

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use wire::proto::shackle::v1 as sp;
 use wire::{Code, RpcError};
 
+use crate::allowed_call::AllowedCall;
 use crate::backend::{Backend, Stop};
 use crate::call::{Call, RunError, ToolOutput};
 use crate::id_generation::{attempt_token, request_id};
@@ -24,6 +25,8 @@ pub const UNAVAILABLE: &str = "daemon_unavailable";
 /// The reason for a local denial when another attempt has already received the ALLOW for the same
 /// call ID, so that the tool may already have run.
 pub const ALREADY_ALLOWED: &str = "already_allowed";
+/// The reason for the denial of a call whose parameters an approver has edited.
+const SUPERSEDED: &str = "hitl_transition:superseded_original";
 
 /// A session that requests a verdict before each tool call. Create one with the `guarded` method of
 /// the cluster client or of the embedded library.
@@ -82,64 +85,78 @@ impl GuardedSession {
         F: FnOnce(Value) -> Fut,
         Fut: Future<Output = Result<ToolOutput<T>, E>>,
     {
-        let approval_timeout = call.approval_timeout;
-        // The cluster assigns the number and the nonce, so that they are unique even if the
-        // session has been resumed or another process uses it.
-        let mut prepared = PreparedCall {
-            request: sp::PreExecRequest {
-                session_id: self.session_id.clone(),
-                tool_name: call.tool,
-                subagent: call.subagent,
-                model: call.model,
-                tags: call.tags,
-                cwd: call.cwd,
-                project_dir: call.project_dir,
-                params_json: call.params.to_string().into_bytes(),
-                secret_params: call.secret_params,
-                estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
-                request_id: call.id.filter(|id| !id.is_empty()).unwrap_or_else(request_id),
-                attempt: attempt_token(),
-                ..sp::PreExecRequest::default()
-            },
-            params: call.params,
+        let request = sp::PreExecRequest {
+            tool_name: call.tool,
+            subagent: call.subagent,
+            model: call.model,
+            tags: call.tags,
+            cwd: call.cwd,
+            project_dir: call.project_dir,
+            params_json: call.params.to_string().into_bytes(),
+            secret_params: call.secret_params,
+            estimated_cost_nanos: call.estimate.map(NanoUsd::nanos),
+            request_id: call.id.unwrap_or_default(),
+            ..sp::PreExecRequest::default()
         };
-        let (mut report, log_index) = self.authorize(&mut prepared, approval_timeout).await?;
-        let mut stop = self.stop.clone();
-        if let Some(reason) = stop_before_start(&mut stop, log_index, self.backend.stop_delay_max()).await {
-            let message = "The session was stopped before the tool started.".to_owned();
-            return Err(RunError::Denied { reason, message });
-        }
-        report.start();
+        let mut allowed = self.authorize(request, call.approval_timeout, |_| {}).await?;
+        let params = match allowed.edited_params() {
+            None => call.params,
+            Some(edited) => serde_json::from_slice(edited).map_err(|error| RunError::Denied {
+                reason: UNAVAILABLE.to_owned(),
+                message: format!("cannot read the parameters that the approver edited: {error}"),
+            })?,
+        };
+        allowed.start();
         let outcome = tokio::select! {
             // A stopped tool must not be polled again, even if it is ready to continue.
             biased;
-            reason = stopped(&mut stop) => Err(RunError::Aborted { reason }),
-            outcome = tool(prepared.params) => outcome.map_err(RunError::Tool),
+            reason = allowed.stopped() => Err(RunError::Aborted { reason }),
+            outcome = tool(params) => outcome.map_err(RunError::Tool),
         };
         let reported = outcome.as_ref().map(|output| output.outcome.clone());
-        report.finish(reported.map_err(ToString::to_string)).await;
+        allowed.report.finish(reported.map_err(ToString::to_string)).await;
         outcome.map(|output| output.value)
     }
 
-    /// Requests a verdict, waiting for approval if necessary. An approver may edit the call.
-    /// Returns the report for the allowed call, and the log index of its verdict.
-    async fn authorize<E>(
+    /// Requests a verdict for a caller that runs the tool itself, such as a proxy. Most programs
+    /// should use [`run`](Self::run) instead.
+    ///
+    /// This sets the request's session and attempt token, and its request ID if that is empty. If
+    /// the call needs approval and there is an `approval_timeout`, it passes the approval ID to
+    /// `on_pending` and waits. The future can be dropped at any time.
+    ///
+    /// # Errors
+    /// Fails with [`RunError::Denied`] or [`RunError::Hitl`] if the tool must not run.
+    pub async fn authorize<E>(
         &self,
-        prepared: &mut PreparedCall,
+        mut request: sp::PreExecRequest,
         approval_timeout: Option<Duration>,
-    ) -> Result<(OutcomeReport, u64), RunError<E>> {
-        loop {
-            let report = OutcomeReport::new(&self.backend, &prepared.request);
-            let response = match self.backend.pre_exec(prepared.request.clone()).await {
+        mut on_pending: impl FnMut(&str),
+    ) -> Result<AllowedCall, RunError<E>> {
+        // The cluster assigns the number and the nonce, so that they are unique even if the
+        // session has been resumed or another process uses it.
+        request.session_id.clone_from(&self.session_id);
+        request.attempt = attempt_token();
+        if request.request_id.is_empty() {
+            request.request_id = request_id();
+        }
+        let (mut is_edited, mut note) = (false, String::new());
+        let (report, log_index) = loop {
+            let report = OutcomeReport::new(&self.backend, &request);
+            let response = match self.backend.pre_exec(request.clone()).await {
                 Ok(response) if response.verdict() == sp::Verdict::Allow && !response.replayed => {
-                    return Ok((report, response.log_index));
+                    break (report, response.log_index);
                 }
                 Ok(response) => response,
                 Err(error) => return Err(deny(report, local_reason(&error), &error.message)),
             };
             let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
-            match verdict {
-                sp::Verdict::Hitl => report.discard(),
+            let timeout = match verdict {
+                sp::Verdict::Hitl => approval_timeout,
+                // An approver has edited an earlier call that this one repeats.
+                sp::Verdict::Deny if request.follow_approval && reason == SUPERSEDED && !is_edited => {
+                    Some(self.backend.stop_delay_max())
+                }
                 sp::Verdict::Allow => {
                     let message =
                         "Another attempt has already been allowed, so the tool may already have run.";
@@ -147,12 +164,14 @@ impl GuardedSession {
                 }
                 // Fail closed if the verdict is missing.
                 sp::Verdict::Deny | sp::Verdict::Unspecified => {
-                    return Err(deny(report, reason, &response.human_readable_reason));
+                    return Err(deny(report, reason, &(response.human_readable_reason + &note)));
                 }
-            }
-            let Some(timeout) = approval_timeout else {
+            };
+            report.discard();
+            let Some(timeout) = timeout else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
+            on_pending(&approval_id);
             let approval = sp::WaitApprovalRequest {
                 session_id: self.session_id.clone(),
                 approval_id: approval_id.clone(),
@@ -160,9 +179,27 @@ impl GuardedSession {
             let Ok(decision) = self.backend.wait_approval(approval, timeout).await else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
-            prepared.request.approval_id = approval_id;
-            prepared.apply_decision(decision)?;
+            if !decision.note.is_empty() {
+                note = format!(" The approver wrote: {}", decision.note);
+            }
+            request.approval_id = approval_id;
+            let is_replaced = apply_edit(&mut request, decision);
+            if verdict == sp::Verdict::Deny && !is_replaced {
+                let message = response.human_readable_reason;
+                return Err(RunError::Denied { reason, message });
+            }
+            is_edited |= is_replaced;
+        };
+        let mut stop = self.stop.clone();
+        if let Some(reason) = stop_before_start(&mut stop, log_index, self.backend.stop_delay_max()).await {
+            let message = "The session was stopped before the tool started.".to_owned();
+            return Err(RunError::Denied { reason, message });
         }
+        Ok(AllowedCall {
+            edited_params: is_edited.then_some(request.params_json),
+            report,
+            stop,
+        })
     }
 }
 
@@ -179,34 +216,18 @@ fn deny<E>(report: OutcomeReport, reason: String, message: &str) -> RunError<E> 
     RunError::Denied { reason, message }
 }
 
-/// A PreExec request and the parameters to pass to the tool.
-struct PreparedCall {
-    request: sp::PreExecRequest,
-    params: Value,
-}
-
-impl PreparedCall {
-    /// Prepares the call to be submitted again after an approver's decision.
-    ///
-    /// If the approver edited the parameters, the decision contains a successor, which is a new
-    /// call with those parameters, and it replaces the original call. Otherwise the call is
-    /// unchanged, and its next verdict reflects the decision.
-    fn apply_decision<E>(&mut self, decision: sp::WaitApprovalResponse) -> Result<(), RunError<E>> {
-        if decision.status() == sp::ApprovalStatus::Modified
-            && let Some(successor) = decision.successor
-        {
-            self.params =
-                serde_json::from_slice(&successor.params_json).map_err(|error| RunError::Denied {
-                    reason: UNAVAILABLE.to_owned(),
-                    message: format!("cannot read the parameters that the approver edited: {error}"),
-                })?;
-            self.request.params_json = successor.params_json;
-            self.request.secret_params = successor.secret_params;
-            self.request.nonce = successor.nonce;
-            self.request.request_id = request_id();
-        }
-        Ok(())
-    }
+/// Replaces a call with its successor if the approver edited the parameters, and returns whether it
+/// did. Otherwise the call is unchanged, and its next verdict reflects the decision.
+fn apply_edit(request: &mut sp::PreExecRequest, decision: sp::WaitApprovalResponse) -> bool {
+    let is_modified = decision.status() == sp::ApprovalStatus::Modified;
+    let Some(successor) = decision.successor.filter(|_| is_modified) else {
+        return false;
+    };
+    request.params_json = successor.params_json;
+    request.secret_params = successor.secret_params;
+    request.nonce = successor.nonce;
+    request.request_id = request_id();
+    true
 }
 
 /// Returns the reason why a call that was allowed at `log_index` must not start, if there is one.
@@ -227,16 +248,6 @@ async fn stop_before_start(
     }
     let latest = stop.borrow_and_update().clone();
     latest.filter(|stop| !stop.is_lifted).map(|stop| stop.reason)
-}
-
-/// Completes when a stop has been published since [`stop_before_start`] returned, even if it has
-/// already been lifted. It never completes if the watch task has ended.
-async fn stopped(stop: &mut watch::Receiver<Option<Stop>>) -> String {
-    let latest = stop.changed().await.ok().and_then(|()| stop.borrow().clone());
-    match latest {
-        Some(stop) => stop.reason,
-        None => std::future::pending().await,
-    }
 }
 
 /// Maps an RPC error to a denial reason. A rejected request keeps its error code, and every kind of

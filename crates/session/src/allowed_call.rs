@@ -1,0 +1,70 @@
+//! A call that has been allowed, for callers that run the tool themselves.
+
+use decision::Digest;
+use tokio::sync::watch;
+
+use crate::backend::Stop;
+use crate::outcome_report::{OutcomeReport, truncate};
+
+/// The permission to run a tool once, from [`GuardedSession::authorize`](crate::GuardedSession::authorize).
+///
+/// If it is dropped before [`start`](Self::start), the call is reported as not started. If it is
+/// dropped after that and before [`finish`](Self::finish), the call is reported as failed.
+#[derive(Debug)]
+pub struct AllowedCall {
+    pub(crate) edited_params: Option<Vec<u8>>,
+    pub(crate) report: OutcomeReport,
+    pub(crate) stop: watch::Receiver<Option<Stop>>,
+}
+
+impl AllowedCall {
+    /// Returns the JSON parameters that the tool must use instead, if an approver edited them.
+    pub fn edited_params(&self) -> Option<&[u8]> {
+        self.edited_params.as_deref()
+    }
+
+    /// Records that the tool is starting.
+    pub fn start(&mut self) {
+        self.report.start();
+    }
+
+    /// Makes the report add a label to the session, whatever the outcome is.
+    pub fn label(&mut self, label: &str) {
+        if let Some(report) = &mut self.report.report {
+            report.labels.push(label.to_owned());
+        }
+    }
+
+    /// Completes with the reason when the session has been stopped since the verdict, even if the
+    /// stop has already been lifted. It never completes if the session's watch task has ended.
+    pub async fn stopped(&mut self) -> String {
+        let changed = self.stop.changed().await.ok();
+        match changed.and_then(|()| self.stop.borrow().clone()) {
+            Some(stop) => stop.reason,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Starts to report the tool's error, if it failed, and the digest of its result. The returned
+    /// future tells whether the report was accepted. Dropping it does not cancel the delivery.
+    pub fn finish(
+        &mut self,
+        error: Option<String>,
+        result_hash: Option<Digest>,
+    ) -> impl Future<Output = bool> + use<> {
+        if let Some(report) = &mut self.report.report {
+            report.success = error.is_none();
+            report.error_message = truncate(error.unwrap_or_default());
+            report.result_hash = result_hash
+                .map(|hash| hash.as_bytes().to_vec())
+                .unwrap_or_default();
+        }
+        let delivery = self.report.send();
+        async {
+            match delivery {
+                Some(delivery) => delivery.await.unwrap_or(false),
+                None => false,
+            }
+        }
+    }
+}
