@@ -27,6 +27,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 pub use self::filter::{InvalidResponse, ResponseFilter};
+pub use self::json::{InvalidJson, Json};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
 pub use self::responses::add_missing_tool_result;
 pub use self::tool::{ToolCall, ToolResult, ToolVerdict};

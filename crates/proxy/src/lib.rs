@@ -23,5 +23,9 @@ mod telemetry;
 
 pub use cluster::sessions::SingleRun;
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream};
+pub use http::forwarder::{
+    REMOVED_REQUEST_HEADERS, REMOVED_RESPONSE_HEADERS, describe as describe_http_error, forwarded_headers,
+    http_client,
+};
 pub use server::Proxy;
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

@@ -19,25 +19,33 @@ const VALUES_MAX: usize = 2_000_000;
 
 static NULL: Json<'static> = Json::Null;
 
+/// A JSON value that borrows from the text that it was parsed from.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) enum Json<'a> {
+pub enum Json<'a> {
+    /// `null`, or a missing member.
     #[default]
     Null,
     /// The valid JSON text of a scalar, or of a value below the levels that were parsed.
     Raw(Cow<'a, str>),
+    /// An array.
     Array(Vec<Json<'a>>),
+    /// An object, with its members in their original order.
     Object(Box<IndexMap<String, Json<'a>>>),
 }
 
 /// Why a document was rejected. It never contains a part of the document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidJson {
+    /// The syntax is wrong.
     #[error("is not valid JSON")]
     Syntax,
+    /// The top-level value is not an object.
     #[error("is not a JSON object")]
     NotAnObject,
+    /// An object has a duplicate key.
     #[error("has an object with a duplicate key")]
     DuplicateKey,
+    /// The document exceeds a limit.
     #[error("has more than {DEPTH_MAX} levels of nesting or more than {VALUES_MAX} values")]
     TooComplex,
 }
@@ -66,6 +74,7 @@ impl<'a> Json<'a> {
             .map_err(|_| parser.error.unwrap_or(InvalidJson::Syntax))
     }
 
+    /// Creates an empty object.
     pub fn object() -> Self {
         Json::Object(Box::default())
     }
@@ -75,14 +84,17 @@ impl<'a> Json<'a> {
         Json::Raw(format!("\"{escaped}\"").into())
     }
 
+    /// Returns whether the value is `null` or missing.
     pub fn is_null(&self) -> bool {
         matches!(self, Json::Null)
     }
 
+    /// Returns whether the value is an object that has been parsed.
     pub fn is_object(&self) -> bool {
         matches!(self, Json::Object(_))
     }
 
+    /// Returns whether an object has a member `key` that is not `null`.
     pub fn has(&self, key: &str) -> bool {
         !self[key].is_null()
     }
@@ -94,10 +106,12 @@ impl<'a> Json<'a> {
         }
     }
 
+    /// Returns the value of a boolean.
     pub fn as_bool(&self) -> Option<bool> {
         self.raw()?.parse().ok()
     }
 
+    /// Returns the value of a nonnegative integer.
     pub fn as_u64(&self) -> Option<u64> {
         self.raw()?.parse().ok()
     }
@@ -118,6 +132,7 @@ impl<'a> Json<'a> {
         }
     }
 
+    /// Returns a copy of the value of a string.
     pub fn as_string(&self) -> Option<String> {
         self.as_str().map(Cow::into_owned)
     }
@@ -160,6 +175,7 @@ impl<'a> Json<'a> {
             .map(|(key, value)| (key.as_str(), value))
     }
 
+    /// Returns a member of an object.
     pub fn get_mut(&mut self, key: &str) -> Option<&mut Json<'a>> {
         match self {
             Json::Object(members) => members.get_mut(key),
@@ -177,11 +193,13 @@ impl<'a> Json<'a> {
         }
     }
 
+    /// Sets a member of an object, and returns the object.
     pub fn with(mut self, key: &str, value: impl Into<Json<'a>>) -> Self {
         self.set(key, value);
         self
     }
 
+    /// Removes a member from an object, and returns it or `null`.
     pub fn remove(&mut self, key: &str) -> Json<'a> {
         match self {
             Json::Object(members) => members.shift_remove(key).unwrap_or_default(),
@@ -189,6 +207,7 @@ impl<'a> Json<'a> {
         }
     }
 
+    /// Returns a copy that owns its text.
     pub fn to_static(&self) -> Json<'static> {
         match self {
             Json::Null => Json::Null,

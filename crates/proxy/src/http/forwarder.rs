@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ const CONNECTION_HEADERS: [&str; 10] = [
 ];
 /// Further request headers that are not forwarded. Most of them could make the upstream serve
 /// another method or path than the one that was checked, or omit the usage.
-const REMOVED_REQUEST_HEADERS: [&str; 9] = [
+pub const REMOVED_REQUEST_HEADERS: [&str; 9] = [
     "cookie",
     "expect",
     "host",
@@ -62,7 +63,7 @@ const REMOVED_REQUEST_HEADERS: [&str; 9] = [
 ];
 /// Further response headers that are not forwarded. A client that followed `location` would bypass
 /// the proxy, and would send its Haltgate key to the upstream.
-const REMOVED_RESPONSE_HEADERS: [&str; 4] =
+pub const REMOVED_RESPONSE_HEADERS: [&str; 4] =
     ["alt-svc", "location", "set-cookie", "strict-transport-security"];
 
 /// The HTTP client for one upstream.
@@ -117,22 +118,9 @@ impl Forwarder {
             value.set_sensitive(true);
             credential = Some((HeaderName::from_static(name), value));
         }
-        let tls = tls_config(&upstream, &base_url).map_err(|error| invalid(&error.to_string()))?;
-        // With HTTP/2, one slow client could use up the flow control window that all streams share.
-        let mut builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .http1_only()
-            .redirect(reqwest::redirect::Policy::none())
-            .tcp_nodelay(true)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            .pool_idle_timeout(IDLE_TIMEOUT);
-        let host = base_url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
-            builder = builder.no_proxy();
-        }
+        let client = http_client(&base_url, upstream.ca.as_deref()).map_err(|error| invalid(&error))?;
         Ok(Self {
-            client: builder.build().map_err(|error| invalid(&describe(error)))?,
+            client,
             upstream,
             base_url,
             forwards_api_key: is_single_run && credential.is_none(),
@@ -256,7 +244,7 @@ impl Forwarder {
 }
 
 /// Copies the headers that may pass through the proxy, other than those in `removed`.
-fn forwarded_headers(headers: &HeaderMap, removed: &[&str]) -> HeaderMap {
+pub fn forwarded_headers(headers: &HeaderMap, removed: &[&str]) -> HeaderMap {
     let options = headers.get_all(header::CONNECTION).into_iter();
     let options: Vec<_> = options
         .flat_map(|value| value.to_str().unwrap_or_default().split(','))
@@ -282,15 +270,38 @@ fn contains_api_key(value: &[u8]) -> bool {
 }
 
 /// Formats an error and its causes without the URL, whose query may contain a key.
-fn describe(error: reqwest::Error) -> String {
+pub fn describe(error: reqwest::Error) -> String {
     let error = error.without_url();
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-fn tls_config(upstream: &Upstream, url: &Url) -> Result<ClientConfig, Box<dyn Error>> {
+/// Creates a client for `url` that follows no redirects. It trusts the CAs in the PEM file `ca`, or
+/// else those of the system.
+///
+/// # Errors
+/// Fails with a message if the CA file is unreadable or has no certificates.
+pub fn http_client(url: &Url, ca: Option<&Path>) -> Result<reqwest::Client, String> {
+    let tls = tls_config(ca, url).map_err(|error| error.to_string())?;
+    // With HTTP/2, one slow client could use up the flow control window that all streams share.
+    let mut builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .http1_only()
+        .redirect(reqwest::redirect::Policy::none())
+        .tcp_nodelay(true)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .pool_idle_timeout(IDLE_TIMEOUT);
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback()) {
+        builder = builder.no_proxy();
+    }
+    builder.build().map_err(describe)
+}
+
+fn tls_config(ca: Option<&Path>, url: &Url) -> Result<ClientConfig, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
-    if let Some(file) = &upstream.ca {
+    if let Some(file) = ca {
         let unreadable = |error| format!("cannot read {}: {error}", file.display());
         for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
             roots.add(certificate.map_err(unreadable)?)?;
