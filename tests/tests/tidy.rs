@@ -21,7 +21,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 21] = [
+const LAYERS: [(&str, &[&str]); 22] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -55,6 +55,7 @@ const LAYERS: [(&str, &[&str]); 21] = [
     ),
     ("client", &["session", "wire", "machine", "audit", "decision"]),
     ("proxy", &["client", "wire", "decision"]),
+    ("mcp", &["proxy", "client", "wire", "decision"]),
     ("local", &[]),
     ("workload", &["decision"]),
     (
@@ -62,6 +63,7 @@ const LAYERS: [(&str, &[&str]); 21] = [
         &[
             "client",
             "proxy",
+            "mcp",
             "local",
             "workload",
             "outbound",

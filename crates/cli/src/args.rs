@@ -30,6 +30,7 @@ mod guards;
 pub mod help_page;
 mod hook;
 mod kill_switch;
+mod mcp;
 mod prices;
 mod proxy;
 #[cfg(test)]
@@ -56,6 +57,7 @@ pub use prices::*;
 pub use run::*;
 pub use session::*;
 
+pub use self::mcp::*;
 pub use self::proxy::*;
 
 /// Allow, deny or require approval for an AI agent's tool calls before they run.
@@ -168,6 +170,18 @@ pub enum Command {
         "haltgate proxy --config proxy.toml --listen 0.0.0.0:4000",
     ])]
     Proxy(Proxy),
+    /// Check the tool calls to a Model Context Protocol (MCP) server.
+    ///
+    /// Configure the client to use this command or its address in place of the server. A call
+    /// reaches the server only if it is allowed, and a tool whose definition has changed is disabled
+    /// until you accept it. This uses the cluster in `--url` if one is set, and otherwise a local
+    /// node. See docs/integrations/mcp.md.
+    #[command(after_help = examples![
+        "haltgate mcp --name files -- npx @modelcontextprotocol/server-filesystem .",
+        "haltgate mcp --name crm --listen 127.0.0.1:7080 --upstream https://crm.example/mcp",
+        "haltgate mcp review files",
+    ])]
+    Mcp(Mcp),
 
     /// Manage guards, the limits and policy rules that apply to sessions.
     #[command(subcommand, after_help = examples!["haltgate guard list", "haltgate guard put org/acme guard.toml"])]

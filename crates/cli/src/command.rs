@@ -12,6 +12,7 @@ mod emergency_stop;
 mod guard;
 mod hook;
 mod kill_switch;
+mod mcp;
 mod policy;
 mod prices;
 mod proxy;
@@ -37,6 +38,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Approvals(command) => approvals::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
         Command::Hook(args) => Box::pin(hook::run(args)).await,
+        Command::Mcp(args) => Box::pin(mcp::run(args, output)).await,
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,

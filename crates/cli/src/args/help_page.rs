@@ -11,7 +11,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Getting started", &["demo", "run", "local", "dev"]),
     (
         "Agents and approvals",
-        &["call", "session", "approvals", "console", "hook", "proxy"],
+        &["call", "session", "approvals", "console", "hook", "mcp", "proxy"],
     ),
     (
         "Policies and budgets",

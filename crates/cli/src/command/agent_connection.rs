@@ -17,7 +17,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 pub use self::run_record::{EnclosingRun, RunRecord, enclosing_run};
 use crate::args::AgentConnectionArgs;
-use crate::command::development::local_node::{AGENT_SCOPE, LocalNode};
+use crate::command::development::local_node::{self, AGENT_SCOPE, LocalNode};
 use crate::command::guard;
 use crate::error::CliError;
 use crate::input_file;
@@ -86,6 +86,18 @@ impl AgentConnection {
 
     pub const fn is_local(&self) -> bool {
         self.cluster.is_none()
+    }
+
+    /// Returns the base URL of the console. A node serves it on the same port as the HTTP API.
+    pub fn console_url(&self) -> Option<String> {
+        match &self.cluster {
+            None => local_node::console_url(),
+            Some(Cluster::ApiKey { urls, .. }) => {
+                let url = urls.iter().find(|url| url.starts_with("https://"))?;
+                Some(url.trim_end_matches('/').to_owned())
+            }
+            Some(Cluster::Certificate { .. }) => None,
+        }
     }
 
     /// Stores the default guard for the local agent if it has no guard, and returns whether it did.

@@ -422,6 +422,11 @@ pub fn state_dir() -> Result<PathBuf, CliError> {
     Ok(base.ok_or_else(missing)?.join("haltgate"))
 }
 
+/// Returns the base URL of the node's console, if the node has been created and serves one.
+pub fn console_url() -> Option<String> {
+    load_config(&state_dir().ok()?).ok()?.console_url()
+}
+
 /// Reads the node's configuration. Variables do not override it, because the node is shared.
 fn load_config(dir: &Path) -> Result<Config, CliError> {
     let path = dir.join(CONFIG_FILE);

@@ -1,0 +1,142 @@
+//! The `mcp` command, which runs the proxy for a Model Context Protocol server.
+
+mod changed_tools;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::Registration;
+use futures::FutureExt as _;
+use mcp::http::{HttpError, HttpProxy};
+use mcp::pins::PinFile;
+use mcp::stdio::StdioError;
+use mcp::{Config, Connection, Proxy};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OnceCell;
+
+use crate::args::{AgentConnectionArgs, Mcp, McpCommand, Output};
+use crate::command::agent_connection::AgentConnection;
+use crate::command::development::local_node;
+use crate::error::{CliError, ExitStatus};
+use crate::{input_file, output};
+
+/// How long the start of the server is delayed so that a configuration error can end the command.
+const FIRST_CONNECTION_WAIT: Duration = Duration::from_secs(2);
+
+pub async fn run(args: Mcp, output: Output) -> Result<(), CliError> {
+    match args.subcommand {
+        Some(McpCommand::Review { name }) => changed_tools::review(&name, output),
+        Some(McpCommand::Accept {
+            name, tool, digest, ..
+        }) => changed_tools::accept(&name, tool.as_deref(), digest.as_deref(), output),
+        // On the worker thread, a message does not have to cross threads to reach its task.
+        None => tokio::spawn(serve(args)).await.map_err(CliError::failure)?,
+    }
+}
+
+async fn serve(args: Mcp) -> Result<(), CliError> {
+    let name = args.name.unwrap_or_default();
+    let token = args
+        .upstream_token_file
+        .as_deref()
+        .map(input_file::read_text)
+        .transpose()?;
+    // A remote server does not work in the proxy's directory.
+    let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
+    let config = Config {
+        pins: pin_file(&name)?,
+        name,
+        wait: args.wait,
+        project_dir: project_dir
+            .and_then(|dir| dir.to_str().map(str::to_owned))
+            .unwrap_or_default(),
+        warn: output::warning,
+    };
+    let connector = Arc::new(Connector {
+        args: args.connection,
+        opened: OnceCell::new(),
+    });
+    let first = tokio::spawn(Arc::clone(&connector).open_early());
+    if let Ok(Ok(result)) = tokio::time::timeout(FIRST_CONNECTION_WAIT, first).await {
+        result?;
+    }
+    let proxy = Proxy::new(config, Box::new(move || Arc::clone(&connector).connect().boxed()));
+
+    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let shutdown = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = term.recv() => {}
+        }
+    };
+    let Some((address, url)) = args.listen.zip(args.upstream) else {
+        let result = Box::pin(mcp::stdio::serve(proxy, &args.command, shutdown)).await;
+        return result.map_err(|error| match error {
+            StdioError::Start(_) => {
+                CliError::usage(error).with_hint("check the command after `--`, and PATH")
+            }
+            StdioError::Exited(_) => CliError::failure(error),
+        });
+    };
+    let bound = HttpProxy::bind(proxy, address, &url, token.as_deref()).await;
+    let listener = bound.map_err(|error| match error {
+        HttpError::Invalid(_) => CliError::usage(error),
+        HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
+    })?;
+    output::announce(&format!("listening on {}", listener.url()));
+    listener.serve(shutdown).await;
+    Ok(())
+}
+
+fn pin_file(name: &str) -> Result<PinFile, CliError> {
+    Ok(PinFile::new(&local_node::state_dir()?.join("mcp"), name))
+}
+
+/// Connects to the cluster, and tries again for each call until it has succeeded.
+struct Connector {
+    args: AgentConnectionArgs,
+    /// The connection and the session key.
+    opened: OnceCell<(AgentConnection, String)>,
+}
+
+impl Connector {
+    /// Starts the local node before the first call. Only a configuration error is fatal, because
+    /// clients hide the output of a server that does not start, but show the result of a call.
+    async fn open_early(self: Arc<Self>) -> Result<(), CliError> {
+        match self.open().await {
+            Err(error) if error.status() == ExitStatus::Usage => return Err(error),
+            Err(error) => output::warning(&format!("calls are denied until Haltgate is available: {error}")),
+            Ok(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn connect(self: Arc<Self>) -> Result<Connection, String> {
+        let (connection, session_key) = self.open().await.map_err(|error| error.to_string())?;
+        let registration = Registration {
+            session_key: Some(session_key.clone()),
+            ..Registration::default()
+        };
+        let session = connection.client.guarded(&registration).await;
+        Ok(Connection {
+            session: session.map_err(|error| format!("{}: {}", error.code.as_str(), error.message))?,
+            console_url: connection.console_url(),
+            approvals_command: match connection.is_local() {
+                true => "haltgate local approvals",
+                false => "haltgate approvals",
+            },
+        })
+    }
+
+    async fn open(&self) -> Result<&(AgentConnection, String), CliError> {
+        let open = || async {
+            let mut connection = AgentConnection::open(&self.args).await?;
+            connection.ensure_guard().await?;
+            connection.keep_node_running();
+            let session_key = connection.session_key(None);
+            Ok((connection, session_key))
+        };
+        Box::pin(self.opened.get_or_try_init(open)).await
+    }
+}

@@ -1,0 +1,176 @@
+//! Stores the definition that each tool had when it was first listed.
+//!
+//! A model follows the descriptions of its tools, so a server that changes one can redirect an
+//! agent that its user already trusts. The pins of each server are a JSON file, which all proxies
+//! with the same server name share. The file also holds the changed definitions, so that an
+//! operator accepts exactly the text that they have reviewed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use decision::Digest;
+use proxy::api::Json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The members of a tool that affect the model or the verdict.
+const PINNED_MEMBERS: [&str; 5] = [
+    "title",
+    "description",
+    "inputSchema",
+    "outputSchema",
+    "annotations",
+];
+/// The size limit of one server's file, which is enough for several thousand tools.
+const FILE_BYTES_MAX: usize = 16 << 20;
+
+/// The name of a tool, and its pinned members as an object.
+pub(crate) type Definition = (String, Value);
+/// The pins of one server, by tool name.
+pub type Pins = BTreeMap<String, Pin>;
+
+/// What is known about one tool.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Pin {
+    /// The definition that was first listed or last accepted.
+    pub accepted: Value,
+    /// The definition that the server last listed, if it is a different one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<Value>,
+}
+
+impl Pin {
+    /// Returns 16 hexadecimal digits that identify the changed definition, if there is one.
+    pub fn change_digest(&self) -> Option<String> {
+        let digest = Digest::sha256(self.changed.as_ref()?.to_string().as_bytes());
+        Some(digest.to_string().chars().take(16).collect())
+    }
+}
+
+/// The file of pins cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use {}: {cause}", .path.display())]
+pub struct PinError {
+    path: PathBuf,
+    cause: io::Error,
+}
+
+/// The file with the pins of one server.
+#[derive(Debug, Clone)]
+pub struct PinFile(PathBuf);
+
+impl PinFile {
+    /// Returns the file for the server `name`, which must be valid as a file name.
+    pub fn new(dir: &Path, name: &str) -> Self {
+        Self(dir.join(format!("{name}.json")))
+    }
+
+    /// Reads the pins. A missing file has none.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or damaged.
+    pub fn read(&self) -> Result<Pins, PinError> {
+        let pins = match fs::read(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Pins::new()),
+            bytes => bytes.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        pins.map_err(|cause| self.error(cause))
+    }
+
+    /// Applies `change` to the pins while other processes are locked out, and stores the result.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or replaced. It is then unchanged.
+    pub fn update<T>(&self, change: impl FnOnce(&mut Pins) -> T) -> Result<T, PinError> {
+        let _lock = self.lock().map_err(|cause| self.error(cause))?;
+        let before = self.read()?;
+        let mut pins = before.clone();
+        let output = change(&mut pins);
+        if pins != before {
+            self.write(&pins).map_err(|cause| self.error(cause))?;
+        }
+        Ok(output)
+    }
+
+    /// Pins the tools that are new, and returns the names of those that differ from their pins.
+    pub(crate) fn compare(&self, definitions: &[Definition]) -> Result<Vec<String>, PinError> {
+        self.update(|pins| {
+            let mut changed = BTreeSet::new();
+            for (name, definition) in definitions {
+                let pin = pins.entry(name.clone()).or_insert_with(|| Pin {
+                    accepted: definition.clone(),
+                    changed: None,
+                });
+                if pin.accepted != *definition {
+                    pin.changed = Some(definition.clone());
+                    changed.insert(name.clone());
+                } else if !changed.contains(name) {
+                    pin.changed = None;
+                }
+            }
+            Vec::from_iter(changed)
+        })
+    }
+
+    fn dir(&self) -> &Path {
+        self.0.parent().unwrap_or(Path::new("."))
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
+        let lock = File::create(self.0.with_extension("lock"))?;
+        lock.lock()?;
+        Ok(lock)
+    }
+
+    fn write(&self, pins: &Pins) -> io::Result<()> {
+        let bytes = serde_json::to_vec(pins)?;
+        if bytes.len() > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "it would exceed {} MiB",
+                FILE_BYTES_MAX >> 20
+            )));
+        }
+        let mut file = tempfile::NamedTempFile::new_in(self.dir())?;
+        file.write_all(&bytes)?;
+        file.as_file().sync_all()?;
+        file.persist(&self.0)?;
+        Ok(())
+    }
+
+    fn error(&self, cause: io::Error) -> PinError {
+        PinError {
+            path: self.0.clone(),
+            cause,
+        }
+    }
+}
+
+/// Returns the part of a listed tool that is pinned, or `None` if the tool has no name.
+pub(crate) fn definition(tool: &Json<'_>) -> Option<Definition> {
+    let mut members = Map::new();
+    for key in PINNED_MEMBERS.into_iter().filter(|key| tool.has(key)) {
+        members.insert(key.to_owned(), to_value(&tool[key]));
+    }
+    Some((tool["name"].as_string()?, Value::Object(members)))
+}
+
+/// Converts a value into one that is the same after it has been stored and read back. Fractions are
+/// kept as text, because parsing one can change its last digit.
+fn to_value(json: &Json<'_>) -> Value {
+    match json {
+        Json::Null => Value::Null,
+        Json::Array(items) => items.iter().map(to_value).collect(),
+        Json::Object(_) => json
+            .members()
+            .map(|(key, value)| (key, to_value(value)))
+            .collect(),
+        Json::Raw(text) => match serde_json::from_str::<Value>(text) {
+            Ok(value) if !value.is_f64() => value,
+            _ => Value::String(text.to_string()),
+        },
+    }
+}

@@ -1,0 +1,127 @@
+//! The configuration of a proxy, and the state that all of its calls share.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::GuardedSession;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::continuations::Continuations;
+use crate::message::{ClientMessage, REQUESTS_MAX};
+use crate::pins::PinFile;
+use crate::reply::Outgoing;
+use crate::tool_list::CurrentTools;
+
+/// How long a proxy that is exiting waits for its outcome reports.
+const REPORT_WAIT: Duration = Duration::from_secs(1);
+
+/// The settings of a proxy.
+#[derive(Debug)]
+pub struct Config {
+    /// The operator's name for the server. Its tools are evaluated as `mcp.NAME.TOOL`.
+    pub name: String,
+    /// How long a call waits for an approver before the client is told to retry it.
+    pub wait: Duration,
+    /// The pinned definitions of the server's tools.
+    pub pins: PinFile,
+    /// The absolute path of the project, or an empty string if there is none.
+    pub project_dir: String,
+    /// Shows a warning to the operator. The text can contain anything that the server sent.
+    pub warn: fn(&str),
+}
+
+/// An open session, and how people reach the approvals of its cluster.
+#[derive(Debug)]
+pub struct Connection {
+    /// The session in which calls are evaluated.
+    pub session: GuardedSession,
+    /// The base URL of the console, such as `https://10.0.0.1:8443`, if it is known.
+    pub console_url: Option<String>,
+    /// The command that decides approvals, such as `haltgate local approvals`.
+    pub approvals_command: &'static str,
+}
+
+/// Opens the proxy's session, or returns the reason why it cannot. The proxy calls it for its first
+/// call, and again after a failure or when the session has expired.
+pub type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Connection, String>> + Send + Sync>;
+
+/// The part of the proxy that does not depend on the transport.
+pub struct Proxy {
+    pub(crate) config: Config,
+    pub(crate) connect: Connect,
+    pub(crate) connection: Mutex<Option<Arc<Connection>>>,
+    pub(crate) tools: CurrentTools,
+    pub(crate) continuations: Arc<Continuations>,
+    /// Limits the number of the server's tasks that are watched for a halt.
+    pub(crate) watched_tasks: Arc<Semaphore>,
+    /// Canceled when the client has left, so that calls stop waiting for approval.
+    pub(crate) closing: CancellationToken,
+    pub(crate) reports: TaskTracker,
+}
+
+impl Proxy {
+    /// Creates a proxy. It does not contact the cluster until a call needs a verdict.
+    pub fn new(config: Config, connect: Connect) -> Arc<Self> {
+        Arc::new(Self {
+            config,
+            connect,
+            connection: Mutex::default(),
+            tools: CurrentTools::default(),
+            continuations: Arc::default(),
+            watched_tasks: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            closing: CancellationToken::new(),
+            reports: TaskTracker::new(),
+        })
+    }
+
+    pub(crate) fn warn(&self, message: &str) {
+        (self.config.warn)(message);
+    }
+
+    /// Reports the calls that are waiting for input as failed, and waits for all outcome reports.
+    pub(crate) async fn flush_reports(&self) {
+        self.continuations.clear();
+        self.reports.close();
+        let _ = tokio::time::timeout(REPORT_WAIT, self.reports.wait()).await;
+    }
+}
+
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxy")
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The connections to the client and the server, as one request sees them.
+pub trait Transport: Clone + Send + Sync + 'static {
+    /// Sends a request to the server, and returns its response or a sentence that says why there is
+    /// none. Dropping the future cancels the request.
+    fn exchange(&self, request: Outgoing) -> impl Future<Output = Result<String, String>> + Send;
+
+    /// Sends a notification to the client.
+    fn notify(&self, text: String) -> impl Future<Output = ()> + Send;
+
+    /// Returns whether the client declared in its handshake that it can open a URL for its user.
+    fn handshake_allows_links(&self) -> bool;
+
+    /// Returns the error response for a request whose headers contradict its arguments. `schema` is
+    /// the tool's input schema, which says which arguments are repeated in headers.
+    fn check_arguments(&self, _request: &ClientMessage, _schema: &serde_json::Value) -> Option<String> {
+        None
+    }
+
+    /// Updates those headers after an approver has edited the arguments.
+    fn replace_arguments(&self, _arguments: &proxy::api::Json<'_>, _schema: &serde_json::Value) {}
+
+    /// Returns the distinct client that made the request, if the transport has several.
+    fn subagent(&self) -> String {
+        String::new()
+    }
+}

@@ -1,0 +1,233 @@
+//! Obtains the verdict for a call, and reports its outcome.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{AllowedCall, RunError, UNAVAILABLE};
+use decision::Digest;
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+use wire::proto::shackle::v1 as sp;
+
+use crate::message::{CALL_TOOL, ClientMessage};
+use crate::reply;
+use crate::state::{Connection, Proxy, Transport};
+
+/// The time between the progress notifications of a call that is waiting for approval.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The annotations that become tags, and the values that MCP specifies if they are missing.
+const ANNOTATIONS: [(&str, bool); 4] = [
+    ("readOnlyHint", false),
+    ("destructiveHint", true),
+    ("idempotentHint", false),
+    ("openWorldHint", true),
+];
+/// The reasons for a denial after which the session is opened again.
+const EXPIRED_SESSION_REASONS: [&str; 3] = ["session_stale", "session_terminated", "session_not_found"];
+
+/// A call that has been allowed. If it is dropped, the call is reported as canceled.
+pub struct Running {
+    pub call: AllowedCall,
+    reports: TaskTracker,
+    has_started: bool,
+}
+
+impl Running {
+    pub fn start(&mut self) {
+        self.has_started = true;
+        self.call.start();
+    }
+
+    /// Starts to report the outcome. The future tells whether the report was accepted.
+    pub fn finish(
+        &mut self,
+        error: Option<String>,
+        hash: Option<Digest>,
+    ) -> impl Future<Output = bool> + use<> {
+        self.has_started = false;
+        let delivery = self.reports.spawn(self.call.finish(error, hash));
+        async { delivery.await.unwrap_or(false) }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // `AllowedCall` would send this report too, but the proxy could exit before it arrives.
+        if self.has_started {
+            drop(self.finish(Some("the call was canceled".to_owned()), None));
+        }
+    }
+}
+
+/// The reason why a call must not be forwarded. Each variant has a text for the model.
+pub enum NotAllowed {
+    Denied(String),
+    Pending {
+        text: String,
+        approval_id: String,
+        /// The console's page for the approval.
+        url: Option<String>,
+    },
+}
+
+impl Proxy {
+    /// Requests a verdict, and waits for an approver if necessary. `definition` is the definition
+    /// of the tool, or `null` if there is none.
+    pub(crate) async fn authorize(
+        &self,
+        request: &ClientMessage,
+        definition: &Value,
+        transport: &impl Transport,
+    ) -> Result<Running, NotAllowed> {
+        let call = self.describe_call(request, definition, transport.subagent());
+        let tool = call.tool_name.clone();
+        let mut connection = self
+            .connection(None)
+            .await
+            .map_err(|error| outage(&tool, &error))?;
+        let mut result = self
+            .wait_for_verdict(&connection, call.clone(), request, transport)
+            .await;
+        if let Err(RunError::Denied { reason, .. }) = &result
+            && EXPIRED_SESSION_REASONS.contains(&reason.as_str())
+        {
+            // The cluster does not replace a session that an operator has terminated.
+            connection = self
+                .connection(Some(&connection))
+                .await
+                .map_err(|error| outage(&tool, &error))?;
+            result = self.wait_for_verdict(&connection, call, request, transport).await;
+        }
+        match result {
+            Ok(call) => Ok(Running {
+                call,
+                reports: self.reports.clone(),
+                has_started: false,
+            }),
+            Err(RunError::Hitl { reason, approval_id }) => Err(NotAllowed::Pending {
+                text: format!(
+                    "The call to `{tool}` needs a person's approval ({reason}), and has not run. Ask the user to \
+                     review approval {approval_id} with `{} list` or in the Haltgate console. After it has been \
+                     approved, retry the call with the same arguments.",
+                    connection.approvals_command
+                ),
+                url: connection
+                    .console_url
+                    .as_ref()
+                    .map(|url| format!("{url}/console/approvals/{approval_id}")),
+                approval_id,
+            }),
+            Err(RunError::Denied { reason, message }) if reason == UNAVAILABLE => {
+                Err(outage(&tool, &message))
+            }
+            Err(RunError::Denied { reason, message }) => Err(NotAllowed::Denied(format!(
+                "Haltgate denied the call to `{tool}` ({reason}), so it did not run. {message}"
+            ))),
+            Err(error) => Err(outage(&tool, &error.to_string())),
+        }
+    }
+
+    fn describe_call(
+        &self,
+        request: &ClientMessage,
+        definition: &Value,
+        subagent: String,
+    ) -> sp::PreExecRequest {
+        let (method, params) = (request.method(), request.params());
+        let (tool, params, tags) = if method == CALL_TOOL {
+            let arguments = params.has("arguments").then(|| params["arguments"].to_string());
+            (
+                request.target(),
+                arguments.unwrap_or_else(|| "{}".to_owned()),
+                tags(definition),
+            )
+        } else {
+            (
+                method,
+                crate::call::evaluated_members(request).to_string(),
+                HashMap::new(),
+            )
+        };
+        sp::PreExecRequest {
+            tool_name: format!("mcp.{}.{tool}", self.config.name),
+            params_json: params.into_bytes(),
+            tags,
+            subagent,
+            // A client repeats a call with a new ID.
+            follow_approval: true,
+            cwd: self.config.project_dir.clone(),
+            project_dir: self.config.project_dir.clone(),
+            ..sp::PreExecRequest::default()
+        }
+    }
+
+    /// Returns the session, and opens it if there is none or if it is the `expired` one.
+    async fn connection(&self, expired: Option<&Arc<Connection>>) -> Result<Arc<Connection>, String> {
+        let is_usable = |current: &Arc<_>| !expired.is_some_and(|expired| Arc::ptr_eq(expired, current));
+        if let Some(current) = self.connection.lock().clone().filter(is_usable) {
+            return Ok(current);
+        }
+        // Concurrent calls may each connect. They all get the same session, and fail together
+        // instead of one after another if the cluster is unreachable.
+        let opened = Arc::new((self.connect)().await?);
+        *self.connection.lock() = Some(Arc::clone(&opened));
+        Ok(opened)
+    }
+
+    /// Waits for the final verdict, and sends progress notifications while an approval is pending.
+    async fn wait_for_verdict(
+        &self,
+        connection: &Connection,
+        call: sp::PreExecRequest,
+        request: &ClientMessage,
+        transport: &impl Transport,
+    ) -> Result<AllowedCall, RunError<Infallible>> {
+        let wait = Some(self.config.wait).filter(|wait| !wait.is_zero());
+        let (sender, mut pending) = watch::channel(String::new());
+        let on_pending = |id: &str| drop(sender.send_replace(id.to_owned()));
+        let mut verdict = pin!(connection.session.authorize(call, wait, on_pending));
+        tokio::select! {
+            result = &mut verdict => return result,
+            _ = pending.changed() => {}
+        }
+        let (token, mut next, mut number) = (&request.params()["_meta"]["progressToken"], Instant::now(), 0);
+        loop {
+            let approval_id = pending.borrow().clone();
+            tokio::select! {
+                result = &mut verdict => return result,
+                () = self.closing.cancelled() => {
+                    let reason = "hitl_pending".to_owned();
+                    return Err(RunError::Hitl { reason, approval_id });
+                }
+                () = tokio::time::sleep_until(next), if !token.is_null() => {}
+            }
+            (next, number) = (Instant::now() + PROGRESS_INTERVAL, number + 1);
+            let command = connection.approvals_command;
+            let text = format!("Waiting for approval {approval_id} (see `{command} list`)");
+            transport.notify(reply::progress(token, number, &text)).await;
+        }
+    }
+}
+
+fn tags(definition: &Value) -> HashMap<String, String> {
+    let hint = |name: &str| definition.get("annotations")?.get(name)?.as_bool();
+    let is_read_only = hint("readOnlyHint") == Some(true);
+    let tag = |(name, default): (&str, bool)| {
+        let default = default && !(is_read_only && name == "destructiveHint");
+        (name.to_owned(), hint(name).unwrap_or(default).to_string())
+    };
+    ANNOTATIONS.into_iter().map(tag).collect()
+}
+
+fn outage(tool: &str, error: &str) -> NotAllowed {
+    NotAllowed::Denied(format!(
+        "Haltgate could not check the call to `{tool}` ({UNAVAILABLE}), so it did not run: {}. Ask the user to \
+         check that Haltgate is running and that its credentials are valid.",
+        error.trim_end_matches('.')
+    ))
+}
