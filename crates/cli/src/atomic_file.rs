@@ -23,6 +23,14 @@ impl AtomicFile {
         file.finish()
     }
 
+    /// Like [`Self::write`], but the file has the given permissions before it has any contents.
+    pub fn write_with_mode(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+        let mut file = Self::create(path)?;
+        file.out.get_ref().set_permissions(Permissions::from_mode(mode))?;
+        file.out.write_all(bytes)?;
+        file.finish()
+    }
+
     pub fn create(path: &Path) -> io::Result<Self> {
         // Replace the target of a symbolic link, not the link itself.
         let destination = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());

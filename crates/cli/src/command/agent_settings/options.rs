@@ -1,16 +1,16 @@
-//! Reads the command-line options of coding agents.
+//! Reads the command-line options of coding agents and of the commands in their settings.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 
 /// Returns the values of an option, and the index that follows its last occurrence.
 pub fn option_values<'a>(
-    arguments: &'a [OsString],
+    arguments: &'a [impl AsRef<OsStr>],
     short: Option<&str>,
     long: &str,
 ) -> (Vec<&'a str>, usize) {
     let arguments = arguments
         .iter()
-        .map(|argument| argument.to_str().unwrap_or_default());
+        .map(|argument| argument.as_ref().to_str().unwrap_or_default());
     let mut arguments = arguments.take_while(|argument| *argument != "--").zip(1..);
     let (mut values, mut end) = (Vec::new(), 0);
     while let Some((argument, next)) = arguments.next() {

@@ -1,0 +1,38 @@
+//! Arguments of `setup`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{AgentConnectionArgs, ApprovalPrompt, CodingAgent};
+
+#[derive(Debug, Args)]
+pub struct Setup {
+    /// The coding agent whose settings to change.
+    #[arg(value_enum)]
+    pub agent: CodingAgent,
+    /// Change the settings of the current project instead of the user's.
+    #[arg(long)]
+    pub project: bool,
+    /// Replace the local guard with this preset: `solo`, `team`, `repo` or `prod`. Without this
+    /// option, an existing guard is kept, and a new one uses `solo`.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["guard", "undo"])]
+    pub preset: Option<String>,
+    /// Replace the local guard with this file.
+    #[arg(long, value_name = "FILE", conflicts_with = "undo")]
+    pub guard: Option<PathBuf>,
+    /// Where approval requests are answered. The default is the earlier choice, or else `haltgate`.
+    #[arg(long, value_enum, value_name = "WHERE", conflicts_with = "undo")]
+    pub approvals: Option<ApprovalPrompt>,
+    /// Show the change without making it.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation. The command asks only on a terminal.
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Remove Haltgate's hooks.
+    #[arg(long)]
+    pub undo: bool,
+    #[command(flatten)]
+    pub connection: AgentConnectionArgs,
+}

@@ -1,0 +1,53 @@
+//! Parses and merges the JSON settings files of coding agents.
+
+use jsonc_parser::ParseOptions;
+use jsonc_parser::cst::CstRootNode;
+use jsonc_parser::errors::ParseError;
+use serde_json::Value;
+
+use crate::args::CodingAgent;
+
+/// Parses a JSON object that may have comments and trailing commas.
+pub fn parse(text: &str) -> Option<Value> {
+    let document = document(CodingAgent::OpenCode, text).ok()?;
+    document.to_serde_value().filter(Value::is_object)
+}
+
+/// Parses a file as strictly as the agent does, and keeps its comments and formatting.
+pub fn document(agent: CodingAgent, text: &str) -> Result<CstRootNode, ParseError> {
+    let options = ParseOptions {
+        allow_comments: !matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Codex),
+        allow_trailing_commas: agent == CodingAgent::OpenCode,
+        allow_loose_object_property_names: false,
+        allow_missing_commas: false,
+        allow_single_quoted_strings: false,
+        allow_hexadecimal_numbers: false,
+        allow_unary_plus_numbers: false,
+        allow_bare_decimal_point_numbers: false,
+        allow_non_finite_numbers: false,
+        allow_extended_string_escapes: false,
+    };
+    CstRootNode::parse(text, &options)
+}
+
+/// Returns the string `name` of an object, or an empty string.
+pub fn text<'a>(object: &'a Value, name: &str) -> &'a str {
+    object.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns the items of an array, or none if the value is absent or is not an array.
+pub fn items(value: Option<&Value>) -> &[Value] {
+    value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// Merges objects recursively. Any other value in `layer` replaces the one in `base`.
+pub fn merge(base: &mut Value, layer: Value) {
+    match (base, layer) {
+        (Value::Object(base), Value::Object(layer)) => {
+            for (key, value) in layer {
+                merge(base.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (base, layer) => *base = layer,
+    }
+}

@@ -1,0 +1,85 @@
+//! Remembers what the settings files were before `haltgate setup` changed them.
+//!
+//! The hooks alone do not show whether a file, a directory or an empty list existed before. If a
+//! file has not been edited since, `--undo` therefore restores its earlier bytes. Otherwise, it
+//! removes only Haltgate's entries.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use decision::Digest;
+use serde::{Deserialize, Serialize};
+
+use super::file_change::FileChange;
+use super::write_private;
+use crate::error::CliError;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    files: BTreeMap<PathBuf, Original>,
+    /// The directories that `setup` created, innermost first.
+    created_dirs: Vec<PathBuf>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Original {
+    /// The text without Haltgate's hooks, or `None` if there was no file.
+    text: Option<String>,
+    /// The digest of the text that `setup` wrote.
+    written: String,
+}
+
+/// Records the files before `changes` are applied. `removal` removes any earlier hooks from them.
+pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange]) -> Result<(), CliError> {
+    let mut record = read(private_file);
+    for (change, removal) in changes.iter().zip(removal).filter(|(change, _)| change.has_effect()) {
+        let original = Original {
+            text: record.without_hooks(removal),
+            written: digest(change.after.as_deref()),
+        };
+        record.files.insert(change.path.clone(), original);
+        let missing = change.path.ancestors().skip(1).take_while(|dir| !dir.exists());
+        record.created_dirs.extend(missing.map(Path::to_owned));
+    }
+    record.created_dirs.sort_by(|first, second| second.cmp(first));
+    record.created_dirs.dedup();
+    write_private(&path(private_file), &serde_json::to_string(&record).map_err(CliError::failure)?)
+}
+
+/// Makes a removal restore the original files where it can. Returns the directories to remove.
+pub fn restore(private_file: &Path, removal: &mut [FileChange]) -> Vec<PathBuf> {
+    let record = read(private_file);
+    for change in removal {
+        change.after = record.without_hooks(change);
+    }
+    record.created_dirs
+}
+
+pub fn forget(private_file: &Path) {
+    let _ = std::fs::remove_file(path(private_file));
+}
+
+impl Record {
+    fn without_hooks(&self, removal: &FileChange) -> Option<String> {
+        let is_empty = |text: &str| text.chars().all(|c| c.is_whitespace() || "{}".contains(c));
+        match self.files.get(&removal.path) {
+            Some(original) if original.written == digest(removal.before.as_deref()) => original.text.clone(),
+            Some(Original { text: None, .. }) if removal.has_effect() => {
+                removal.after.clone().filter(|text| !is_empty(text))
+            }
+            _ => removal.after.clone(),
+        }
+    }
+}
+
+fn read(private_file: &Path) -> Record {
+    serde_json::from_slice(&std::fs::read(path(private_file)).unwrap_or_default()).unwrap_or_default()
+}
+
+fn path(private_file: &Path) -> PathBuf {
+    private_file.with_extension("json")
+}
+
+fn digest(text: Option<&str>) -> String {
+    Digest::sha256(text.unwrap_or_default().as_bytes()).to_string()
+}
