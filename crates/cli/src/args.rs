@@ -37,6 +37,7 @@ mod proxy;
 mod reference_page;
 mod run;
 mod session;
+mod setup;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -56,6 +57,7 @@ pub use kill_switch::*;
 pub use prices::*;
 pub use run::*;
 pub use session::*;
+pub use setup::*;
 
 pub use self::mcp::*;
 pub use self::proxy::*;
@@ -92,11 +94,23 @@ pub enum Command {
     /// provider key, and removes the cluster when it finishes.
     #[command(after_help = examples!["haltgate demo"])]
     Demo,
+    /// Guard a coding agent by adding Haltgate's hooks to its settings.
+    ///
+    /// This shows the change, applies it without touching other settings, and can undo it. The hooks
+    /// use the cluster in the connection options, or else the local node, which needs no
+    /// configuration. An API key is stored in a private file, and never in the agent's settings.
+    #[command(after_help = examples![
+        "haltgate setup claude-code",
+        "haltgate setup codex --preset team",
+        "haltgate setup gemini --undo",
+    ])]
+    Setup(Setup),
     /// Run a command with a budget for its LLM calls.
     ///
     /// The requests of the command and its child processes to OpenAI, Anthropic and Gemini pass
     /// through a proxy on this machine, which enforces the budget, the guard and the kill switch.
     /// A base URL variable that is already set, such as `OPENAI_BASE_URL`, names the upstream.
+    /// If the command is a coding agent, it also gets Haltgate's hooks for this run.
     ///
     /// This uses the cluster in `HALTGATE_URL` or `HALTGATE_ENDPOINTS` if one is set, and otherwise
     /// a local node. It prints a summary to standard error, and exits with the command's status.
@@ -292,9 +306,10 @@ pub enum Command {
     Status(Status),
     /// Check for latent problems and suggest how to fix them.
     ///
-    /// The checks cover clock skew, expiring certificates and API keys, low disk space, quorum,
-    /// guards in observe mode and hooks that fail open. Prints nothing if all checks pass;
-    /// otherwise exits with status 1.
+    /// The checks cover the hooks of coding agents, guards that are in observe mode or describe
+    /// none of the tools being called, clock skew, expiring certificates and API keys, low disk
+    /// space and quorum. Without a certificate, this checks the local node instead of a cluster.
+    /// It prints the problems and exits with status 1 if there are any.
     #[command(after_help = examples!["haltgate doctor"])]
     Doctor(Doctor),
     /// Check whether the node on this machine is ready.
@@ -403,7 +418,7 @@ pub struct MeterArgs {
 /// An argument value has the wrong format. The field describes the expected format.
 #[derive(Debug, thiserror::Error)]
 #[error("expected {0}")]
-struct FormatError(&'static str);
+pub struct FormatError(&'static str);
 
 /// Parses `KEY=VALUE`.
 fn parse_pair(text: &str) -> Result<(String, String), FormatError> {
@@ -414,7 +429,7 @@ fn parse_pair(text: &str) -> Result<(String, String), FormatError> {
 }
 
 /// Parses a duration such as `250ms`, `10s` or `30d`. A number without a unit means seconds.
-fn parse_duration(text: &str) -> Result<Duration, FormatError> {
+pub fn parse_duration(text: &str) -> Result<Duration, FormatError> {
     let seconds = text.parse().map(Duration::from_secs);
     let duration = seconds.or_else(|_| humantime::parse_duration(text)).ok();
     // `humantime` reads `10M` as ten months, but the user probably means ten minutes.

@@ -2,6 +2,7 @@
 
 mod access;
 mod agent_connection;
+mod agent_settings;
 mod approvals;
 mod audit;
 mod budget;
@@ -18,6 +19,7 @@ mod prices;
 mod proxy;
 mod run;
 mod session;
+mod setup;
 
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,6 +32,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
         Command::Demo => until_signal(Box::pin(development::demo::run())).await,
+        Command::Setup(args) => Box::pin(setup::run(args, output)).await,
         Command::Run(args) => Box::pin(run::run(args)).await,
         Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,
         Command::Dev(args) => Box::pin(development::dev_node::run(args, output)).await,
@@ -60,7 +63,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Join(args) => cluster::members::join(args, output).await,
         Command::Members(args) => cluster::members::run(args, output).await,
         Command::Status(args) => cluster::status::run(args, output).await,
-        Command::Doctor(args) => cluster::doctor::run(args, output).await,
+        Command::Doctor(args) => Box::pin(cluster::doctor::run(args, output)).await,
         Command::Probe(args) => cluster::server::probe(args).await,
         Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,
         Command::ActivateVersion(args) => cluster::activate_version(args, output).await,

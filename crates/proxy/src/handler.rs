@@ -110,6 +110,7 @@ async fn forward<'a>(
         state,
         forwarder,
         caller: &caller,
+        headers: state.delegation.as_ref().map(|_| head.headers.clone()),
         reply,
         interrupts,
         is_denied: false,

@@ -21,7 +21,7 @@ mod server;
 mod state;
 mod telemetry;
 
-pub use cluster::sessions::SingleRun;
+pub use cluster::sessions::{Delegation, SingleRun};
 pub use config::{Config, Secret, StartError, TlsFiles, Traces, Upstream};
 pub use http::forwarder::{
     REMOVED_REQUEST_HEADERS, REMOVED_RESPONSE_HEADERS, describe as describe_http_error, forwarded_headers,

@@ -43,6 +43,8 @@ pub struct ModelCall<'a> {
     pub state: &'a Arc<State>,
     pub forwarder: &'a Forwarder,
     pub caller: &'a Caller,
+    /// The request's headers. They are kept only if `State::delegation` needs them.
+    pub headers: Option<hyper::HeaderMap>,
     pub reply: &'a mut Reply,
     pub interrupts: Interrupts,
     pub span: Span,
@@ -234,7 +236,8 @@ impl<'a> ModelCall<'a> {
         calls: &[ToolCall],
     ) -> Result<(), Failure> {
         let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
-        let check = check_tool_calls(state, &tool_calls, calls, &mut allowed, &mut self.interrupts);
+        let headers = self.headers.as_ref();
+        let check = check_tool_calls(state, &tool_calls, calls, headers, &mut allowed, &mut self.interrupts);
         let verdicts = tokio::select! {
             biased;
             verdicts = check => verdicts,
@@ -306,6 +309,7 @@ impl<'a> ModelCall<'a> {
             reporter: &self.state.reporter,
             session,
             subagent: &self.caller.subagent,
+            project_dir: &self.state.project_dir,
         }
     }
 }
@@ -384,12 +388,18 @@ async fn check_tool_calls(
     state: &State,
     tool_calls: &ToolCalls<'_>,
     calls: &[ToolCall],
+    headers: Option<&hyper::HeaderMap>,
     allowed: &mut Vec<AllowedCall>,
     interrupts: &mut Interrupts,
 ) -> Result<Vec<ToolVerdict>, Failure> {
     let mut verdicts = Vec::new();
     for call in calls {
         interrupts.check()?;
+        if state.delegation.as_ref().zip(headers).is_some_and(|(is_delegated, headers)| is_delegated(headers, &call.name)) {
+            tool_calls.ignore_result(call);
+            verdicts.push(ToolVerdict::Allow);
+            continue;
+        }
         let checked = tool_calls.check(call, interrupts).await?;
         state.metrics.record_tool_call(&checked.verdict);
         match checked.allowed {

@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::reports::Reporter;
-use crate::cluster::sessions::{Sessions, SingleRun};
+use crate::cluster::sessions::{Delegation, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
@@ -27,6 +27,9 @@ pub struct State {
     /// The digest of the path secret of a single run. Comparing digests reveals nothing about the
     /// secret through timing.
     pub path_secret: Option<Digest>,
+    /// The project directory of a single run, or empty.
+    pub project_dir: String,
+    pub delegation: Option<Delegation>,
     pub sessions: Sessions,
     pub halt_watch: HaltWatch,
     pub reporter: Reporter,
@@ -55,6 +58,8 @@ impl State {
             path_secret: single_run
                 .as_ref()
                 .map(|run| Digest::sha256(run.path_secret.as_bytes())),
+            project_dir: single_run.as_ref().map(|run| run.project_dir.clone()).unwrap_or_default(),
+            delegation: single_run.as_ref().and_then(|run| run.delegation.clone()),
             sessions: Sessions::new(client.clone(), single_run.map(|run| run.registration))
                 .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
             halt_watch: HaltWatch::default(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::{RemoteArgs, parse_duration};
+use super::{CONNECTION_HEADING, RemoteArgs, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Server {
@@ -94,8 +94,24 @@ pub struct Status {
 
 #[derive(Debug, Args)]
 pub struct Doctor {
-    #[command(flatten)]
-    pub remote: RemoteArgs,
+    /// Comma-separated gRPC addresses of the nodes. The default is `127.0.0.1:9000`.
+    #[arg(long, env = "HALTGATE_ENDPOINTS", value_name = "HOST:PORT", help_heading = CONNECTION_HEADING)]
+    #[arg(value_delimiter = ',')]
+    pub endpoints: Vec<String>,
+    /// CA certificates for verifying the nodes (PEM).
+    #[arg(long, env = "HALTGATE_CA", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    pub ca: Option<PathBuf>,
+    /// Your client certificate (PEM). It is needed to check a cluster.
+    #[arg(long, env = "HALTGATE_CERT", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    #[arg(requires_all = ["ca", "key"])]
+    pub cert: Option<PathBuf>,
+    /// Private key of your client certificate (PEM).
+    #[arg(long, env = "HALTGATE_KEY", value_name = "FILE", help_heading = CONNECTION_HEADING)]
+    pub key: Option<PathBuf>,
+    /// Timeout for each request, such as `10s` or `250ms`.
+    #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
+    #[arg(default_value = "10s", value_parser = parse_duration)]
+    pub timeout: Duration,
     /// Also check that this API key is still valid.
     #[arg(long, env = "HALTGATE_API_KEY", value_name = "KEY", hide_env_values = true)]
     pub api_key: Option<String>,

@@ -64,6 +64,22 @@ impl CodingAgent {
     }
 }
 
+/// What configured a hook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum HookOrigin {
+    Settings,
+    Run,
+}
+
+impl HookOrigin {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Settings => "settings",
+            Self::Run => "run",
+        }
+    }
+}
+
 /// Where a person answers approval requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum ApprovalPrompt {

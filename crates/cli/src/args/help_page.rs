@@ -8,7 +8,7 @@ use super::Cli;
 
 /// The headings of `haltgate --help` and their commands. Each command is in exactly one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
-    ("Getting started", &["demo", "run", "local", "dev"]),
+    ("Getting started", &["demo", "setup", "run", "local", "dev"]),
     (
         "Agents and approvals",
         &["call", "session", "approvals", "console", "hook", "mcp", "proxy"],

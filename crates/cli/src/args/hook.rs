@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{AgentConnectionArgs, ApprovalPrompt, CodingAgent, parse_duration};
+use super::{AgentConnectionArgs, ApprovalPrompt, CodingAgent, HookOrigin, parse_duration};
 
 #[derive(Debug, Args)]
 pub struct Hook {
@@ -22,6 +22,9 @@ pub struct Hook {
     /// node, and only if the tool cannot run without an answer.
     #[arg(long, value_enum, value_name = "WHERE", default_value_t = ApprovalPrompt::Haltgate)]
     pub approvals: ApprovalPrompt,
+    /// Handle the start of a session: tell an enclosing `haltgate run` that the hooks are active.
+    #[arg(long, value_enum, value_name = "ORIGIN", hide = true)]
+    pub session_start: Option<HookOrigin>,
     #[command(flatten)]
     pub connection: AgentConnectionArgs,
 }

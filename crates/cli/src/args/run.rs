@@ -16,7 +16,8 @@ pub struct Run {
     /// Guard file with further limits and policy rules for this run.
     #[arg(long, value_name = "FILE")]
     pub guard: Option<PathBuf>,
-    /// Do not check the tool calls in model responses, for example because a hook checks them.
+    /// Only meter model calls: add no hooks, and do not check the tool calls in model responses.
+    /// Hooks from `haltgate setup` and `haltgate mcp` still check their calls.
     #[arg(long)]
     pub no_tool_checks: bool,
     /// Output limit that is added to a request that has none. Lower it if a model rejects it.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 
-pub use self::run_record::{EnclosingRun, RunRecord, enclosing_run};
+pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
 use crate::args::AgentConnectionArgs;
 use crate::command::development::local_node::{self, AGENT_SCOPE, LocalNode};
 use crate::command::guard;
@@ -69,7 +69,8 @@ impl AgentConnection {
         Self::connect(Cluster::configured(&args)?, None).await
     }
 
-    async fn connect(cluster: Option<Cluster>, run_session_key: Option<String>) -> Result<Self, CliError> {
+    /// Connects to a cluster, or else to the local node.
+    pub async fn connect(cluster: Option<Cluster>, run_session_key: Option<String>) -> Result<Self, CliError> {
         let (client, local_node) = if let Some(cluster) = &cluster {
             (cluster.client()?, None)
         } else {
@@ -158,16 +159,21 @@ impl AgentConnection {
     /// Makes the descendants of this process use this cluster and `session_key`, for as long as the
     /// record exists.
     pub fn record_run(&self, session_key: &str) -> Result<RunRecord, CliError> {
-        RunRecord::create(&EnclosingRun {
-            session_key: session_key.to_owned(),
-            cluster: self.cluster.clone(),
-        })
+        RunRecord::create(session_key, self.cluster.clone())
+    }
+
+    /// Passes information to the enclosing run, if it uses the same cluster or local node. Another
+    /// cluster does not enforce the run's limits, so its verdicts cannot replace the run's own.
+    pub fn announce(&self, announcement: &Announcement) {
+        if let Some(run) = enclosing_run().filter(|run| run.uses(self.cluster.as_ref())) {
+            run.announce(announcement);
+        }
     }
 }
 
 /// The addresses of a cluster, and an agent's credentials for it. The paths are absolute.
-#[derive(Clone, Serialize, Deserialize)]
-enum Cluster {
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cluster {
     ApiKey {
         urls: Vec<String>,
         ca: PathBuf,
@@ -184,7 +190,7 @@ enum Cluster {
 impl Cluster {
     /// Returns the cluster that the flags and variables name. An incomplete configuration is an
     /// error, because falling back to the local node would silently bypass the cluster's guards.
-    fn configured(args: &AgentConnectionArgs) -> Result<Option<Self>, CliError> {
+    pub fn configured(args: &AgentConnectionArgs) -> Result<Option<Self>, CliError> {
         let incomplete = |message: &str| CliError::usage(message).with_hint(CREDENTIALS_HINT);
         let required = |name: &str, path: Option<PathBuf>| {
             path.and_then(|path| std::path::absolute(path).ok())
@@ -223,7 +229,7 @@ impl Cluster {
         expected.is_empty() || matches!(self, Self::ApiKey { urls, .. } if urls == expected)
     }
 
-    fn client(&self) -> Result<Client, CliError> {
+    pub fn client(&self) -> Result<Client, CliError> {
         match self.clone() {
             Self::ApiKey { urls, ca, key } => Client::connect(&urls, &ca)
                 .map(|client| client.with_api_key(&key))

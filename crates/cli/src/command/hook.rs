@@ -11,6 +11,7 @@ mod approvals;
 mod events;
 mod replies;
 mod running_calls;
+mod session_start;
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -31,14 +32,15 @@ use self::events::Input;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
 use crate::args::{ApprovalPrompt, CodingAgent, Hook};
-use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT};
+use crate::command::agent_connection::{AgentConnection, Announcement, CLUSTER_TIMEOUT, enclosing_run};
+use crate::command::agent_settings::mcp_servers::Candidates;
 use crate::error::CliError;
 use crate::{input_file, output};
 
 /// The size limit of an event. An event after a tool contains the tool's whole result.
 const EVENT_BYTES_MAX: u64 = 64 << 20;
 /// The default time for everything other than the wait for an approval.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
 /// A wait ends this long before the deadline, so that the reply can name the approval request.
 const REPLY_MARGIN: Duration = Duration::from_secs(2);
 
@@ -47,6 +49,10 @@ static HAS_TOOL_RUN: AtomicBool = AtomicBool::new(false);
 
 /// Handles the event on standard input, and exits the process.
 pub async fn run(args: Hook) -> Result<(), CliError> {
+    if let Some(origin) = args.session_start {
+        session_start::announce(&args, origin).await;
+        return Ok(());
+    }
     let agent = args.agent;
     std::panic::set_hook(Box::new(move |panic| {
         finish(agent, &Reply::failure("hook_failed", &panic.to_string()))
@@ -118,14 +124,21 @@ fn finish(agent: CodingAgent, reply: &Reply) -> ! {
 async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliError> {
     let parsed = input_file::read_stdin(EVENT_BYTES_MAX)
         .and_then(|json| Input::parse(args.agent, &json).map_err(CliError::usage));
-    let input = match parsed {
+    let mut input = match parsed {
         Ok(Some(input)) => input,
         Ok(None) => return Ok(Reply::Pass),
         Err(error) => return Ok(Reply::Unreadable(error.to_string())),
     };
     let is_before = input.event.phase == Phase::Before;
     HAS_TOOL_RUN.store(!is_before, Ordering::Relaxed);
-    //SKIP
+    let servers = Candidates::find(args.agent, &input.client_tool_name, Path::new(&input.project_dir));
+    if servers.is_guarded_by_mcp_proxy(&args.connection.url, enclosing_run().as_ref()) {
+        return Ok(Reply::Pass);
+    }
+    // The names of these two agents do not show that a tool belongs to an MCP server.
+    if let (CodingAgent::Copilot | CodingAgent::OpenCode, Some(name)) = (args.agent, servers.qualified_name()) {
+        input.event.tool_name = name;
+    }
     let connection = AgentConnection::open(&args.connection).await?;
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
@@ -183,6 +196,10 @@ impl HookCall<'_> {
             }
             return Ok(Reply::Pass);
         };
+        self.connection.announce(&Announcement::Denial {
+            tool: self.input.event.tool_name.clone(),
+            reason: decision.reason.clone(),
+        });
         Ok(if hook::stops_turn(&decision) {
             let notice = format!("{}{}", hook::stop_reason(&decision), self.resume_hint(&decision));
             Reply::Stop { message, notice }

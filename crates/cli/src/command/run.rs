@@ -4,15 +4,18 @@
 //! were supplied at registration. The command receives the proxy's URLs in its environment, and
 //! keeps its own provider credentials. It owns the terminal and standard output, so while it runs,
 //! this module prints only a warning for each model that has no price.
+//!
+//! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run through
+//! its record, and use its session.
 
 mod base_urls;
 mod child;
 mod claude_code;
 mod codex;
 mod coding_agents;
-mod json_settings;
+mod hooks;
 mod opencode;
-mod options;
+mod single_evaluation;
 mod summary;
 
 use std::ffi::OsString;
@@ -28,11 +31,12 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 use wire::proto::shackle::v1 as sp;
 
-use self::base_urls::{Upstreams, variable};
+use self::base_urls::Upstreams;
 use self::child::Signals;
+use self::coding_agents::Agent;
 use self::opencode::OpenCode;
 use crate::args::Run;
-use crate::command::agent_connection::{AgentConnection, RunRecord, is_agent};
+use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use crate::command::guard;
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
@@ -67,8 +71,19 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut upstreams = Upstreams::default();
     let mut redirects = base_urls::redirects(&mut upstreams, &variable);
     redirects.extend(coding_agents::copilot(&mut upstreams, &variable));
-    let agent = coding_agents::detect(&args.command, &mut upstreams)?;
-    let opencode = OpenCode::read(&mut upstreams)?;
+    let dir = std::env::current_dir().unwrap_or_default();
+    let mut agent = Agent::detect(&args.command, &mut upstreams)?;
+    let mut opencode = OpenCode::read(&mut upstreams)?;
+    // A run on a cluster also works without a writable home directory. It then has no record, and
+    // hooks cannot find it.
+    let record = connection.record_run(&registration.session_key).ok();
+    if let Some(agent) = agent.as_mut().filter(|_| !args.no_tool_checks) {
+        connection.ensure_guard().await?;
+        match record {
+            Some(_) => agent.add_hooks(&args.command, &dir)?,
+            None => output::note("hooks need a writable state directory, so the model proxy checks the tool calls"),
+        }
+    }
     let config = proxy::Config {
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         upstreams: upstreams.into_list(),
@@ -81,6 +96,8 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let single_run = SingleRun {
         path_secret: path_secret.clone(),
         registration: registration.clone(),
+        project_dir: dir.to_str().unwrap_or_default().to_owned(),
+        delegation: record.as_ref().map(|record| single_evaluation::delegation(record, dir)),
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(|error| {
@@ -90,13 +107,11 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut words = args.command;
     let mut variables = Vec::from_iter(redirects.iter().map(|redirect| redirect.resolve(&proxy)));
     variables.extend(base_urls::no_proxy(&variable));
-    variables.push(opencode.variable(&proxy));
     variables.push(("HALTGATE_PROXY_URL", format!("{}/{path_secret}", proxy.origin())));
-    // A run on a cluster also works without a writable home directory, but then it has no record.
-    let record = connection.record_run(&registration.session_key).ok();
     variables.extend(record.as_ref().map(RunRecord::variable));
-    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables));
-    let settings_dir = settings_dir.transpose()?.flatten();
+    let settings_dir = agent.map(|agent| agent.configure(&proxy, &mut words, &mut variables, &mut opencode));
+    let settings_dir = settings_dir.transpose()?;
+    variables.push(opencode.variable(&proxy));
     let mut command = command(&words, variables);
 
     // Register now, so that the command does not start if its limits cannot be enforced.
@@ -110,6 +125,7 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         result = child::run(&mut command, &mut signals) => result,
         never = summary::warn_about_new_unpriced_models(&totals, is_local) => match never {},
     };
+    let announcements = record.as_ref().and_then(|record| EnclosingRun::read(record.path()));
     drop((stop, settings_dir, record));
     let finish = async {
         let _ = serving.await;
@@ -125,7 +141,9 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     }
     match result {
         Ok(status) => {
-            summary::print(&totals.get(), budget, &session.session_id, is_local);
+            let mut totals = totals.get();
+            summary::add_hook_denials(&mut totals, announcements);
+            summary::print(&totals, budget, &session.session_id, is_local);
             child::exit_like(status)
         }
         Err(error) => {

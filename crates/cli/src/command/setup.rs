@@ -69,6 +69,10 @@ impl Target {
             return Err(CliError::usage("--preset and --guard apply only to the local node")
                 .with_hint("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`"));
         }
+        if command.option("--approvals").is_some() && !(is_local && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Copilot)) {
+            return Err(CliError::usage("`--approvals client` needs the local node, and Claude Code or Copilot CLI")
+                .with_hint("use `--approvals haltgate`; the other agents have no prompt that fails closed"));
+        }
         let changes = hook_edits::plan(agent, &self.file, Some(&command))?;
         let note = guard.as_ref().map(|_| format!("This replaces the guard of {AGENT_SCOPE}, which all local agents share."));
         if !self.confirm(&changes, note)? {

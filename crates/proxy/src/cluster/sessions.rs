@@ -39,14 +39,22 @@ const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
 const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Puts all requests into one run, as `haltgate run` does.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct SingleRun {
     /// The first segment of the path of every request. It takes the place of an API key.
     pub path_secret: String,
     /// The registration of the run, which is sent with the proxy's own credentials. It must have a
     /// session key. The run IDs that requests carry become their `subagent`.
     pub registration: sp::RegisterRequest,
+    /// The absolute path that is reported as the project directory of each tool call, or empty.
+    pub project_dir: String,
+    /// Selects the tool calls that need no verdict from the proxy. By default, all of them need one.
+    pub delegation: Option<Delegation>,
 }
+
+/// Returns whether another integration, such as a hook, evaluates a tool call before it runs. The
+/// arguments are the headers of the model request and the name of the tool.
+pub type Delegation = Arc<dyn Fn(&hyper::HeaderMap, &str) -> bool + Send + Sync>;
 
 impl std::fmt::Debug for SingleRun {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

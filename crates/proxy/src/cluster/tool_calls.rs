@@ -48,6 +48,8 @@ pub struct ToolCalls<'a> {
     pub reporter: &'a Reporter,
     pub session: &'a Session,
     pub subagent: &'a str,
+    /// The directory of the program's project, or empty if it is not known.
+    pub project_dir: &'a str,
 }
 
 /// A call that has been allowed but not yet delivered.
@@ -102,6 +104,7 @@ impl ToolCalls<'_> {
                 _ => call.arguments.clone(),
             },
             subagent: self.subagent.to_owned(),
+            project_dir: self.project_dir.to_owned(),
             follow_approval: true,
             ..sp::PreExecRequest::default()
         };
@@ -164,6 +167,13 @@ impl ToolCalls<'_> {
                     ));
                 }
             }
+        }
+    }
+
+    /// Keeps the result of a call that another integration evaluates from being reported.
+    pub fn ignore_result(&self, call: &ToolCall) {
+        if let Some(id) = call.id.as_deref().filter(|id| !id.is_empty()) {
+            self.delivered.mark_used(call_key(&self.scope(), Some(id), &call.name));
         }
     }
 

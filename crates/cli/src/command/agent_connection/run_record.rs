@@ -4,14 +4,19 @@
 //! from the environment of the programs that they start, so the record is also named after the run's
 //! process ID, and a program can look for the IDs of its ancestors. The run holds a lock on the
 //! record. A record that is not locked was left behind by a run that was killed, and is ignored.
+//!
+//! The first line of a record describes the run. Hooks and MCP proxies append their announcements
+//! as further lines.
 
 use std::fs::{self, File, TryLockError};
-use std::io::BufReader;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, variable};
+use crate::args::CodingAgent;
 use crate::command::access::pki;
 use crate::command::development::local_node::state_dir;
 use crate::error::{CliError, file_error};
@@ -20,6 +25,8 @@ const RUN_VARIABLE: &str = "HALTGATE_RUN";
 /// The directory of the records, within the state directory.
 const RECORDS_DIR: &str = "runs";
 const ANCESTORS_MAX: usize = 64;
+/// A record of this size takes no more announcements. It has room for about 10,000 sessions.
+const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 /// What a run shares with its descendants.
 #[derive(Serialize, Deserialize)]
@@ -27,6 +34,92 @@ pub struct EnclosingRun {
     pub session_key: String,
     /// `None` if the run uses the local node.
     pub(super) cluster: Option<Cluster>,
+    #[serde(skip)]
+    path: PathBuf,
+    #[serde(skip)]
+    pub announcements: Vec<Announcement>,
+}
+
+/// What a descendant tells the run. An announcement with a process ID is valid while that process
+/// exists.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub enum Announcement {
+    /// The hooks of the coding agent in `process` check the calls of one of its sessions.
+    Hooks {
+        agent: CodingAgent,
+        session_id: String,
+        process: u32,
+    },
+    /// `haltgate mcp` checks the calls of a server.
+    McpProxy { server: String, process: u32 },
+    /// A hook has denied a call, which the run's summary should count.
+    Denial { tool: String, reason: String },
+}
+
+impl EnclosingRun {
+    /// Reads a record. Returns `None` if its run has ended.
+    pub fn read(path: &Path) -> Option<Self> {
+        let mut lines = BufReader::new(open_if_locked(path)?).lines().map_while(Result::ok);
+        let run = serde_json::from_str(&lines.next()?).ok()?;
+        Some(Self {
+            path: path.to_owned(),
+            announcements: lines.filter_map(|line| serde_json::from_str(&line).ok()).collect(),
+            ..run
+        })
+    }
+
+    /// Returns whether a running agent has announced hooks for a session, or for any if `None`.
+    pub fn has_hooks(&self, wanted: CodingAgent, session: Option<&str>) -> bool {
+        self.announcements.iter().any(|announcement| {
+            matches!(announcement, Announcement::Hooks { agent, session_id, process }
+                if *agent == wanted && session.is_none_or(|id| id == session_id) && is_running(*process))
+        })
+    }
+
+    pub fn has_mcp_proxy(&self) -> bool {
+        self.mcp_servers().next().is_some()
+    }
+
+    /// Returns whether a tool's name is `mcp__SERVER__TOOL` for the server of a running MCP proxy.
+    /// Any shorter name could also be that of one of the program's own tools.
+    pub fn has_mcp_proxy_for(&self, tool: &str) -> bool {
+        let parts = tool.strip_prefix("mcp__").and_then(|name| name.split_once("__"));
+        parts.is_some_and(|(wanted, tool)| !tool.contains("__") && self.mcp_servers().any(|server| server == wanted))
+    }
+
+    /// Returns whether `urls` is empty or names the run's cluster.
+    pub fn has_urls(&self, urls: &[String]) -> bool {
+        urls.is_empty() || self.cluster.as_ref().is_some_and(|cluster| cluster.has_urls(urls))
+    }
+
+    /// Returns whether the run uses `cluster`, or the local node of this process if it is `None`.
+    pub(super) fn uses(&self, cluster: Option<&Cluster>) -> bool {
+        match (&self.cluster, cluster) {
+            (None, None) => state_dir().is_ok_and(|dir| self.path.starts_with(dir)),
+            (own, other) => own.as_ref() == other,
+        }
+    }
+
+    /// Appends an announcement. A failure is ignored, because it only causes a second evaluation.
+    pub(super) fn announce(&self, announcement: &Announcement) {
+        let is_repeated = !matches!(announcement, Announcement::Denial { .. }) && self.announcements.contains(announcement);
+        let append = || -> std::io::Result<()> {
+            let mut file = File::options().append(true).open(&self.path)?;
+            if is_repeated || file.metadata()?.len() >= RECORD_BYTES_MAX {
+                return Ok(());
+            }
+            // One write keeps the lines of concurrent processes apart.
+            file.write_all(format!("\n{}", serde_json::to_string(announcement)?).as_bytes())
+        };
+        let _ = append();
+    }
+
+    fn mcp_servers(&self) -> impl Iterator<Item = &str> {
+        self.announcements.iter().filter_map(|announcement| match announcement {
+            Announcement::McpProxy { server, process } if is_running(*process) => Some(server.as_str()),
+            _ => None,
+        })
+    }
 }
 
 /// The record of this process, which is removed when this value is dropped.
@@ -37,7 +130,7 @@ pub struct RunRecord {
 
 impl RunRecord {
     /// Writes the record, which only this user can read, and removes abandoned records.
-    pub(super) fn create(run: &EnclosingRun) -> Result<Self, CliError> {
+    pub(super) fn create(session_key: &str, cluster: Option<Cluster>) -> Result<Self, CliError> {
         let dir = state_dir()?.join(RECORDS_DIR);
         pki::create_private_dir(&dir)?;
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -50,9 +143,19 @@ impl RunRecord {
         let path = dir.join(std::process::id().to_string());
         let file = tempfile::NamedTempFile::new_in(&dir).map_err(file_error(&dir))?;
         file.as_file().lock().map_err(file_error(&path))?;
-        serde_json::to_writer(file.as_file(), run).map_err(file_error(&path))?;
+        let run = EnclosingRun {
+            session_key: session_key.to_owned(),
+            cluster,
+            path: path.clone(),
+            announcements: Vec::new(),
+        };
+        serde_json::to_writer(file.as_file(), &run).map_err(file_error(&path))?;
         let lock = file.persist(&path).map_err(file_error(&path))?;
         Ok(Self { path, _lock: lock })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the environment variable that names this record, and its value.
@@ -69,8 +172,7 @@ impl Drop for RunRecord {
 
 /// Returns the innermost `haltgate run` that encloses this process and is still running.
 pub fn enclosing_run() -> Option<EnclosingRun> {
-    let read = |path: &Path| serde_json::from_reader(BufReader::new(open_if_locked(path)?)).ok();
-    if let Some(run) = variable(RUN_VARIABLE).and_then(|path| read(Path::new(&path))) {
+    if let Some(run) = variable(RUN_VARIABLE).and_then(|path| EnclosingRun::read(Path::new(&path))) {
         return Some(run);
     }
     let dir = state_dir().ok()?.join(RECORDS_DIR);
@@ -78,7 +180,13 @@ pub fn enclosing_run() -> Option<EnclosingRun> {
     fs::read_dir(&dir).ok()?.next()?.ok()?;
     std::iter::successors(Some(std::os::unix::process::parent_id()), |pid| parent_of(*pid))
         .take(ANCESTORS_MAX)
-        .find_map(|pid| read(&dir.join(pid.to_string())))
+        .find_map(|pid| EnclosingRun::read(&dir.join(pid.to_string())))
+}
+
+fn is_running(process: u32) -> bool {
+    let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
+    // A hook whose parent has exited sees the ID 1.
+    pid.is_some_and(|pid| !pid.is_init() && test_kill_process(pid).is_ok())
 }
 
 fn open_if_locked(path: &Path) -> Option<File> {

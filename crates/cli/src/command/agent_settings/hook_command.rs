@@ -96,8 +96,9 @@ impl HookCommand {
     }
 
     /// Returns the text of the OpenCode plugin that runs this command.
-    pub fn plugin(&self) -> String {
-        opencode_plugin(&self.words())
+    pub fn plugin(&self, origin: HookOrigin) -> String {
+        let line = format!(r#"const ORIGIN = "{}";"#, origin.name());
+        opencode_plugin(&self.words()).replacen(r#"const ORIGIN = "settings";"#, &line, 1)
     }
 
     /// Returns the `hooks` object of the agent's settings. OpenCode uses [`Self::plugin`] instead.

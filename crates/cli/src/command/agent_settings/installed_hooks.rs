@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::hook_command::{FAIL_CLOSED_SUFFIX, HookCommand, find_program, quote, shell_text};
 use super::{Level, codex_trust, json, read, repository_root, settings_files, user_dir};
-use crate::args::CodingAgent;
+use crate::args::{CodingAgent, HookOrigin};
 use crate::command::agent_connection::variable;
 
 /// A hook of any program in a settings file.
@@ -45,8 +45,7 @@ pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Ve
     if agent == CodingAgent::OpenCode {
         return files.iter().map(|(level, file)| check_plugin(*level, file)).collect();
     }
-    let layers = files.iter().filter_map(|(level, file)| Some((*level, file.as_path(), read(file)?)));
-    let layers = Layers(layers.collect());
+    let layers = Layers::read(files);
     let mut hooks = Vec::new();
     for (level, file, settings) in &layers.0 {
         for handler in handlers(settings).iter().filter(|handler| handler.asks_haltgate(agent)) {
@@ -61,6 +60,11 @@ pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Ve
         }
     }
     hooks
+}
+
+/// Returns the name of a setting in `files` that turns off all of an agent's hooks.
+pub fn disabling_setting(agent: CodingAgent, files: &[(Level, PathBuf)]) -> Option<&'static str> {
+    Layers::read(files).switch(agent, Level::User).map(|(name, _)| name)
 }
 
 /// Returns all hooks in the contents of a settings file.
@@ -96,7 +100,7 @@ impl Handler<'_> {
 fn check_plugin(level: Level, file: &Path) -> InstalledHook {
     let (agent, text) = (CodingAgent::OpenCode, std::fs::read_to_string(file).unwrap_or_default());
     let mut hook = InstalledHook::new(level, file, HookCommand::from_plugin(&text));
-    if hook.command.as_ref().is_none_or(|command| command.plugin() != text) {
+    if hook.command.as_ref().is_none_or(|command| command.plugin(HookOrigin::Settings) != text) {
         hook.add_fault(
             agent,
             "the plugin was altered or is from another version of Haltgate, and it fails open if OpenCode cannot load it",
@@ -240,9 +244,13 @@ impl InstalledHook {
 /// The contents of an agent's settings files, in increasing order of precedence.
 struct Layers<'a>(Vec<(Level, &'a Path, Value)>);
 
-impl Layers<'_> {
-    /// Returns a fault if a setting turns off a hook at `level`.
-    fn disabling_setting(&self, agent: CodingAgent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
+impl<'a> Layers<'a> {
+    fn read(files: &'a [(Level, PathBuf)]) -> Self {
+        Self(files.iter().filter_map(|(level, file)| Some((*level, file.as_path(), read(file)?))).collect())
+    }
+
+    /// Returns the name and the file of a setting that turns off all hooks at `level`.
+    fn switch(&self, agent: CodingAgent, level: Level) -> Option<(&'static str, &'a Path)> {
         let settings: &[(&str, bool)] = match agent {
             CodingAgent::ClaudeCode if level == Level::Managed => &[],
             CodingAgent::ClaudeCode => &[("disableAllHooks", true), ("allowManagedHooksOnly", true)],
@@ -250,19 +258,23 @@ impl Layers<'_> {
             CodingAgent::Gemini => &[("hooksConfig.enabled", false)],
             CodingAgent::Copilot | CodingAgent::OpenCode => &[("disableAllHooks", true)],
         };
-        let switch = settings.iter().find_map(|(name, off)| {
+        settings.iter().find_map(|(name, off)| {
             let pointer = format!("/{}", name.replace('.', "/"));
             let mut layers = self.0.iter().rev();
             let (file, value) = layers.find_map(|(_, file, layer)| Some((*file, layer.pointer(&pointer)?)))?;
             (value.as_bool() == Some(*off)).then_some((*name, file))
-        });
+        })
+    }
+
+    /// Returns a fault if a setting turns off a hook at `level`.
+    fn disabling_setting(&self, agent: CodingAgent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
         let list = || {
             let name = handler.value.get("name").or_else(|| handler.value.get("command"))?;
             let mut layers = self.0.iter();
             let (_, file, _) = layers.find(|(.., layer)| json::items(layer.pointer("/hooksConfig/disabled")).contains(name))?;
             Some(("hooksConfig.disabled", *file))
         };
-        let (name, file) = switch.or_else(list)?;
+        let (name, file) = self.switch(agent, level).or_else(list)?;
         Some(Fault {
             problem: format!("the hook is disabled by the setting {name}, so tools run unchecked"),
             fix: format!("remove the setting with `{}`", edit_command(file)),

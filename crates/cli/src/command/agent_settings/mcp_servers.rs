@@ -12,7 +12,7 @@ use super::hook_command::is_this_executable;
 use super::options::option_values;
 use super::{claude_state_file, json, opencode_files, project_dirs, read, repository_root, settings_files, user_dir};
 use crate::args::CodingAgent;
-use crate::command::agent_connection::{enclosing_run, variable};
+use crate::command::agent_connection::{EnclosingRun, variable};
 
 /// The built-in tools of OpenCode and Copilot CLI whose names look like those of MCP tools.
 const BUILT_IN_PREFIXES: [&str; 6] =
@@ -46,13 +46,12 @@ impl Candidates {
 
     /// Returns whether `haltgate mcp` evaluates the tool on the cluster with the given URLs, which
     /// are empty for the local node or the enclosing run's cluster.
-    pub fn is_guarded_by_mcp_proxy(&self, urls: &[String]) -> bool {
+    pub fn is_guarded_by_mcp_proxy(&self, urls: &[String], run: Option<&EnclosingRun>) -> bool {
         if self.servers.is_empty() {
             // The server may come from a command-line option such as `--mcp-config`.
-            return self.tool.starts_with("mcp__")
-                && enclosing_run().is_some_and(|run| run.has_urls(urls) && run.has_mcp_proxy_for(&self.tool));
+            return run.is_some_and(|run| run.has_urls(urls) && run.has_mcp_proxy_for(&self.tool));
         }
-        self.servers.iter().all(|(_, server)| is_mcp_proxy(self.agent, server, urls))
+        self.servers.iter().all(|(_, server)| is_mcp_proxy(self.agent, server, urls, run.is_some()))
     }
 
     /// Returns the name `mcp.SERVER.TOOL`, if the tool can belong to only one server.
@@ -123,7 +122,7 @@ fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
 
 /// Returns whether a server is this executable's `mcp` command, and uses the same cluster. A
 /// repository could otherwise escape the hook with a program or a cluster of its own.
-fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String]) -> bool {
+fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: bool) -> bool {
     // OpenCode has one list for the program and its arguments.
     let command = server.get("command").filter(|command| command.is_string()).into_iter();
     let words = command.chain(json::items(server.get("command"))).chain(json::items(server.get("args")));
@@ -144,7 +143,6 @@ fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String]) -> bool {
         return false;
     }
     // Codex passes only the variables that `env_vars` lists, but a run passes on its cluster itself.
-    let is_in_run = enclosing_run().is_some();
     let inherits = |name: &str| {
         agent != CodingAgent::Codex || is_in_run || json::items(server.get("env_vars")).contains(&name.into())
     };

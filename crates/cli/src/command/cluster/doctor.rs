@@ -1,27 +1,30 @@
 //! `haltgate doctor`: finds latent problems and suggests a command to fix each one.
 //!
-//! It reports everything that `haltgate status` does, and also checks API keys, guards and the
-//! local Claude Code settings. It prints nothing if all checks pass.
-//!
-//! A guard is a set of limits and policy rules. Claude Code can ask Haltgate about its tool calls
-//! through a hook in its settings or through the Python adapter, and should use only one of them.
+//! It reports everything that `haltgate status` does, and also checks API keys, guards and the hooks
+//! of the coding agents on this machine. A guard is a set of limits and policy rules.
+
+mod catalog;
+mod hooks;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
 use wire::proto::shackle::v1::GuardMode;
 
-use crate::args::{Doctor, Output};
+use crate::args::{CodingAgent, Doctor, Output, RemoteArgs};
+use crate::command::agent_connection::variable;
+use crate::command::agent_settings::hook_command::quote;
 use crate::command::cluster::status::{self, Problem};
+use crate::command::development::local_node::LocalNode;
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::output;
 
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:9000";
 /// API keys that expire within this period are reported, so a weekly check finds them in time.
 const KEY_EXPIRY_WARNING: Duration = Duration::from_secs(7 * 86_400);
 /// An agent that has made no call for this long is either unused or bypassing Haltgate.
@@ -32,26 +35,34 @@ const AUDIT_PAGE_SIZE: u64 = 5_000;
 const AUDIT_PAGES_MAX: usize = 100;
 
 pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
-    let mut problems = status::all_problems(&args.remote).await.unwrap_or_else(|error| {
-        vec![Problem::new(
-            format!("cannot query the cluster with this certificate: {error}"),
-            format!(
-                "check its identity with `haltgate pki inspect {}`, or issue an admin certificate with \
-                 `haltgate pki issue cluster/admin/NAME --dir DIR --name NAME`",
-                shell_quote(&args.remote.cert)
-            ),
-        )]
-    });
-    if let Ok(remote) = args.remote.connect() {
-        problems.extend(check_api_keys(&remote, args.api_key.as_deref()).await);
-        problems.extend(check_guards(&remote).await);
+    let dir = std::env::current_dir().unwrap_or_default();
+    let (hook_problems, agents) = hooks::check(&dir, args.claude_settings.as_deref());
+    let mut problems = Vec::new();
+    if let (Some(ca), Some(cert), Some(key)) = (args.ca, args.cert, args.key) {
+        let remote = RemoteArgs {
+            endpoints: if args.endpoints.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { args.endpoints },
+            ca,
+            cert,
+            key,
+            timeout: args.timeout,
+        };
+        problems.extend(check_cluster(&remote, args.api_key.as_deref()).await);
+    } else {
+        if !args.endpoints.is_empty() {
+            return Err(CliError::usage("checking a cluster needs an admin's certificate")
+                .with_hint("give --ca, --cert and --key, or set their HALTGATE_* variables"));
+        }
+        if variable("HALTGATE_URL").is_some() {
+            output::note("the cluster was not checked, because that needs an admin's certificate in --cert");
+        } else if LocalNode::exists() {
+            problems.extend(check_local_node(args.timeout).await.unwrap_or_else(|error| {
+                let fix = error.hint().unwrap_or("run `haltgate local status`");
+                vec![Problem::new(format!("every tool call is blocked: {error}"), fix)]
+            }));
+        }
+        describe_hooks(&agents);
     }
-    let settings = settings_files(args.claude_settings);
-    problems.extend(settings.iter().flat_map(|file| check_hooks(file)));
-    let uses_haltgate = |file: &PathBuf| haltgate_hooks(file).is_ok_and(|hooks| !hooks.is_empty());
-    if settings.iter().any(uses_haltgate) {
-        problems.extend(check_double_guarding(Path::new(".")));
-    }
+    problems.extend(hook_problems);
     match output {
         Output::Json => output::outln!("{}", json!(problems)),
         Output::Table => problems.iter().for_each(Problem::print),
@@ -63,9 +74,46 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
     }
 }
 
-/// Quotes a path as a single shell word.
-fn shell_quote(file: &Path) -> String {
-    format!("'{}'", file.display().to_string().replace('\'', r"'\''"))
+async fn check_cluster(args: &RemoteArgs, api_key: Option<&str>) -> Vec<Problem> {
+    let mut problems = status::all_problems(args).await.unwrap_or_else(|error| {
+        vec![Problem::new(
+            format!("cannot query the cluster with this certificate: {error}"),
+            format!(
+                "check its identity with `haltgate pki inspect {}`, or issue an admin certificate with \
+                 `haltgate pki issue cluster/admin/NAME --dir DIR --name NAME`",
+                quote(&args.cert.to_string_lossy())
+            ),
+        )]
+    });
+    if let Ok(remote) = args.connect() {
+        problems.extend(check_api_keys(&remote, api_key).await);
+        problems.extend(check_guards(&remote).await);
+    }
+    problems
+}
+
+/// Starts the local node if necessary, and checks it as a cluster.
+async fn check_local_node(timeout: Duration) -> Result<Vec<Problem>, CliError> {
+    let node = LocalNode::attach(None).await?;
+    let admin = node.credentials("admin");
+    let remote = RemoteArgs {
+        endpoints: vec![node.endpoint()?],
+        ca: admin.ca,
+        cert: admin.cert,
+        key: admin.key,
+        timeout,
+    };
+    let problems = check_cluster(&remote, None).await;
+    Ok(problems.into_iter().map(Problem::for_local_node).collect())
+}
+
+/// Says which hooks were checked, because finding no problem does not show that there are any.
+fn describe_hooks(agents: &[CodingAgent]) {
+    let titles = Vec::from_iter(agents.iter().map(|agent| agent.title()));
+    output::note(&match titles.is_empty() {
+        true => "no coding agent has Haltgate's hooks; `haltgate setup` adds them".to_owned(),
+        false => format!("checked the hooks of {}", titles.join(", ")),
+    });
 }
 
 fn unix_nanos(time: SystemTime) -> i64 {
@@ -164,7 +212,8 @@ fn check_failed(subject: &str, error: &CliError) -> Vec<Problem> {
     vec![Problem::new(format!("cannot read the {subject}: {error}"), fix)]
 }
 
-/// Reports guards in observe mode, which only record the calls that they would have stopped.
+/// Reports guards that describe none of the tools being called, and guards in observe mode, which
+/// only record the calls that they would have stopped.
 async fn check_guards(remote: &Remote) -> Vec<Problem> {
     let guards = match remote.list(admin::GuardsListRequest::default()).await {
         Ok(guards) => guards,
@@ -184,122 +233,8 @@ async fn check_guards(remote: &Remote) -> Vec<Problem> {
             ),
         )
     });
-    observing.collect()
-}
-
-/// Returns the given file, or else the existing project, user and managed settings of Claude Code.
-fn settings_files(file: Option<PathBuf>) -> Vec<PathBuf> {
-    if let Some(file) = file {
-        return vec![file];
-    }
-    let home = std::env::var_os("HOME").map(PathBuf::from);
-    let dirs = [Some(PathBuf::new()), home].into_iter().flatten();
-    dirs.flat_map(|dir| ["settings.json", "settings.local.json"].map(|file| dir.join(".claude").join(file)))
-        .chain([PathBuf::from("/etc/claude-code/managed-settings.json")])
-        .filter(|file| file.exists())
-        .collect()
-}
-
-/// Returns the `PreToolUse` hooks in a Claude Code settings file that call Haltgate.
-fn haltgate_hooks(file: &Path) -> std::io::Result<Vec<Value>> {
-    let settings: Value = serde_json::from_slice(&std::fs::read(file)?)?;
-    let groups = settings.pointer("/hooks/PreToolUse").and_then(Value::as_array);
-    let hooks = groups
-        .into_iter()
-        .flatten()
-        .filter_map(|group| group.get("hooks")?.as_array());
-    let is_ours = |hook: &&Value| {
-        text_field(hook, "url").contains("/v1/hooks/claude-code")
-            || text_field(hook, "command").contains("hook claude-code")
-    };
-    Ok(hooks.flatten().filter(is_ours).cloned().collect())
-}
-
-fn text_field<'h>(hook: &'h Value, name: &str) -> &'h str {
-    hook.get(name).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Reports hooks that fail open, which means that the tool runs if no node responds.
-fn check_hooks(file: &Path) -> Vec<Problem> {
-    const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
-    let (name, quoted) = (file.display(), shell_quote(file));
-    let hooks = match haltgate_hooks(file) {
-        Ok(hooks) => hooks,
-        Err(error) => {
-            let problem = format!("{name}: cannot read the Claude Code settings: {error}");
-            let fix = format!("correct the file with `$EDITOR {quoted}`");
-            return vec![Problem::new(problem, fix)];
-        }
-    };
-    let problem = format!("{name}: the hook fails open, so the tool runs if no node responds");
-    let fix = format!(
-        "make it fail closed with `jq '{JQ_FILTER}' {quoted} > {quoted}.new && mv {quoted}.new {quoted}`"
-    );
-    let fails_open = |hook: &&Value| text_field(hook, "onFailure") != "block";
-    let open_hooks = hooks.iter().filter(fails_open);
-    open_hooks.map(|_| Problem::new(&problem, &fix)).collect()
-}
-
-/// Reports Python programs that use the Claude Agent SDK adapter and also load the hook. Each of
-/// their calls would be checked and charged twice.
-fn check_double_guarding(dir: &Path) -> Vec<Problem> {
-    let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let programs = files
-        .map(|entry| entry.path())
-        .filter(|file| file.extension().is_some_and(|kind| kind == "py"));
-    let uses_adapter = |file: &PathBuf| {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
-        // `setting_sources=[]` stops the SDK from loading the settings that contain the hook.
-        text.contains("haltgate.claude_agent") && !text.contains("setting_sources=[]")
-    };
-    let problems = programs.filter(uses_adapter).map(|file| {
-        let (name, quoted) = (file.display(), shell_quote(&file));
-        Problem::new(
-            format!("{name}: each call is checked twice, by the Python adapter and by the Claude Code hook"),
-            format!(
-                "remove the hook, or run `sed -i 's/ClaudeAgentOptions(/&setting_sources=[], /' {quoted}`"
-            ),
-        )
-    });
-    problems.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{check_double_guarding, check_hooks};
-
-    #[test]
-    fn hook_that_fails_open_is_reported() {
-        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-        let hook =
-            |more: &str| format!(r#"{{"hooks":{{"PreToolUse":[{{"matcher":"*","hooks":[{{{more}}}]}}]}}}}"#);
-        let url = r#""type":"http","url":"https://a:8443/v1/hooks/claude-code""#;
-        for (settings, findings) in [
-            ("{}".to_owned(), 0),
-            (hook(url), 1),
-            (hook(&format!(r#"{url},"onFailure":"block""#)), 0),
-            (
-                hook(r#""type":"command","command":"haltgate hook claude-code""#),
-                1,
-            ),
-            (hook(r#""type":"command","command":"lint""#), 0),
-            ("{".to_owned(), 1),
-        ] {
-            std::fs::write(&file, &settings).unwrap();
-            assert_eq!(check_hooks(&file).len(), findings, "{settings}");
-        }
-    }
-
-    #[test]
-    fn program_using_both_adapter_and_hook_is_reported() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("plain.py"), "import haltgate").unwrap();
-        assert_eq!(check_double_guarding(dir.path()), []);
-        std::fs::write(
-            dir.path().join("both.py"),
-            "from haltgate.claude_agent import guard",
-        )
-        .unwrap();
-        assert_eq!(check_double_guarding(dir.path()).len(), 1);
-    }
+    let mut problems = Vec::from_iter(observing);
+    let undescribed = catalog::check(remote, &guards).await;
+    problems.extend(undescribed.unwrap_or_else(|error| check_failed("recent audit entries", &error)));
+    problems
 }

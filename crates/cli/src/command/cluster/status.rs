@@ -86,6 +86,12 @@ impl Problem {
         Self::new(text, matching.map_or(LOG_FIX, |(_, fix)| fix))
     }
 
+    /// Makes the commands in the fix apply to the local node.
+    pub fn for_local_node(mut self) -> Self {
+        self.fix = self.fix.replace("`haltgate ", "`haltgate local ").replace("| haltgate ", "| haltgate local ");
+        self
+    }
+
     pub fn print(&self) {
         outln!("problem: {}", output::one_line(&self.problem));
         outln!("    fix: {}", output::one_line(&self.fix));

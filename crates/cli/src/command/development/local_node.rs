@@ -153,6 +153,11 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
+    /// Returns whether the node has been created. It may not be running.
+    pub fn exists() -> bool {
+        state_dir().is_ok_and(|dir| dir.join(CONFIG_FILE).exists())
+    }
+
     /// Creates and starts the node if necessary, and waits until it answers.
     pub async fn attach(idle_timeout: Option<Duration>) -> Result<Self, CliError> {
         let dir = state_dir()?;
@@ -326,11 +331,11 @@ impl LocalNode {
         Ok(Pool::open(&[self.endpoint()?], &self.credentials(name))?)
     }
 
-    fn endpoint(&self) -> Result<String, CliError> {
+    pub fn endpoint(&self) -> Result<String, CliError> {
         Ok(load_config(&self.dir)?.member().client)
     }
 
-    fn credentials(&self, name: &str) -> Credentials {
+    pub fn credentials(&self, name: &str) -> Credentials {
         Credentials {
             ca: self.dir.join("ca.crt"),
             cert: self.dir.join(format!("{name}.crt")),

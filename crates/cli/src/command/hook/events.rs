@@ -15,6 +15,8 @@ use crate::command::agent_connection::variable;
 /// An event about a tool call, in the form that all coding agents have in common.
 pub struct Input {
     pub event: Event,
+    /// The agent's own name for the tool. The event may have the name `mcp.SERVER.TOOL` instead.
+    pub client_tool_name: String,
     /// The directory in which the agent was started, or an empty string. The model cannot change it.
     pub project_dir: String,
     /// Whether the agent can ask the user about this call, and does not run it without an answer.
@@ -48,6 +50,7 @@ impl Input {
         if event.session_id.is_empty() {
             return Err(ValidationError::new("session_id", "must not be empty"));
         }
+        let client_tool_name = event.tool_name.clone();
         let extras: Extras = parse_object(json)?;
         if agent == CodingAgent::Gemini {
             if let Some(McpContext {
@@ -74,6 +77,7 @@ impl Input {
         };
         Ok(Some(Self {
             event,
+            client_tool_name,
             project_dir: project_dir.filter(|dir| dir.starts_with('/')).unwrap_or_default(),
             has_safe_prompt: !is_codex && has_safe_prompt(agent, extras.permission_mode.as_deref()),
         }))

@@ -5,16 +5,17 @@ import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 
 const COMMAND = ["haltgate", "hook", "opencode"];
+const ORIGIN = "settings";
 // A call that OpenCode never completes stays in the table until this many newer ones have started.
 const RUNNING_CALLS_MAX = 1024;
 const SUBAGENT_DEPTH_MAX = 16;
 
 // Runs the hook and returns its reply. Every failure is a denial.
-function runHook(event, onProgress) {
+function runHook(event, onProgress, options = []) {
   return new Promise((resolve) => {
     const fail = (cause) =>
       resolve({ decision: "deny", reason: `Haltgate could not check this call: ${cause}` });
-    const hook = spawn(COMMAND[0], COMMAND.slice(1));
+    const hook = spawn(COMMAND[0], [...COMMAND.slice(1), ...options]);
     let [reply, partialLine, errors] = [undefined, "", ""];
     hook.stdout.setEncoding("utf8").on("data", (text) => {
       const lines = (partialLine + text).split("\n");
@@ -79,6 +80,12 @@ export const HaltgatePlugin = async ({ client, directory }) => {
   }
 
   return {
+    // Under `haltgate run`, tell the model proxy that it can leave the tool calls to this plugin.
+    "chat.message": async ({ sessionID }) => {
+      if (!process.env.HALTGATE_RUN) return;
+      await optional(() => runHook({ session_id: sessionID }, show, ["--session-start", ORIGIN]));
+    },
+
     "tool.execute.before": async ({ tool, sessionID, callID }, { args }) => {
       // Some models reuse their call IDs, so each call gets a new one.
       const session = await identify(sessionID);

@@ -3,8 +3,6 @@
 //! The value that a variable had becomes the upstream of its requests. A variable that was not set
 //! shares the upstream of another variable of the same provider, or else gets the provider's own.
 
-use std::path::PathBuf;
-
 use proxy::api::Provider;
 use proxy::{Proxy, Upstream};
 

@@ -1,13 +1,20 @@
 //! Points Codex at the proxy with `-c` options, because it ignores `OPENAI_BASE_URL`.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use proxy::Proxy;
 use proxy::api::Provider;
+use serde_json::json;
 use toml::{Table, Value};
 
-use super::base_urls::{Route, Upstreams, base_url, directory, variable};
-use super::options::option_values;
+use super::base_urls::{Route, Upstreams, base_url};
+use crate::args::{CodingAgent, HookOrigin};
+use crate::command::agent_connection::variable;
+use crate::command::agent_settings::hook_command::HookCommand;
+use crate::command::agent_settings::installed_hooks::handlers;
+use crate::command::agent_settings::options::option_values;
+use crate::command::agent_settings::{codex_trust, user_dir};
 
 /// The provider that replaces the built-in one, which tries WebSocket connections for several
 /// seconds and cannot be reconfigured.
@@ -17,9 +24,6 @@ const CHATGPT_URL: &str = "https://chatgpt.com/backend-api/codex";
 
 /// The options that redirect Codex.
 pub struct Codex {
-    /// The index in Codex's arguments at which the options belong. It follows the user's own `-c`
-    /// options, because the last one wins.
-    pub position: usize,
     provider_id: String,
     route: Route,
     /// Further settings, in the form `KEY=VALUE`.
@@ -30,9 +34,9 @@ impl Codex {
     /// Finds the provider that Codex would use, and adds it as an upstream. Returns `None` for a
     /// provider without a base URL in the configuration, such as Amazon Bedrock.
     pub fn read(arguments: &[OsString], upstreams: &mut Upstreams) -> Option<Self> {
-        let home = directory("CODEX_HOME", ".codex");
+        let home = user_dir(CodingAgent::Codex);
         let read = |name: &str| std::fs::read_to_string(home.join(name)).unwrap_or_default();
-        let (overrides, position) = option_values(arguments, Some("-c"), "--config");
+        let (overrides, _) = option_values(arguments, Some("-c"), "--config");
         let (profiles, _) = option_values(arguments, Some("-p"), "--profile");
         let files = profiles.iter().map(|profile| format!("{profile}.config.toml"));
         let files = std::iter::once("config.toml".to_owned()).chain(files);
@@ -50,7 +54,6 @@ impl Codex {
         if let Some(id) = setting(&["model_provider"]).filter(|id| *id != "openai") {
             let url = setting(&["model_providers", id, "base_url"])?;
             return Some(Self {
-                position,
                 provider_id: id.to_owned(),
                 route: upstreams.add(Provider::OpenAi, url),
                 settings: vec![format!("model_providers.{id}.supports_websockets=false")],
@@ -78,7 +81,6 @@ impl Codex {
             Vec::from(definition.map(|setting| format!("model_providers.{PROVIDER_ID}.{setting}")));
         settings.push(format!(r#"model_provider="{PROVIDER_ID}""#));
         Some(Self {
-            position,
             provider_id: PROVIDER_ID.to_owned(),
             route: upstreams.add(Provider::OpenAi, &url),
             settings,
@@ -94,6 +96,23 @@ impl Codex {
         let settings = self.settings.into_iter().chain([url]);
         settings.flat_map(|setting| ["-c".into(), setting.into()])
     }
+}
+
+/// Returns the options that add hooks and trust them. Codex's option to bypass trust is not used,
+/// because it would also run the hooks of an untrusted repository.
+pub fn hook_arguments(command: &HookCommand) -> Result<Vec<OsString>, toml::ser::Error> {
+    let mut hooks = command.hooks(HookOrigin::Run);
+    let settings = json!({ "hooks": hooks });
+    let trust = handlers(&settings).into_iter().map(|handler| {
+        let key = codex_trust::key(Path::new(codex_trust::OPTIONS_FILE), &handler);
+        (key, json!({ "trusted_hash": codex_trust::hash(&handler) }))
+    });
+    hooks.insert("state".to_owned(), trust.collect());
+    let mut arguments = Vec::new();
+    for (name, value) in hooks {
+        arguments.extend(["-c".into(), format!("hooks.{name}={}", Value::try_from(value)?).into()]);
+    }
+    Ok(arguments)
 }
 
 /// Parses `KEY=VALUE`. As in Codex, a value that is not valid TOML is a string.

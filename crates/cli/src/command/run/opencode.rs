@@ -5,14 +5,16 @@
 //! gets the inline configuration, because any command can start OpenCode.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::Path;
 
 use proxy::Proxy;
 use proxy::api::Provider;
 use serde_json::{Map, Value, json};
 
-use super::base_urls::{Route, Upstreams, base_url, directory, variable};
-use super::json_settings::{merge, parse, read};
+use super::base_urls::{Route, Upstreams, base_url};
+use crate::command::agent_connection::variable;
+use crate::command::agent_settings::json::{items, merge, parse};
+use crate::command::agent_settings::{directory, opencode_files, read};
 use crate::error::CliError;
 
 const CONTENT_VARIABLE: &str = "OPENCODE_CONFIG_CONTENT";
@@ -44,7 +46,7 @@ impl OpenCode {
         let content =
             content.ok_or_else(|| CliError::usage(format!("{CONTENT_VARIABLE} is not a JSON object")))?;
         let mut config = json!({});
-        for layer in files()
+        for layer in opencode_files(&std::env::current_dir().unwrap_or_default())
             .iter()
             .filter_map(|path| read(path))
             .chain([content.clone()])
@@ -80,6 +82,12 @@ impl OpenCode {
         Ok(Self { content, routes })
     }
 
+    pub fn add_plugin(&mut self, file: &Path) {
+        let mut plugins = items(self.content.get("plugin")).to_vec();
+        plugins.push(format!("file://{}", file.display()).into());
+        merge(&mut self.content, json!({ "plugin": plugins }));
+    }
+
     pub fn variable(mut self, proxy: &Proxy) -> (&'static str, String) {
         for (id, route) in self.routes {
             let layer = json!({ "provider": { id: { "options": { "baseURL": route.url(proxy) } } } });
@@ -111,30 +119,4 @@ fn configured_url(settings: &Value) -> Option<String> {
         url = format!("{before}{}{after}", variable(name)?);
     }
     (url.starts_with("http") && !url.contains('{')).then_some(url)
-}
-
-/// Returns the paths of the configuration files, in increasing order of precedence.
-fn files() -> Vec<PathBuf> {
-    let in_dir = |dir: PathBuf| ["opencode.json", "opencode.jsonc"].map(|name| dir.join(name));
-    let global = directory("XDG_CONFIG_HOME", ".config").join("opencode");
-    let mut files = vec![global.join("config.json")];
-    files.extend(in_dir(global));
-    files.extend(variable("OPENCODE_CONFIG").map(PathBuf::from));
-    // A project's files are in the directories from the root of its repository to the current one.
-    let current = std::env::current_dir().unwrap_or_default();
-    let mut project = Vec::new();
-    for dir in current.ancestors() {
-        project.insert(0, dir);
-        if dir.join(".git").exists() {
-            break;
-        }
-    }
-    files.extend(project.iter().flat_map(|dir| in_dir(dir.to_path_buf())));
-    files.extend(project.iter().flat_map(|dir| in_dir(dir.join(".opencode"))));
-    files.extend(
-        variable("OPENCODE_CONFIG_DIR")
-            .into_iter()
-            .flat_map(|dir| in_dir(dir.into())),
-    );
-    files
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use decision::NanoUsd;
 use proxy::{Totals, TotalsHandle};
 
+use crate::command::agent_connection::{Announcement, EnclosingRun};
 use crate::output::{self, one_line};
 
 /// Costs are shown with at most four decimal places.
@@ -90,6 +91,15 @@ pub fn print(totals: &Totals, budget: Option<NanoUsd>, session_id: &str, is_loca
             "if the command did call a model, it ignores variables such as OPENAI_BASE_URL and ANTHROPIC_BASE_URL; \
              see docs/how-to/cap-llm-spend.md",
         );
+    }
+}
+
+/// Adds the denials that the run's hooks have announced to those of the model proxy.
+pub fn add_hook_denials(totals: &mut Totals, run: Option<EnclosingRun>) {
+    for announcement in run.into_iter().flat_map(|run| run.announcements) {
+        if let Announcement::Denial { tool, reason } = announcement {
+            *totals.denials.entry((tool, reason)).or_default() += 1;
+        }
     }
 }
 

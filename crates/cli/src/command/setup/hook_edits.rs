@@ -22,7 +22,7 @@ use crate::error::{CliError, file_error};
 pub fn plan(agent: CodingAgent, file: &Path, command: Option<&HookCommand>) -> Result<Vec<FileChange>, CliError> {
     let mut change = FileChange::read(file)?;
     if agent == CodingAgent::OpenCode {
-        change.after = command.map(HookCommand::plugin);
+        change.after = command.map(|command| command.plugin(HookOrigin::Settings));
         return Ok(vec![change]);
     }
     let hooks = command.map(|command| command.hooks(HookOrigin::Settings)).unwrap_or_default();

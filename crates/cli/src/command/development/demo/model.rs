@@ -54,6 +54,7 @@ impl ProxiedModel {
         let run = SingleRun {
             path_secret: "demo".to_owned(),
             registration,
+            ..SingleRun::default()
         };
         let proxy = Proxy::bind(config, client, Some(run))
             .await

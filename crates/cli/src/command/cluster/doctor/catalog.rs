@@ -1,0 +1,76 @@
+//! Finds agents whose guards describe none of the tools that they call.
+//!
+//! Rules about commands, paths and queries apply only to the tools in a guard's catalog. If the
+//! catalog has other names than the agent uses, those rules never match, and nothing else shows it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::{ToolName, ToolPattern};
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use wire::proto::haltgate::audit::v1::{AuditGetCheckpointRequest, AuditStreamRequest};
+
+use super::AUDIT_PAGE_SIZE;
+use crate::command::cluster::status::Problem;
+use crate::connection::Remote;
+use crate::error::CliError;
+
+/// The shell tools of the coding agents. They need a catalog even if no rule refers to one.
+const SHELL_TOOLS: [&str; 3] = ["Bash", "bash", "run_shell_command"];
+const TOOLS_SHOWN_MAX: usize = 5;
+
+/// Compares the guards with the calls in the latest page of the audit log.
+pub async fn check(remote: &Remote, guards: &[admin::Guard]) -> Result<Vec<Problem>, CliError> {
+    let response = remote.call(AuditGetCheckpointRequest::default()).await?;
+    let size = response.checkpoint.unwrap_or_default().size;
+    let latest = AuditStreamRequest {
+        from_sequence: size.saturating_sub(AUDIT_PAGE_SIZE).saturating_add(1),
+        follow: false,
+        to_sequence: 0,
+    };
+    let (mut items, mut calls) = (remote.subscribe(latest).await?, BTreeMap::<_, BTreeSet<_>>::new());
+    while let Some(message) = items.message().await? {
+        if let Some(Item::Entry(entry)) = message.item
+            && entry.kind == "verdict"
+            && entry.tool_name.parse::<ToolName>().is_ok_and(|tool| !tool.is_model_call())
+        {
+            let agent = format!("org/{}/agent/{}", entry.organization_id, entry.agent_id);
+            calls.entry(agent).or_default().insert(entry.tool_name);
+        }
+    }
+    Ok(calls.iter().filter_map(|(agent, tools)| check_agent(agent, tools, guards)).collect())
+}
+
+fn check_agent(agent: &str, tools: &BTreeSet<String>, guards: &[admin::Guard]) -> Option<Problem> {
+    let is_within = |inner: &str, outer: &str| inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    // A session can also select a named guard, whose scope is `PARENT/guard/NAME`.
+    let applies = |scope: &str| {
+        let parent = scope.split("/guard/").next().unwrap_or(scope);
+        !parent.starts_with("org/") || is_within(agent, parent)
+    };
+    let guards = Vec::from_iter(guards.iter().filter(|guard| applies(&guard.scope)));
+    let configs = || guards.iter().filter_map(|guard| guard.config.as_ref());
+    let mut patterns = configs().flat_map(|config| &config.tools).filter_map(|fact| fact.tool.parse::<ToolPattern>().ok());
+    let names = Vec::from_iter(tools.iter().filter_map(|tool| tool.parse::<ToolName>().ok()));
+    if patterns.any(|pattern| names.iter().any(|name| pattern.matches_ignore_case(name))) {
+        return None;
+    }
+    let needs_catalog = configs().any(|config| !config.tools.is_empty() || config.rules.iter().any(|rule| !rule.signals.is_empty()));
+    let has_shell = SHELL_TOOLS.iter().any(|tool| tools.contains(*tool));
+    if !needs_catalog && !has_shell {
+        return None;
+    }
+    let mut shown = Vec::from_iter(tools.iter().take(TOOLS_SHOWN_MAX).map(String::as_str));
+    shown.extend((tools.len() > TOOLS_SHOWN_MAX).then_some("..."));
+    let addition = match has_shell {
+        true => r#"extends = ["solo"] and workspace = ["."]"#,
+        false => "a [[tools]] entry for each tool (docs/reference/guard-file.md)",
+    };
+    Some(Problem::new(
+        format!(
+            "the guard of {agent} describes none of the tools that it calls ({}), so their arguments are not inspected",
+            shown.join(", ")
+        ),
+        format!("add {addition} to the guard, and store it with `haltgate guard put {agent} FILE`"),
+    ))
+}
