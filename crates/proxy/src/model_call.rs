@@ -237,7 +237,14 @@ impl<'a> ModelCall<'a> {
     ) -> Result<(), Failure> {
         let (state, tool_calls, mut allowed) = (self.state, self.tool_calls(session), Vec::new());
         let headers = self.headers.as_ref();
-        let check = check_tool_calls(state, &tool_calls, calls, headers, &mut allowed, &mut self.interrupts);
+        let check = check_tool_calls(
+            state,
+            &tool_calls,
+            calls,
+            headers,
+            &mut allowed,
+            &mut self.interrupts,
+        );
         let verdicts = tokio::select! {
             biased;
             verdicts = check => verdicts,
@@ -395,7 +402,12 @@ async fn check_tool_calls(
     let mut verdicts = Vec::new();
     for call in calls {
         interrupts.check()?;
-        if state.delegation.as_ref().zip(headers).is_some_and(|(is_delegated, headers)| is_delegated(headers, &call.name)) {
+        if state
+            .delegation
+            .as_ref()
+            .zip(headers)
+            .is_some_and(|(is_delegated, headers)| is_delegated(headers, &call.name))
+        {
             tool_calls.ignore_result(call);
             verdicts.push(ToolVerdict::Allow);
             continue;

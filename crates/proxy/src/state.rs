@@ -58,7 +58,10 @@ impl State {
             path_secret: single_run
                 .as_ref()
                 .map(|run| Digest::sha256(run.path_secret.as_bytes())),
-            project_dir: single_run.as_ref().map(|run| run.project_dir.clone()).unwrap_or_default(),
+            project_dir: single_run
+                .as_ref()
+                .map(|run| run.project_dir.clone())
+                .unwrap_or_default(),
             delegation: single_run.as_ref().and_then(|run| run.delegation.clone()),
             sessions: Sessions::new(client.clone(), single_run.map(|run| run.registration))
                 .map_err(|error| StartError::invalid("the cluster's credentials", error))?,

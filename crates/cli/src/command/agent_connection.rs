@@ -70,7 +70,10 @@ impl AgentConnection {
     }
 
     /// Connects to a cluster, or else to the local node.
-    pub async fn connect(cluster: Option<Cluster>, run_session_key: Option<String>) -> Result<Self, CliError> {
+    pub async fn connect(
+        cluster: Option<Cluster>,
+        run_session_key: Option<String>,
+    ) -> Result<Self, CliError> {
         let (client, local_node) = if let Some(cluster) = &cluster {
             (cluster.client()?, None)
         } else {

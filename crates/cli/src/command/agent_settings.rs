@@ -77,9 +77,12 @@ pub fn settings_files(agent: CodingAgent, dir: &Path) -> Vec<(Level, PathBuf)> {
     let (mut user, mut project, mut managed) = (vec![user_hook_file(agent)], Vec::new(), Vec::new());
     match agent {
         CodingAgent::ClaudeCode => {
-            project.extend(["settings.json", "settings.local.json"].map(|name| dir.join(".claude").join(name)));
+            project
+                .extend(["settings.json", "settings.local.json"].map(|name| dir.join(".claude").join(name)));
             managed.push(Path::new(CLAUDE_MANAGED_DIR).join("managed-settings.json"));
-            managed.extend(json_files(&Path::new(CLAUDE_MANAGED_DIR).join("managed-settings.d")));
+            managed.extend(json_files(
+                &Path::new(CLAUDE_MANAGED_DIR).join("managed-settings.d"),
+            ));
         }
         CodingAgent::Codex => {
             user.push(home.join("config.toml"));
@@ -104,7 +107,11 @@ pub fn settings_files(agent: CodingAgent, dir: &Path) -> Vec<(Level, PathBuf)> {
 
     // In the home directory, the project's files are the user's.
     let mut files = Vec::<(Level, PathBuf)>::new();
-    for (level, paths) in [(Level::User, user), (Level::Project, project), (Level::Managed, managed)] {
+    for (level, paths) in [
+        (Level::User, user),
+        (Level::Project, project),
+        (Level::Managed, managed),
+    ] {
         for path in paths {
             if path.exists() && !files.iter().any(|(_, other)| is_same_file(other, &path)) {
                 files.push((level, path));
@@ -128,7 +135,11 @@ pub fn opencode_files(dir: &Path) -> Vec<PathBuf> {
     files.extend(variable("OPENCODE_CONFIG").map(PathBuf::from));
     files.extend(project.iter().flat_map(|dir| in_dir(dir)));
     files.extend(project.iter().flat_map(|dir| in_dir(&dir.join(".opencode"))));
-    files.extend(variable("OPENCODE_CONFIG_DIR").iter().flat_map(|dir| in_dir(Path::new(dir))));
+    files.extend(
+        variable("OPENCODE_CONFIG_DIR")
+            .iter()
+            .flat_map(|dir| in_dir(Path::new(dir))),
+    );
     files
 }
 
@@ -150,7 +161,9 @@ pub fn directory(name: &str, default: &str) -> PathBuf {
 
 /// Returns the root of the Git repository that contains `dir`, or else `dir`.
 pub fn repository_root(dir: &Path) -> &Path {
-    dir.ancestors().find(|dir| dir.join(".git").exists()).unwrap_or(dir)
+    dir.ancestors()
+        .find(|dir| dir.join(".git").exists())
+        .unwrap_or(dir)
 }
 
 pub fn is_same_file(first: &Path, second: &Path) -> bool {

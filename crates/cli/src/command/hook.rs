@@ -136,7 +136,8 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
         return Ok(Reply::Pass);
     }
     // The names of these two agents do not show that a tool belongs to an MCP server.
-    if let (CodingAgent::Copilot | CodingAgent::OpenCode, Some(name)) = (args.agent, servers.qualified_name()) {
+    if let (CodingAgent::Copilot | CodingAgent::OpenCode, Some(name)) = (args.agent, servers.qualified_name())
+    {
         input.event.tool_name = name;
     }
     let connection = AgentConnection::open(&args.connection).await?;

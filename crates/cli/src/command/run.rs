@@ -81,7 +81,9 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         connection.ensure_guard().await?;
         match record {
             Some(_) => agent.add_hooks(&args.command, &dir)?,
-            None => output::note("hooks need a writable state directory, so the model proxy checks the tool calls"),
+            None => output::note(
+                "hooks need a writable state directory, so the model proxy checks the tool calls",
+            ),
         }
     }
     let config = proxy::Config {
@@ -97,7 +99,9 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         path_secret: path_secret.clone(),
         registration: registration.clone(),
         project_dir: dir.to_str().unwrap_or_default().to_owned(),
-        delegation: record.as_ref().map(|record| single_evaluation::delegation(record, dir)),
+        delegation: record
+            .as_ref()
+            .map(|record| single_evaluation::delegation(record, dir)),
     };
     let proxy = Proxy::bind(config, client.clone(), Some(single_run)).await;
     let proxy = proxy.map_err(|error| {
@@ -125,7 +129,9 @@ pub async fn run(args: Run) -> Result<(), CliError> {
         result = child::run(&mut command, &mut signals) => result,
         never = summary::warn_about_new_unpriced_models(&totals, is_local) => match never {},
     };
-    let announcements = record.as_ref().and_then(|record| EnclosingRun::read(record.path()));
+    let announcements = record
+        .as_ref()
+        .and_then(|record| EnclosingRun::read(record.path()));
     drop((stop, settings_dir, record));
     let finish = async {
         let _ = serving.await;

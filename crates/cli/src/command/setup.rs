@@ -36,7 +36,9 @@ pub async fn run(args: Setup, output: Output) -> Result<(), CliError> {
         false => agent_settings::user_hook_file(args.agent),
     };
     let target = Target {
-        private_file: state_dir()?.join("setup").join(Digest::sha256(path_text(&file)?.as_bytes()).to_string()),
+        private_file: state_dir()?
+            .join("setup")
+            .join(Digest::sha256(path_text(&file)?.as_bytes()).to_string()),
         args,
         output,
         dir,
@@ -66,15 +68,23 @@ impl Target {
         let command = self.command(cluster.as_ref(), previous.as_ref())?;
         let is_local = command.option("--url").is_none() && command.variables.is_empty();
         if guard.is_some() && !is_local {
-            return Err(CliError::usage("--preset and --guard apply only to the local node")
-                .with_hint("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`"));
+            return Err(
+                CliError::usage("--preset and --guard apply only to the local node")
+                    .with_hint("ask the cluster's administrator to run `haltgate guard put SCOPE FILE`"),
+            );
         }
-        if command.option("--approvals").is_some() && !(is_local && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Copilot)) {
-            return Err(CliError::usage("`--approvals client` needs the local node, and Claude Code or Copilot CLI")
-                .with_hint("use `--approvals haltgate`; the other agents have no prompt that fails closed"));
+        if command.option("--approvals").is_some()
+            && !(is_local && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Copilot))
+        {
+            return Err(CliError::usage(
+                "`--approvals client` needs the local node, and Claude Code or Copilot CLI",
+            )
+            .with_hint("use `--approvals haltgate`; the other agents have no prompt that fails closed"));
         }
         let changes = hook_edits::plan(agent, &self.file, Some(&command))?;
-        let note = guard.as_ref().map(|_| format!("This replaces the guard of {AGENT_SCOPE}, which all local agents share."));
+        let note = guard
+            .as_ref()
+            .map(|_| format!("This replaces the guard of {AGENT_SCOPE}, which all local agents share."));
         if !self.confirm(&changes, note)? {
             return Ok(());
         }
@@ -112,13 +122,18 @@ impl Target {
         let _ = std::fs::remove_file(self.key_file());
         let (title, file) = (agent.title(), self.file.display());
         let message = match changes.iter().any(FileChange::has_effect) {
-            true => format!("Removed Haltgate's hooks. Restart {title} if it is running. Guards and the audit log are kept."),
+            true => format!(
+                "Removed Haltgate's hooks. Restart {title} if it is running. Guards and the audit log are kept."
+            ),
             false => format!("{file} has no hooks from Haltgate, so nothing was changed."),
         };
         self.report(&changes, &message);
         for hook in installed_hooks::find(agent, &self.dir) {
             let command = hook.repair_command(agent, &self.dir, " --undo");
-            output::note(&format!("{} also has a hook; remove it with `{command}`", hook.file.display()));
+            output::note(&format!(
+                "{} also has a hook; remove it with `{command}`",
+                hook.file.display()
+            ));
         }
         Ok(())
     }
@@ -128,20 +143,31 @@ impl Target {
         let Some(preset) = &self.args.preset else {
             return self.args.guard.as_deref().map(guard::files::read).transpose();
         };
-        let text = format!("extends = [{}]\nworkspace = [\".\"]\n", toml::Value::from(preset.as_str()));
-        guard::files::parse(&text).map(Some).map_err(|error| CliError::usage(error).context("invalid --preset"))
+        let text = format!(
+            "extends = [{}]\nworkspace = [\".\"]\n",
+            toml::Value::from(preset.as_str())
+        );
+        guard::files::parse(&text)
+            .map(Some)
+            .map_err(|error| CliError::usage(error).context("invalid --preset"))
     }
 
     /// Returns the command that the file already has. Fails if the new hook would be a second one.
     fn previous_command(&self) -> Result<Option<HookCommand>, CliError> {
         let (agent, mut previous) = (self.args.agent, None);
         for hook in installed_hooks::find(agent, &self.dir) {
-            if is_same_file(&hook.file, &self.file) && (hook.command.is_some() || agent == CodingAgent::OpenCode) {
+            if is_same_file(&hook.file, &self.file)
+                && (hook.command.is_some() || agent == CodingAgent::OpenCode)
+            {
                 previous = hook.command;
             } else if self.args.project || hook.level != Level::Project {
-                let message = format!("{} already has a Haltgate hook, so each call would be checked twice", hook.file.display());
+                let message = format!(
+                    "{} already has a Haltgate hook, so each call would be checked twice",
+                    hook.file.display()
+                );
                 let command = hook.repair_command(agent, &self.dir, " --undo");
-                return Err(CliError::failure(message).with_hint(format!("keep that hook, or first remove it with `{command}`")));
+                return Err(CliError::failure(message)
+                    .with_hint(format!("keep that hook, or first remove it with `{command}`")));
             }
         }
         Ok(previous)
@@ -149,11 +175,18 @@ impl Target {
 
     /// Returns the command to install. It keeps the choices of the previous one that were not made
     /// again, so that a repair in another shell does not move the agent off its cluster.
-    fn command(&self, cluster: Option<&Cluster>, previous: Option<&HookCommand>) -> Result<HookCommand, CliError> {
-        let approvals = self.args.approvals.unwrap_or(match previous.and_then(|command| command.option("--approvals")) {
-            Some("client") => ApprovalPrompt::Client,
-            _ => ApprovalPrompt::Haltgate,
-        });
+    fn command(
+        &self,
+        cluster: Option<&Cluster>,
+        previous: Option<&HookCommand>,
+    ) -> Result<HookCommand, CliError> {
+        let approvals =
+            self.args
+                .approvals
+                .unwrap_or(match previous.and_then(|command| command.option("--approvals")) {
+                    Some("client") => ApprovalPrompt::Client,
+                    _ => ApprovalPrompt::Haltgate,
+                });
         let mut command = HookCommand::new(self.args.agent, approvals)?;
         match (cluster, previous) {
             (Some(Cluster::ApiKey { urls, ca, .. }), _) => {
@@ -161,24 +194,48 @@ impl Target {
                 if !ca.as_os_str().is_empty() {
                     command.options.extend(["--ca".to_owned(), path_text(ca)?]);
                 }
-                let key_file = self.args.connection.api_key_file.clone().unwrap_or_else(|| self.key_file());
+                let key_file = self
+                    .args
+                    .connection
+                    .api_key_file
+                    .clone()
+                    .unwrap_or_else(|| self.key_file());
                 let key_file = std::path::absolute(&key_file).map_err(file_error(&key_file))?;
-                command.options.extend(["--api-key-file".to_owned(), path_text(&key_file)?]);
+                command
+                    .options
+                    .extend(["--api-key-file".to_owned(), path_text(&key_file)?]);
             }
-            (Some(Cluster::Certificate { endpoints, ca, cert, key }), _) => {
-                command.variables.push(format!("HALTGATE_ENDPOINTS={}", endpoints.join(",")));
+            (
+                Some(Cluster::Certificate {
+                    endpoints,
+                    ca,
+                    cert,
+                    key,
+                }),
+                _,
+            ) => {
+                command
+                    .variables
+                    .push(format!("HALTGATE_ENDPOINTS={}", endpoints.join(",")));
                 for (name, path) in [("CA", ca), ("CERT", cert), ("KEY", key)] {
-                    command.variables.push(format!("HALTGATE_{name}={}", path_text(path)?));
+                    command
+                        .variables
+                        .push(format!("HALTGATE_{name}={}", path_text(path)?));
                 }
             }
             (None, Some(previous)) => {
                 if previous.option("--api-key").is_some() {
-                    return Err(CliError::usage("the existing hook contains an API key")
-                        .with_hint("set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again"));
+                    return Err(
+                        CliError::usage("the existing hook contains an API key").with_hint(
+                            "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, and run this command again",
+                        ),
+                    );
                 }
                 command.variables.clone_from(&previous.variables);
                 for name in ["--url", "--ca", "--api-key-file"] {
-                    let option = previous.option(name).map(|value| [name.to_owned(), value.to_owned()]);
+                    let option = previous
+                        .option(name)
+                        .map(|value| [name.to_owned(), value.to_owned()]);
                     command.options.extend(option.into_iter().flatten());
                 }
             }
@@ -195,7 +252,10 @@ impl Target {
     fn confirm(&self, changes: &[FileChange], note: Option<String>) -> Result<bool, CliError> {
         let has_effect = note.is_some() || changes.iter().any(FileChange::has_effect);
         if self.output == Output::Table {
-            let diffs = changes.iter().filter(|change| change.has_effect()).map(FileChange::diff);
+            let diffs = changes
+                .iter()
+                .filter(|change| change.has_effect())
+                .map(FileChange::diff);
             diffs.chain(note).for_each(|text| outln!("{text}"));
         }
         if self.args.dry_run {
@@ -209,7 +269,9 @@ impl Target {
         if has_effect && !self.args.yes && output::is_interactive() {
             output::report("Apply this change? [Y/n]");
             let mut answer = String::new();
-            let length = std::io::stdin().read_line(&mut answer).map_err(CliError::failure)?;
+            let length = std::io::stdin()
+                .read_line(&mut answer)
+                .map_err(CliError::failure)?;
             if length == 0 || !["", "y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
                 return Err(CliError::failure("canceled, so nothing was changed"));
             }
@@ -224,38 +286,62 @@ impl Target {
             lookup_only: true,
             ..sp::RegisterRequest::default()
         };
-        match cluster.client()?.timeout(CLUSTER_TIMEOUT).register_request(lookup).await {
+        match cluster
+            .client()?
+            .timeout(CLUSTER_TIMEOUT)
+            .register_request(lookup)
+            .await
+        {
             Err(status) if status.code() != Code::NotFound => {
                 return Err(CliError::from(status)
                     .context("cannot use the cluster, so nothing was changed")
-                    .with_hint("check that the cluster is running, and that the HALTGATE_* variables are correct"));
+                    .with_hint(
+                        "check that the cluster is running, and that the HALTGATE_* variables are correct",
+                    ));
             }
             Ok(_) | Err(_) => {}
         }
         match cluster {
-            Cluster::ApiKey { key, .. } if self.args.connection.api_key_file.is_none() => write_private(&self.key_file(), key),
+            Cluster::ApiKey { key, .. } if self.args.connection.api_key_file.is_none() => {
+                write_private(&self.key_file(), key)
+            }
             _ => Ok(()),
         }
     }
 
     fn report(&self, changes: &[FileChange], message: &str) {
         let changes = changes.iter().filter(|change| change.has_effect());
-        let changes = Vec::from_iter(changes.map(|change| json!({ "file": change.path, "diff": change.diff() })));
-        self.output.summary(json!({ "changes": changes, "applied": !self.args.dry_run }), message);
+        let changes =
+            Vec::from_iter(changes.map(|change| json!({ "file": change.path, "diff": change.diff() })));
+        self.output.summary(
+            json!({ "changes": changes, "applied": !self.args.dry_run }),
+            message,
+        );
     }
 
     /// Describes what is guarded, and how to approve a call, stop the agent and undo the setup.
     fn instructions(&self, command: &HookCommand, is_local: bool, guard: &str) -> String {
         let agent = self.args.agent;
-        let (title, haltgate) = (agent.title(), if is_local { "haltgate local" } else { "haltgate" });
-        let (place, option) = if self.args.project { ("this project", " --project") } else { ("all projects", "") };
+        let (title, haltgate) = (
+            agent.title(),
+            if is_local { "haltgate local" } else { "haltgate" },
+        );
+        let (place, option) = if self.args.project {
+            ("this project", " --project")
+        } else {
+            ("all projects", "")
+        };
         let approve = match command.option("--approvals") {
-            Some("client") => format!("in the prompt of {title} if it shows one, or else with {haltgate} approvals approve ID"),
+            Some("client") => format!(
+                "in the prompt of {title} if it shows one, or else with {haltgate} approvals approve ID"
+            ),
             _ => format!("{haltgate} approvals list, then {haltgate} approvals approve ID"),
         };
         let scope = if is_local { "global" } else { "org/ORG/agent/AGENT" };
         let mut lines = vec![
-            format!("Haltgate now checks the tool calls of {title} in {place}. Restart {title} if it is running."),
+            format!(
+                "Haltgate now checks the tool calls of {title} in {place}. Restart {title} if it is running."
+            ),
             format!("  Hooks:    {}", self.file.display()),
             format!("  Rules:    {guard}"),
             format!("  Approve:  {approve}"),
@@ -264,9 +350,13 @@ impl Target {
             format!("  Undo:     haltgate setup {}{option} --undo", agent.name()),
         ];
         if agent == CodingAgent::Gemini || agent == CodingAgent::Copilot && self.args.project {
-            lines.push(format!("{title} runs these hooks only in folders that you trust."));
+            lines.push(format!(
+                "{title} runs these hooks only in folders that you trust."
+            ));
         }
-        lines.push("Hooks catch mistakes. Only a sandbox or a separate OS user stops a hostile agent.".to_owned());
+        lines.push(
+            "Hooks catch mistakes. Only a sandbox or a separate OS user stops a hostile agent.".to_owned(),
+        );
         lines.join("\n")
     }
 
@@ -280,8 +370,14 @@ impl Target {
                     output::hint(&fault.fix);
                 }
             } else {
-                output::warning(&format!("{} also has a hook, so calls in this project are checked twice", hook.file.display()));
-                output::hint(&format!("remove it with `{}`", hook.repair_command(agent, &self.dir, " --undo")));
+                output::warning(&format!(
+                    "{} also has a hook, so calls in this project are checked twice",
+                    hook.file.display()
+                ));
+                output::hint(&format!(
+                    "remove it with `{}`",
+                    hook.repair_command(agent, &self.dir, " --undo")
+                ));
             }
         }
     }
@@ -298,7 +394,7 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
                 scope: AGENT_SCOPE.to_owned(),
                 config: Some(config),
                 justification: "haltgate setup".to_owned(),
-                signature: None,
+                ..admin::GuardsPutRequest::default()
             };
             node.admin_pool()?.call(&put, CLUSTER_TIMEOUT).await?;
             presets
@@ -307,7 +403,11 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
         _ => String::new(),
     };
     let show = format!("haltgate local guard show {AGENT_SCOPE}");
-    Ok(if presets.is_empty() { show } else { format!("the preset {presets} ({show})") })
+    Ok(if presets.is_empty() {
+        show
+    } else {
+        format!("the preset {presets} ({show})")
+    })
 }
 
 /// Writes a file that only this user can read.

@@ -173,7 +173,8 @@ impl ToolCalls<'_> {
     /// Keeps the result of a call that another integration evaluates from being reported.
     pub fn ignore_result(&self, call: &ToolCall) {
         if let Some(id) = call.id.as_deref().filter(|id| !id.is_empty()) {
-            self.delivered.mark_used(call_key(&self.scope(), Some(id), &call.name));
+            self.delivered
+                .mark_used(call_key(&self.scope(), Some(id), &call.name));
         }
     }
 

@@ -59,11 +59,15 @@ pub enum Announcement {
 impl EnclosingRun {
     /// Reads a record. Returns `None` if its run has ended.
     pub fn read(path: &Path) -> Option<Self> {
-        let mut lines = BufReader::new(open_if_locked(path)?).lines().map_while(Result::ok);
+        let mut lines = BufReader::new(open_if_locked(path)?)
+            .lines()
+            .map_while(Result::ok);
         let run = serde_json::from_str(&lines.next()?).ok()?;
         Some(Self {
             path: path.to_owned(),
-            announcements: lines.filter_map(|line| serde_json::from_str(&line).ok()).collect(),
+            announcements: lines
+                .filter_map(|line| serde_json::from_str(&line).ok())
+                .collect(),
             ..run
         })
     }
@@ -84,12 +88,18 @@ impl EnclosingRun {
     /// Any shorter name could also be that of one of the program's own tools.
     pub fn has_mcp_proxy_for(&self, tool: &str) -> bool {
         let parts = tool.strip_prefix("mcp__").and_then(|name| name.split_once("__"));
-        parts.is_some_and(|(wanted, tool)| !tool.contains("__") && self.mcp_servers().any(|server| server == wanted))
+        parts.is_some_and(|(wanted, tool)| {
+            !tool.contains("__") && self.mcp_servers().any(|server| server == wanted)
+        })
     }
 
     /// Returns whether `urls` is empty or names the run's cluster.
     pub fn has_urls(&self, urls: &[String]) -> bool {
-        urls.is_empty() || self.cluster.as_ref().is_some_and(|cluster| cluster.has_urls(urls))
+        urls.is_empty()
+            || self
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.has_urls(urls))
     }
 
     /// Returns whether the run uses `cluster`, or the local node of this process if it is `None`.
@@ -102,7 +112,8 @@ impl EnclosingRun {
 
     /// Appends an announcement. A failure is ignored, because it only causes a second evaluation.
     pub(super) fn announce(&self, announcement: &Announcement) {
-        let is_repeated = !matches!(announcement, Announcement::Denial { .. }) && self.announcements.contains(announcement);
+        let is_repeated =
+            !matches!(announcement, Announcement::Denial { .. }) && self.announcements.contains(announcement);
         let append = || -> std::io::Result<()> {
             let mut file = File::options().append(true).open(&self.path)?;
             if is_repeated || file.metadata()?.len() >= RECORD_BYTES_MAX {
@@ -115,10 +126,12 @@ impl EnclosingRun {
     }
 
     fn mcp_servers(&self) -> impl Iterator<Item = &str> {
-        self.announcements.iter().filter_map(|announcement| match announcement {
-            Announcement::McpProxy { server, process } if is_running(*process) => Some(server.as_str()),
-            _ => None,
-        })
+        self.announcements
+            .iter()
+            .filter_map(|announcement| match announcement {
+                Announcement::McpProxy { server, process } if is_running(*process) => Some(server.as_str()),
+                _ => None,
+            })
     }
 }
 

@@ -26,9 +26,17 @@ pub fn key(file: &Path, handler: &Handler<'_>) -> String {
     let resolved = || {
         let name = file.strip_prefix(&home).ok()?;
         let existing = home.ancestors().find(|dir| dir.exists())?;
-        Some(existing.canonicalize().ok()?.join(home.strip_prefix(existing).ok()?).join(name))
+        Some(
+            existing
+                .canonicalize()
+                .ok()?
+                .join(home.strip_prefix(existing).ok()?)
+                .join(name),
+        )
     };
-    let file = variable("CODEX_HOME").and_then(|_| resolved()).unwrap_or_else(|| file.to_owned());
+    let file = variable("CODEX_HOME")
+        .and_then(|_| resolved())
+        .unwrap_or_else(|| file.to_owned());
     let (group, index) = handler.position;
     format!("{}:{}:{group}:{index}", file.display(), snake_case(handler.event))
 }

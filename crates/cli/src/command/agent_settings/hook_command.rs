@@ -37,7 +37,8 @@ impl HookCommand {
         let not_found = |error| CliError::failure(error).context("cannot find the haltgate executable");
         let executable = std::env::current_exe().map_err(not_found)?;
         // A package manager's link on the PATH survives an upgrade, but its target may not.
-        let link = find_program("haltgate").filter(|link| link.is_absolute() && is_same_file(link, &executable));
+        let link =
+            find_program("haltgate").filter(|link| link.is_absolute() && is_same_file(link, &executable));
         let mut options = vec!["--wait".to_owned(), format!("{}s", HOOK_WAIT.as_secs())];
         if approvals == ApprovalPrompt::Client {
             options.extend(["--approvals".to_owned(), "client".to_owned()]);
@@ -53,19 +54,26 @@ impl HookCommand {
     /// Returns the command of a hook in a settings file, if that hook runs Haltgate.
     pub fn from_handler(handler: &Value) -> Option<Self> {
         let mut words = shlex::split(shell_text(handler))?;
-        words.extend(json::items(handler.get("args")).iter().filter_map(|word| Some(word.as_str()?.to_owned())));
+        words.extend(
+            json::items(handler.get("args"))
+                .iter()
+                .filter_map(|word| Some(word.as_str()?.to_owned())),
+        );
         Self::from_words(&words)
     }
 
     /// Returns the command that an OpenCode plugin runs, if it is Haltgate's plugin.
     pub fn from_plugin(text: &str) -> Option<Self> {
-        let list = text.lines().find_map(|line| line.strip_prefix("const COMMAND = "))?;
+        let list = text
+            .lines()
+            .find_map(|line| line.strip_prefix("const COMMAND = "))?;
         Self::from_words(&serde_json::from_str::<Vec<String>>(list.trim_end().strip_suffix(';')?).ok()?)
     }
 
     fn from_words(words: &[String]) -> Option<Self> {
         let is_prefix = |word: &&String| {
-            ["exec", "env", ENV_PROGRAM].contains(&word.as_str()) || word.contains('=') && !word.starts_with('/')
+            ["exec", "env", ENV_PROGRAM].contains(&word.as_str())
+                || word.contains('=') && !word.starts_with('/')
         };
         let (prefix, rest) = words.split_at_checked(words.iter().take_while(is_prefix).count())?;
         let [program, subcommand, agent, options @ ..] = rest else {
@@ -75,7 +83,9 @@ impl HookCommand {
         if subcommand != "hook" || !(name.starts_with("haltgate") || is_this_executable(program)) {
             return None;
         }
-        let options = options.iter().take_while(|word| !word.starts_with(['|', '&', ';']));
+        let options = options
+            .iter()
+            .take_while(|word| !word.starts_with(['|', '&', ';']));
         Some(Self {
             agent: CodingAgent::from_str(agent, false).ok()?,
             variables: prefix.iter().filter(|word| word.contains('=')).cloned().collect(),
@@ -92,7 +102,11 @@ impl HookCommand {
     /// Returns the time after which the command blocks the tool by itself.
     pub fn deadline(&self) -> Duration {
         let duration = |name| parse_duration(self.option(name)?).ok();
-        duration("--deadline").unwrap_or(duration("--wait").unwrap_or_default().saturating_add(CHECK_TIMEOUT))
+        duration("--deadline").unwrap_or(
+            duration("--wait")
+                .unwrap_or_default()
+                .saturating_add(CHECK_TIMEOUT),
+        )
     }
 
     /// Returns the text of the OpenCode plugin that runs this command.
@@ -119,7 +133,10 @@ impl HookCommand {
         };
         // With `exec`, the hook's parent process is the agent, whose lifetime the run watches.
         let start = format!("exec {command} --session-start {}", origin.name());
-        hooks.insert(event.to_owned(), json!([self.entry(&start, SESSION_START_TIMEOUT, false)]));
+        hooks.insert(
+            event.to_owned(),
+            json!([self.entry(&start, SESSION_START_TIMEOUT, false)]),
+        );
         hooks
     }
 
@@ -131,10 +148,16 @@ impl HookCommand {
                 return json!({ "type": "command", "bash": command, "timeoutSec": timeout.as_secs() });
             }
             CodingAgent::Gemini => {
-                json::merge(&mut handler, json!({ "name": "haltgate", "timeout": timeout.as_secs() * 1000 }));
+                json::merge(
+                    &mut handler,
+                    json!({ "name": "haltgate", "timeout": timeout.as_secs() * 1000 }),
+                );
             }
             _ if must_block => {
-                json::merge(&mut handler, json!({ "onFailure": "block", "statusMessage": STATUS_MESSAGE }));
+                json::merge(
+                    &mut handler,
+                    json!({ "onFailure": "block", "statusMessage": STATUS_MESSAGE }),
+                );
             }
             _ => {}
         }
@@ -143,7 +166,11 @@ impl HookCommand {
 
     fn words(&self) -> Vec<String> {
         let env = (!self.variables.is_empty()).then(|| ENV_PROGRAM.to_owned());
-        let command = [self.program.clone(), "hook".to_owned(), self.agent.name().to_owned()];
+        let command = [
+            self.program.clone(),
+            "hook".to_owned(),
+            self.agent.name().to_owned(),
+        ];
         let words = env.into_iter().chain(self.variables.clone()).chain(command);
         words.chain(self.options.clone()).collect()
     }
@@ -158,13 +185,16 @@ pub fn shell_text(handler: &Value) -> &str {
 /// Returns the executable file that a shell would run for `program`.
 pub fn find_program(program: &str) -> Option<PathBuf> {
     let is_executable = |path: &PathBuf| {
-        path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+        path.metadata()
+            .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };
     if program.contains('/') {
         return Some(PathBuf::from(program)).filter(is_executable);
     }
     let dirs = std::env::var_os("PATH")?;
-    std::env::split_paths(&dirs).map(|dir| dir.join(program)).find(is_executable)
+    std::env::split_paths(&dirs)
+        .map(|dir| dir.join(program))
+        .find(is_executable)
 }
 
 pub fn is_this_executable(program: &str) -> bool {

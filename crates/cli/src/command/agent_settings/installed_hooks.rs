@@ -43,12 +43,18 @@ pub fn find(agent: CodingAgent, dir: &Path) -> Vec<InstalledHook> {
 /// Returns the hooks in the given files, which are in increasing order of precedence.
 pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Vec<InstalledHook> {
     if agent == CodingAgent::OpenCode {
-        return files.iter().map(|(level, file)| check_plugin(*level, file)).collect();
+        return files
+            .iter()
+            .map(|(level, file)| check_plugin(*level, file))
+            .collect();
     }
     let layers = Layers::read(files);
     let mut hooks = Vec::new();
     for (level, file, settings) in &layers.0 {
-        for handler in handlers(settings).iter().filter(|handler| handler.asks_haltgate(agent)) {
+        for handler in handlers(settings)
+            .iter()
+            .filter(|handler| handler.asks_haltgate(agent))
+        {
             let mut hook = InstalledHook::new(*level, file, HookCommand::from_handler(handler.value));
             let disabled = layers.disabling_setting(agent, *level, handler);
             let disabled = disabled.or_else(|| hook.missing_trust(agent, dir, handler));
@@ -64,16 +70,25 @@ pub fn find_in(agent: CodingAgent, dir: &Path, files: &[(Level, PathBuf)]) -> Ve
 
 /// Returns the name of a setting in `files` that turns off all of an agent's hooks.
 pub fn disabling_setting(agent: CodingAgent, files: &[(Level, PathBuf)]) -> Option<&'static str> {
-    Layers::read(files).switch(agent, Level::User).map(|(name, _)| name)
+    Layers::read(files)
+        .switch(agent, Level::User)
+        .map(|(name, _)| name)
 }
 
 /// Returns all hooks in the contents of a settings file.
 pub fn handlers(settings: &Value) -> Vec<Handler<'_>> {
     let mut found = Vec::new();
-    for (event, groups) in settings.get("hooks").and_then(Value::as_object).into_iter().flatten() {
+    for (event, groups) in settings
+        .get("hooks")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+    {
         for (group_index, group) in json::items(Some(groups)).iter().enumerate() {
             // Copilot CLI lists its hooks without groups.
-            let members = group.get("hooks").map_or(std::slice::from_ref(group), |list| json::items(Some(list)));
+            let members = group
+                .get("hooks")
+                .map_or(std::slice::from_ref(group), |list| json::items(Some(list)));
             found.extend(members.iter().enumerate().map(|(index, value)| Handler {
                 event,
                 position: (group_index, index),
@@ -98,9 +113,16 @@ impl Handler<'_> {
 }
 
 fn check_plugin(level: Level, file: &Path) -> InstalledHook {
-    let (agent, text) = (CodingAgent::OpenCode, std::fs::read_to_string(file).unwrap_or_default());
+    let (agent, text) = (
+        CodingAgent::OpenCode,
+        std::fs::read_to_string(file).unwrap_or_default(),
+    );
     let mut hook = InstalledHook::new(level, file, HookCommand::from_plugin(&text));
-    if hook.command.as_ref().is_none_or(|command| command.plugin(HookOrigin::Settings) != text) {
+    if hook
+        .command
+        .as_ref()
+        .is_none_or(|command| command.plugin(HookOrigin::Settings) != text)
+    {
         hook.add_fault(
             agent,
             "the plugin was altered or is from another version of Haltgate, and it fails open if OpenCode cannot load it",
@@ -109,7 +131,8 @@ fn check_plugin(level: Level, file: &Path) -> InstalledHook {
     if variable("OPENCODE_PURE").is_some_and(|value| ["1", "true"].contains(&value.as_str())) {
         hook.is_enabled = false;
         hook.faults.push(Fault {
-            problem: "the plugin is disabled by the variable OPENCODE_PURE, so tools run unchecked".to_owned(),
+            problem: "the plugin is disabled by the variable OPENCODE_PURE, so tools run unchecked"
+                .to_owned(),
             fix: "remove the variable with `unset OPENCODE_PURE`".to_owned(),
         });
     }
@@ -161,19 +184,37 @@ impl InstalledHook {
             let file = quote(&self.file.to_string_lossy());
             self.faults.push(Fault {
                 problem: "the hook fails open, because the tool runs if the hook gives no answer".to_owned(),
-                fix: format!("make it fail closed with `jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}`"),
+                fix: format!(
+                    "make it fail closed with `jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}`"
+                ),
             });
         } else if !blocks_on_failure(agent, handler.value) {
-            self.add_fault(agent, "the hook fails open, because the tool runs if the command fails");
+            self.add_fault(
+                agent,
+                "the hook fails open, because the tool runs if the command fails",
+            );
         }
-        if let Some(matcher) = handler.matcher.filter(|matcher| !["", "*", ".*"].contains(matcher)) {
-            self.add_fault(agent, &format!("the hook checks only the tools that match {matcher:?}"));
+        if let Some(matcher) = handler
+            .matcher
+            .filter(|matcher| !["", "*", ".*"].contains(matcher))
+        {
+            self.add_fault(
+                agent,
+                &format!("the hook checks only the tools that match {matcher:?}"),
+            );
         }
         if handler.value.get("async") == Some(&Value::Bool(true)) {
-            self.add_fault(agent, "the hook fails open, because it is asynchronous and cannot block a tool");
+            self.add_fault(
+                agent,
+                "the hook fails open, because it is asynchronous and cannot block a tool",
+            );
         }
-        let (timeout, deadline) = (timeout(agent, handler.value), self.command.as_ref().map(HookCommand::deadline));
-        let blocks_on_timeout = has_on_failure && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Codex);
+        let (timeout, deadline) = (
+            timeout(agent, handler.value),
+            self.command.as_ref().map(HookCommand::deadline),
+        );
+        let blocks_on_timeout =
+            has_on_failure && matches!(agent, CodingAgent::ClaudeCode | CodingAgent::Codex);
         if let Some(deadline) = deadline.filter(|deadline| timeout <= *deadline && !blocks_on_timeout) {
             let problem = format!(
                 "the hook fails open, because its timeout of {timeout:?} ends before its own deadline of {deadline:?}"
@@ -188,7 +229,10 @@ impl InstalledHook {
             return;
         };
         if command.agent != agent {
-            self.add_fault(agent, &format!("the hook is the one for {}", command.agent.title()));
+            self.add_fault(
+                agent,
+                &format!("the hook is the one for {}", command.agent.title()),
+            );
         }
         let is_literal = |path: &&str| !path.contains(['$', '~']);
         if is_literal(&command.program.as_str()) && find_program(&command.program).is_none() {
@@ -196,11 +240,19 @@ impl InstalledHook {
                 true => "every tool is blocked",
                 false => "the hook fails open",
             };
-            self.add_fault(agent, &format!("{effect}, because the executable {} is missing", command.program));
+            self.add_fault(
+                agent,
+                &format!("{effect}, because the executable {} is missing", command.program),
+            );
         }
-        let files = ["--ca", "--api-key-file"].into_iter().filter_map(|name| command.option(name));
+        let files = ["--ca", "--api-key-file"]
+            .into_iter()
+            .filter_map(|name| command.option(name));
         for file in files.filter(is_literal).filter(|file| !Path::new(file).exists()) {
-            self.add_fault(agent, &format!("every tool is blocked, because the file {file} is missing"));
+            self.add_fault(
+                agent,
+                &format!("every tool is blocked, because the file {file} is missing"),
+            );
         }
     }
 
@@ -211,11 +263,16 @@ impl InstalledHook {
                 let config = read(&codex_trust::config_file()).unwrap_or_default();
                 let entry = codex_trust::entry(&config, &self.file, handler).unwrap_or(&Value::Null);
                 let trusts = |dir: &Path| {
-                    let project = config.get("projects").and_then(|projects| projects.get(dir.to_str()?));
+                    let project = config
+                        .get("projects")
+                        .and_then(|projects| projects.get(dir.to_str()?));
                     project.is_some_and(|project| json::text(project, "trust_level") == "trusted")
                 };
                 if json::text(entry, "trusted_hash") != codex_trust::hash(handler) {
-                    Some(self.fault(agent, "the hook fails open, because Codex has not trusted it and skips it"))
+                    Some(self.fault(
+                        agent,
+                        "the hook fails open, because Codex has not trusted it and skips it",
+                    ))
                 } else if entry.get("enabled") == Some(&Value::Bool(false)) {
                     Some(self.fault(agent, "the hook is disabled in Codex, so tools run unchecked"))
                 } else if self.level == Level::Project && !trusts(dir) && !trusts(repository_root(dir)) {
@@ -230,10 +287,12 @@ impl InstalledHook {
             CodingAgent::Gemini => {
                 let folders = read(&user_dir(agent).join("trustedFolders.json"))?;
                 let rule = dir.ancestors().find_map(|dir| folders.get(dir.to_str()?))?;
-                let is_overridden = variable("GEMINI_CLI_TRUST_WORKSPACE").is_some_and(|value| value == "true");
+                let is_overridden =
+                    variable("GEMINI_CLI_TRUST_WORKSPACE").is_some_and(|value| value == "true");
                 (rule == "DO_NOT_TRUST" && !is_overridden).then(|| Fault {
                     problem: "Gemini CLI runs no hooks here, because you do not trust this folder".to_owned(),
-                    fix: "trust it with `/permissions` in Gemini CLI, or use `haltgate run -- gemini`".to_owned(),
+                    fix: "trust it with `/permissions` in Gemini CLI, or use `haltgate run -- gemini`"
+                        .to_owned(),
                 })
             }
             _ => None,
@@ -246,7 +305,12 @@ struct Layers<'a>(Vec<(Level, &'a Path, Value)>);
 
 impl<'a> Layers<'a> {
     fn read(files: &'a [(Level, PathBuf)]) -> Self {
-        Self(files.iter().filter_map(|(level, file)| Some((*level, file.as_path(), read(file)?))).collect())
+        Self(
+            files
+                .iter()
+                .filter_map(|(level, file)| Some((*level, file.as_path(), read(file)?)))
+                .collect(),
+        )
     }
 
     /// Returns the name and the file of a setting that turns off all hooks at `level`.
@@ -261,7 +325,8 @@ impl<'a> Layers<'a> {
         settings.iter().find_map(|(name, off)| {
             let pointer = format!("/{}", name.replace('.', "/"));
             let mut layers = self.0.iter().rev();
-            let (file, value) = layers.find_map(|(_, file, layer)| Some((*file, layer.pointer(&pointer)?)))?;
+            let (file, value) =
+                layers.find_map(|(_, file, layer)| Some((*file, layer.pointer(&pointer)?)))?;
             (value.as_bool() == Some(*off)).then_some((*name, file))
         })
     }
@@ -269,9 +334,13 @@ impl<'a> Layers<'a> {
     /// Returns a fault if a setting turns off a hook at `level`.
     fn disabling_setting(&self, agent: CodingAgent, level: Level, handler: &Handler<'_>) -> Option<Fault> {
         let list = || {
-            let name = handler.value.get("name").or_else(|| handler.value.get("command"))?;
+            let name = handler
+                .value
+                .get("name")
+                .or_else(|| handler.value.get("command"))?;
             let mut layers = self.0.iter();
-            let (_, file, _) = layers.find(|(.., layer)| json::items(layer.pointer("/hooksConfig/disabled")).contains(name))?;
+            let (_, file, _) = layers
+                .find(|(.., layer)| json::items(layer.pointer("/hooksConfig/disabled")).contains(name))?;
             Some(("hooksConfig.disabled", *file))
         };
         let (name, file) = self.switch(agent, level).or_else(list)?;
@@ -288,10 +357,14 @@ fn blocks_on_failure(agent: CodingAgent, handler: &Value) -> bool {
     let has_suffix = command.ends_with(FAIL_CLOSED_SUFFIX);
     // Any other operator, as in `|| true`, can hide the hook's exit status.
     let words = shlex::split(command.trim_end_matches(FAIL_CLOSED_SUFFIX)).unwrap_or_default();
-    let hides_status = words.iter().any(|word| word.starts_with(['|', '&']) || word.ends_with(';'));
+    let hides_status = words
+        .iter()
+        .any(|word| word.starts_with(['|', '&']) || word.ends_with(';'));
     !hides_status
         && match agent {
-            CodingAgent::ClaudeCode | CodingAgent::Codex => has_suffix || json::text(handler, "onFailure") == "block",
+            CodingAgent::ClaudeCode | CodingAgent::Codex => {
+                has_suffix || json::text(handler, "onFailure") == "block"
+            }
             CodingAgent::Gemini => has_suffix,
             CodingAgent::Copilot | CodingAgent::OpenCode => true,
         }

@@ -10,13 +10,21 @@ use serde_json::Value;
 
 use super::hook_command::is_this_executable;
 use super::options::option_values;
-use super::{claude_state_file, json, opencode_files, project_dirs, read, repository_root, settings_files, user_dir};
+use super::{
+    claude_state_file, json, opencode_files, project_dirs, read, repository_root, settings_files, user_dir,
+};
 use crate::args::CodingAgent;
 use crate::command::agent_connection::{EnclosingRun, variable};
 
 /// The built-in tools of OpenCode and Copilot CLI whose names look like those of MCP tools.
-const BUILT_IN_PREFIXES: [&str; 6] =
-    ["apply_patch", "plan_enter", "plan_exit", "list_mcp_", "read_mcp_", "github-mcp-server-"];
+const BUILT_IN_PREFIXES: [&str; 6] = [
+    "apply_patch",
+    "plan_enter",
+    "plan_exit",
+    "list_mcp_",
+    "read_mcp_",
+    "github-mcp-server-",
+];
 /// The variables with which a server's definition could select another executable or local node.
 const REDIRECTING_VARIABLES: [&str; 3] = ["PATH", "HOME", "XDG_STATE_HOME"];
 
@@ -35,7 +43,11 @@ impl Candidates {
         // Most calls are for tools such as `Bash`, which need no file to be read.
         let (start, separator) = name_format(agent);
         let may_be_mcp = !is_built_in && tool.starts_with(start) && tool.contains(separator);
-        let mut servers = if may_be_mcp { servers(agent, project_dir) } else { Vec::new() };
+        let mut servers = if may_be_mcp {
+            servers(agent, project_dir)
+        } else {
+            Vec::new()
+        };
         servers.retain(|(server, _)| strip_server(agent, server, tool).is_some());
         Self {
             agent,
@@ -51,14 +63,19 @@ impl Candidates {
             // The server may come from a command-line option such as `--mcp-config`.
             return run.is_some_and(|run| run.has_urls(urls) && run.has_mcp_proxy_for(&self.tool));
         }
-        self.servers.iter().all(|(_, server)| is_mcp_proxy(self.agent, server, urls, run.is_some()))
+        self.servers
+            .iter()
+            .all(|(_, server)| is_mcp_proxy(self.agent, server, urls, run.is_some()))
     }
 
     /// Returns the name `mcp.SERVER.TOOL`, if the tool can belong to only one server.
     pub fn qualified_name(&self) -> Option<String> {
         let (server, _) = self.servers.first()?;
         let tool = strip_server(self.agent, server, &self.tool)?;
-        self.servers.iter().all(|(other, _)| other == server).then(|| format!("mcp.{server}.{tool}"))
+        self.servers
+            .iter()
+            .all(|(other, _)| other == server)
+            .then(|| format!("mcp.{server}.{tool}"))
     }
 }
 
@@ -81,20 +98,32 @@ fn strip_server<'a>(agent: CodingAgent, server: &str, tool: &'a str) -> Option<&
     };
     let server = server.replace(|c: char| !c.is_ascii_alphanumeric() && !kept.contains(c), "_");
     let (start, separator) = name_format(agent);
-    tool.strip_prefix(start)?.strip_prefix(&server)?.strip_prefix(separator)
+    tool.strip_prefix(start)?
+        .strip_prefix(&server)?
+        .strip_prefix(separator)
 }
 
 /// Returns every definition of a server that the agent could use in `dir`.
 fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
     let (key, files): (_, Vec<PathBuf>) = match agent {
         CodingAgent::ClaudeCode => {
-            let mut files = vec![claude_state_file(), Path::new(super::CLAUDE_MANAGED_DIR).join("managed-mcp.json")];
+            let mut files = vec![
+                claude_state_file(),
+                Path::new(super::CLAUDE_MANAGED_DIR).join("managed-mcp.json"),
+            ];
             files.extend(dir.ancestors().map(|dir| dir.join(".mcp.json")));
             ("mcpServers", files)
         }
         CodingAgent::Codex | CodingAgent::Gemini => {
             let files = settings_files(agent, dir).into_iter().map(|(_, file)| file);
-            (if agent == CodingAgent::Codex { "mcp_servers" } else { "mcpServers" }, files.collect())
+            (
+                if agent == CodingAgent::Codex {
+                    "mcp_servers"
+                } else {
+                    "mcpServers"
+                },
+                files.collect(),
+            )
         }
         CodingAgent::Copilot => {
             let mut files = vec![user_dir(agent).join("mcp-config.json")];
@@ -113,8 +142,17 @@ fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
     for layer in &layers {
         // Claude Code keeps a project's private servers in the user's file.
         let project = |dir: &Path| layer.get("projects")?.get(dir.to_str()?);
-        for scope in [Some(layer), project(dir), project(repository_root(dir))].into_iter().flatten() {
-            servers.extend(scope.get(key).and_then(Value::as_object).cloned().unwrap_or_default());
+        for scope in [Some(layer), project(dir), project(repository_root(dir))]
+            .into_iter()
+            .flatten()
+        {
+            servers.extend(
+                scope
+                    .get(key)
+                    .and_then(Value::as_object)
+                    .cloned()
+                    .unwrap_or_default(),
+            );
         }
     }
     servers
@@ -124,13 +162,20 @@ fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
 /// repository could otherwise escape the hook with a program or a cluster of its own.
 fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: bool) -> bool {
     // OpenCode has one list for the program and its arguments.
-    let command = server.get("command").filter(|command| command.is_string()).into_iter();
-    let words = command.chain(json::items(server.get("command"))).chain(json::items(server.get("args")));
+    let command = server
+        .get("command")
+        .filter(|command| command.is_string())
+        .into_iter();
+    let words = command
+        .chain(json::items(server.get("command")))
+        .chain(json::items(server.get("args")));
     let words = Vec::from_iter(words.filter_map(Value::as_str));
     let [program, "mcp", options @ ..] = words.as_slice() else {
         return false;
     };
-    let is_remote = ["url", "httpUrl", "tcp"].iter().any(|key| server.get(key).is_some());
+    let is_remote = ["url", "httpUrl", "tcp"]
+        .iter()
+        .any(|key| server.get(key).is_some());
     let is_relative = program.contains('/') && !program.starts_with('/');
     if is_remote || is_relative || !is_this_executable(program) {
         return false;
@@ -139,7 +184,10 @@ fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: 
         let variables = server.get("env").or_else(|| server.get("environment"))?;
         Some(variables.get(name)?.as_str()?.to_owned())
     };
-    if REDIRECTING_VARIABLES.iter().any(|name| own_variable(name).is_some_and(|value| Some(value) != variable(name))) {
+    if REDIRECTING_VARIABLES
+        .iter()
+        .any(|name| own_variable(name).is_some_and(|value| Some(value) != variable(name)))
+    {
         return false;
     }
     // Codex passes only the variables that `env_vars` lists, but a run passes on its cluster itself.
@@ -150,7 +198,8 @@ fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: 
     let server_urls = option_values(options, None, "--url").0.pop().map(str::to_owned);
     let server_urls = server_urls.or_else(|| server_variable("HALTGATE_URL"));
     // The hook's own command can set the endpoints, in which case the server does not inherit them.
-    let endpoints = own_variable("HALTGATE_ENDPOINTS").or_else(|| variable("HALTGATE_ENDPOINTS").filter(|_| is_in_run));
+    let endpoints =
+        own_variable("HALTGATE_ENDPOINTS").or_else(|| variable("HALTGATE_ENDPOINTS").filter(|_| is_in_run));
     server_urls.unwrap_or_default() == urls.join(",")
         && (!urls.is_empty() || endpoints == variable("HALTGATE_ENDPOINTS"))
 }

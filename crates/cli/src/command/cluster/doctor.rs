@@ -40,7 +40,11 @@ pub async fn run(args: Doctor, output: Output) -> Result<(), CliError> {
     let mut problems = Vec::new();
     if let (Some(ca), Some(cert), Some(key)) = (args.ca, args.cert, args.key) {
         let remote = RemoteArgs {
-            endpoints: if args.endpoints.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { args.endpoints },
+            endpoints: if args.endpoints.is_empty() {
+                vec![DEFAULT_ENDPOINT.to_owned()]
+            } else {
+                args.endpoints
+            },
             ca,
             cert,
             key,

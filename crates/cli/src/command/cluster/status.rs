@@ -88,7 +88,10 @@ impl Problem {
 
     /// Makes the commands in the fix apply to the local node.
     pub fn for_local_node(mut self) -> Self {
-        self.fix = self.fix.replace("`haltgate ", "`haltgate local ").replace("| haltgate ", "| haltgate local ");
+        self.fix = self
+            .fix
+            .replace("`haltgate ", "`haltgate local ")
+            .replace("| haltgate ", "| haltgate local ");
         self
     }
 

@@ -14,11 +14,16 @@ pub async fn announce(args: &Hook, origin: HookOrigin) -> Option<()> {
     let event = input_file::read_stdin(super::EVENT_BYTES_MAX).ok()?;
     enclosing_run()?;
     let event: Value = serde_json::from_str(&event).ok()?;
-    let session_id = event.get("session_id").or_else(|| event.get("sessionId"))?.as_str()?;
+    let session_id = event
+        .get("session_id")
+        .or_else(|| event.get("sessionId"))?
+        .as_str()?;
     // The hook that checks the calls is a separate entry in the settings, and may be damaged.
     if origin == HookOrigin::Settings {
         let hooks = installed_hooks::find(args.agent, &std::env::current_dir().ok()?);
-        hooks.iter().find(|hook| hook.command.is_some() && hook.faults.is_empty())?;
+        hooks
+            .iter()
+            .find(|hook| hook.command.is_some() && hook.faults.is_empty())?;
     }
     let connection = AgentConnection::open(&args.connection).await.ok()?;
     connection.announce(&Announcement::Hooks {

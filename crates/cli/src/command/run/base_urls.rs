@@ -6,8 +6,6 @@
 use proxy::api::Provider;
 use proxy::{Proxy, Upstream};
 
-pub use crate::command::agent_connection::variable;
-
 /// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -23,12 +21,6 @@ const VARIABLES: [(&str, Provider, &str); 7] = [
     ("GEMINI_API_BASE", Provider::Gemini, "/v1beta"),
 ];
 const LOOPBACK_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
-
-/// Returns the directory in the variable `name`, or else `default` in the home directory.
-pub fn directory(name: &str, default: &str) -> PathBuf {
-    let in_home = || std::env::home_dir().unwrap_or_default().join(default);
-    variable(name).map_or_else(in_home, PathBuf::from)
-}
 
 /// The upstreams of the proxy, without duplicates.
 #[derive(Debug, Default)]

@@ -84,7 +84,12 @@ impl ClaudeCode {
 
     /// Writes the settings to `dir`, which must be private because they can contain the user's key.
     /// Returns the arguments that select the file.
-    pub fn write(mut self, proxy: &Proxy, hook: Option<&HookCommand>, dir: &Path) -> io::Result<[OsString; 2]> {
+    pub fn write(
+        mut self,
+        proxy: &Proxy,
+        hook: Option<&HookCommand>,
+        dir: &Path,
+    ) -> io::Result<[OsString; 2]> {
         merge(
             &mut self.settings,
             json!({ "env": { BASE_URL: self.route.url(proxy) } }),
@@ -136,7 +141,11 @@ impl Layers {
             files.retain(|(level, file)| is_claude_source(sources, *level, file));
         }
         files.insert(0, (Level::User, claude_state_file()));
-        let mut layers = Vec::from_iter(files.iter().filter_map(|(level, file)| Some((*level, read(file)?))));
+        let mut layers = Vec::from_iter(
+            files
+                .iter()
+                .filter_map(|(level, file)| Some((*level, read(file)?))),
+        );
         let managed_start = layers.partition_point(|(level, _)| *level != Level::Managed);
         layers.insert(managed_start, (Level::User, from_option));
         Self(layers)

@@ -110,7 +110,10 @@ pub fn hook_arguments(command: &HookCommand) -> Result<Vec<OsString>, toml::ser:
     hooks.insert("state".to_owned(), trust.collect());
     let mut arguments = Vec::new();
     for (name, value) in hooks {
-        arguments.extend(["-c".into(), format!("hooks.{name}={}", Value::try_from(value)?).into()]);
+        arguments.extend([
+            "-c".into(),
+            format!("hooks.{name}={}", Value::try_from(value)?).into(),
+        ]);
     }
     Ok(arguments)
 }

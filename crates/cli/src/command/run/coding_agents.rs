@@ -42,10 +42,16 @@ impl Agent {
     pub fn detect(words: &[OsString], upstreams: &mut Upstreams) -> Result<Option<Self>, CliError> {
         let names = words.iter().map(|word| {
             // A package can have a version, as in `@openai/codex@latest`.
-            let name = Path::new(word).file_name().unwrap_or_default().to_str().unwrap_or_default();
+            let name = Path::new(word)
+                .file_name()
+                .unwrap_or_default()
+                .to_str()
+                .unwrap_or_default();
             name.split('@').next().unwrap_or_default().trim_end_matches(".js")
         });
-        let program = names.zip(1..).find(|(name, _)| !LAUNCHERS.contains(name) && !name.starts_with('-'));
+        let program = names
+            .zip(1..)
+            .find(|(name, _)| !LAUNCHERS.contains(name) && !name.starts_with('-'));
         let (name, start) = program.unwrap_or_default();
         let kind = match name {
             "claude" | "claude-code" => Some(CodingAgent::ClaudeCode),
@@ -65,7 +71,13 @@ impl Agent {
         if claude_code.is_none() {
             claude_code::warn_about_cloud_provider();
         }
-        Ok(kind.map(|kind| Self { kind, start, claude_code, codex, hook: None }))
+        Ok(kind.map(|kind| Self {
+            kind,
+            start,
+            claude_code,
+            codex,
+            hook: None,
+        }))
     }
 
     /// Makes [`Self::configure`] add hooks, if the agent needs and accepts them.
@@ -86,7 +98,10 @@ impl Agent {
         let title = self.kind.title();
         let configure = || -> io::Result<TempDir> {
             let private = Permissions::from_mode(0o700);
-            let dir = tempfile::Builder::new().prefix("haltgate-run-").permissions(private).tempdir()?;
+            let dir = tempfile::Builder::new()
+                .prefix("haltgate-run-")
+                .permissions(private)
+                .tempdir()?;
             let (arguments, hook) = (words.get(self.start..).unwrap_or_default(), self.hook.as_ref());
             // Claude Code and Codex use the last of several options, so ours follow the user's.
             let (mut added, mut offset) = (Vec::new(), 0);
@@ -120,7 +135,8 @@ impl Agent {
             words.splice(position..position, added);
             Ok(dir)
         };
-        configure().map_err(|error| CliError::failure(error).context(format!("cannot write settings for {title}")))
+        configure()
+            .map_err(|error| CliError::failure(error).context(format!("cannot write settings for {title}")))
     }
 }
 
@@ -131,7 +147,11 @@ impl Agent {
 /// fails if it is not interactive. Only its settings can select the method or add hooks, so `home`
 /// becomes a home directory that has a modified copy of them, and links to its other files. An
 /// interactive session gets no copy, because the user's changes to the settings would be lost.
-fn configure_gemini(arguments: &[OsString], hook: Option<&HookCommand>, home: &Path) -> io::Result<Option<(&'static str, String)>> {
+fn configure_gemini(
+    arguments: &[OsString],
+    hook: Option<&HookCommand>,
+    home: &Path,
+) -> io::Result<Option<(&'static str, String)>> {
     const HOME_VARIABLE: &str = "GEMINI_CLI_HOME";
     const SETTINGS_FILE: &str = "settings.json";
     let own_home = directory(HOME_VARIABLE, "");
@@ -140,10 +160,15 @@ fn configure_gemini(arguments: &[OsString], hook: Option<&HookCommand>, home: &P
     let other_methods = ["GOOGLE_GENAI_USE_GCA", "GOOGLE_GENAI_USE_VERTEXAI"];
     let needs_method = !hooks::is_gemini_interactive(arguments)
         && settings.pointer("/security/auth/selectedType").is_none()
-        && !other_methods.iter().any(|name| variable(name).is_some_and(|value| value == "true"))
+        && !other_methods
+            .iter()
+            .any(|name| variable(name).is_some_and(|value| value == "true"))
         && variable("GEMINI_API_KEY").is_some();
     if needs_method {
-        json::merge(&mut settings, json!({ "security": { "auth": { "selectedType": "gemini-api-key" } } }));
+        json::merge(
+            &mut settings,
+            json!({ "security": { "auth": { "selectedType": "gemini-api-key" } } }),
+        );
     }
     match hook {
         Some(hook) => claude_code::add_hooks(&mut settings, hook),
@@ -155,7 +180,10 @@ fn configure_gemini(arguments: &[OsString], hook: Option<&HookCommand>, home: &P
     for entry in entries.filter(|entry| entry.file_name() != SETTINGS_FILE) {
         symlink(entry.path(), copy.join(entry.file_name()))?;
     }
-    for name in [".agents", ".env"].into_iter().filter(|name| own_home.join(name).exists()) {
+    for name in [".agents", ".env"]
+        .into_iter()
+        .filter(|name| own_home.join(name).exists())
+    {
         symlink(own_home.join(name), home.join(name))?;
     }
     fs::write(copy.join(SETTINGS_FILE), settings.to_string())?;

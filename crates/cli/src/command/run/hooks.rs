@@ -18,8 +18,17 @@ use crate::output;
 
 /// Returns the hook to add to an agent that starts in `dir` with `arguments`. If the agent will have
 /// no working hook, this says so in one line.
-pub fn hook_to_add(agent: CodingAgent, arguments: &[OsString], dir: &Path) -> Result<Option<HookCommand>, CliError> {
-    let has = |flag: &str| arguments.iter().take_while(|word| *word != "--").any(|word| word == flag);
+pub fn hook_to_add(
+    agent: CodingAgent,
+    arguments: &[OsString],
+    dir: &Path,
+) -> Result<Option<HookCommand>, CliError> {
+    let has = |flag: &str| {
+        arguments
+            .iter()
+            .take_while(|word| *word != "--")
+            .any(|word| word == flag)
+    };
     let values = |short, long| option_values(arguments, short, long).0;
     let mut files = settings_files(agent, dir);
     let mut own_settings = Value::Null;
@@ -27,16 +36,28 @@ pub fn hook_to_add(agent: CodingAgent, arguments: &[OsString], dir: &Path) -> Re
     match agent {
         CodingAgent::ClaudeCode => {
             obstacle = ["--bare", "--safe-mode"].into_iter().find(|flag| has(flag));
-            let sources = if has("--restricted") { Some("") } else { values(None, "--setting-sources").pop() };
-            files.retain(|(level, file)| sources.is_none_or(|sources| is_claude_source(sources, *level, file)));
+            let sources = if has("--restricted") {
+                Some("")
+            } else {
+                values(None, "--setting-sources").pop()
+            };
+            files.retain(|(level, file)| {
+                sources.is_none_or(|sources| is_claude_source(sources, *level, file))
+            });
             let read = |value: &str| json::parse(value).or_else(|| agent_settings::read(Path::new(value)));
-            own_settings = values(None, "--settings").pop().and_then(read).unwrap_or_default();
+            own_settings = values(None, "--settings")
+                .pop()
+                .and_then(read)
+                .unwrap_or_default();
         }
         CodingAgent::Codex => {
             let overrides = values(Some("-c"), "--config");
             if values(None, "--disable").contains(&"hooks") {
                 obstacle = Some("--disable hooks");
-            } else if overrides.iter().any(|text| text.starts_with("hooks") || text.replace(' ', "") == "features.hooks=false") {
+            } else if overrides
+                .iter()
+                .any(|text| text.starts_with("hooks") || text.replace(' ', "") == "features.hooks=false")
+            {
                 obstacle = Some("a -c option for hooks");
             }
             // The trust for hooks is in the user's configuration.
@@ -47,7 +68,9 @@ pub fn hook_to_add(agent: CodingAgent, arguments: &[OsString], dir: &Path) -> Re
     }
     let title = agent.title();
     if let Some(obstacle) = obstacle.or_else(|| installed_hooks::disabling_setting(agent, &files)) {
-        output::note(&format!("hooks cannot be enabled because of {obstacle}, so the model proxy checks the tool calls of {title}"));
+        output::note(&format!(
+            "hooks cannot be enabled because of {obstacle}, so the model proxy checks the tool calls of {title}"
+        ));
         return Ok(None);
     }
 
@@ -56,11 +79,16 @@ pub fn hook_to_add(agent: CodingAgent, arguments: &[OsString], dir: &Path) -> Re
     if let Some(hook) = installed.iter().find(|hook| hook.is_enabled || runs_untrusted) {
         if hook.command.is_none() || !hook.faults.is_empty() {
             let file = hook.file.display();
-            output::note(&format!("the run cannot rely on the hook in {file}, so the model proxy also checks the tool calls"));
+            output::note(&format!(
+                "the run cannot rely on the hook in {file}, so the model proxy also checks the tool calls"
+            ));
         }
         return Ok(None);
     }
-    if handlers(&own_settings).iter().any(|handler| handler.asks_haltgate(agent)) {
+    if handlers(&own_settings)
+        .iter()
+        .any(|handler| handler.asks_haltgate(agent))
+    {
         output::note("--settings has a Haltgate hook, so the model proxy also checks the tool calls");
         return Ok(None);
     }
@@ -75,7 +103,8 @@ pub fn hook_to_add(agent: CodingAgent, arguments: &[OsString], dir: &Path) -> Re
 }
 
 pub fn is_gemini_interactive(arguments: &[OsString]) -> bool {
-    let is_prompt = |word: &OsString| word == "-p" || word.to_string_lossy().split('=').next() == Some("--prompt");
+    let is_prompt =
+        |word: &OsString| word == "-p" || word.to_string_lossy().split('=').next() == Some("--prompt");
     output::is_interactive() && !arguments.iter().any(is_prompt)
 }
 

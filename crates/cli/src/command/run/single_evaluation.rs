@@ -30,7 +30,8 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
         if run.has_hooks(agent, session_id) {
             return agent != CodingAgent::Codex || tool != CODEX_TOOL_WITHOUT_HOOK;
         }
-        run.has_mcp_proxy() && Candidates::find(agent, tool, &project_dir).is_guarded_by_mcp_proxy(&urls, Some(&run))
+        run.has_mcp_proxy()
+            && Candidates::find(agent, tool, &project_dir).is_guarded_by_mcp_proxy(&urls, Some(&run))
     })
 }
 

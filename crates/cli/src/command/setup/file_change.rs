@@ -49,7 +49,9 @@ impl FileChange {
         let diff = TextDiff::from_lines(&before, &after);
         let mut unified = diff.unified_diff();
         unified.context_radius(0).missing_newline_hint(false);
-        unified.header(&name(&self.before), &name(&self.after)).to_string()
+        unified
+            .header(&name(&self.before), &name(&self.after))
+            .to_string()
     }
 
     /// Replaces the file in one step, and keeps its owner, its permissions and any link to it.
@@ -58,17 +60,23 @@ impl FileChange {
             return Ok(());
         }
         if Self::read(&self.path)?.before != self.before {
-            let message = format!("{} was changed by another program in the meantime", self.path.display());
+            let message = format!(
+                "{} was changed by another program in the meantime",
+                self.path.display()
+            );
             return Err(CliError::failure(message).with_hint("run this command again"));
         }
-        self.write()
-            .map_err(|error| CliError::failure(error).context(format!("cannot write {}", self.path.display())))
+        self.write().map_err(|error| {
+            CliError::failure(error).context(format!("cannot write {}", self.path.display()))
+        })
     }
 
     fn write(&self) -> io::Result<()> {
         // `canonicalize` fails for a link whose target does not exist yet.
         let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
-        let target = std::iter::successors(Some(self.path.clone()), follow).take(LINKS_MAX).last();
+        let target = std::iter::successors(Some(self.path.clone()), follow)
+            .take(LINKS_MAX)
+            .last();
         let target = target.as_deref().unwrap_or(&self.path);
         let Some(text) = &self.after else {
             return fs::remove_file(target);

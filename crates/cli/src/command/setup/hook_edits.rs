@@ -19,13 +19,19 @@ use crate::error::{CliError, file_error};
 
 /// Returns the changes that leave `file` with the hooks of `command`, or with none of Haltgate's.
 /// For one agent, it always returns the same files in the same order.
-pub fn plan(agent: CodingAgent, file: &Path, command: Option<&HookCommand>) -> Result<Vec<FileChange>, CliError> {
+pub fn plan(
+    agent: CodingAgent,
+    file: &Path,
+    command: Option<&HookCommand>,
+) -> Result<Vec<FileChange>, CliError> {
     let mut change = FileChange::read(file)?;
     if agent == CodingAgent::OpenCode {
         change.after = command.map(|command| command.plugin(HookOrigin::Settings));
         return Ok(vec![change]);
     }
-    let hooks = command.map(|command| command.hooks(HookOrigin::Settings)).unwrap_or_default();
+    let hooks = command
+        .map(|command| command.hooks(HookOrigin::Settings))
+        .unwrap_or_default();
     edit_hooks(agent, &mut change, &hooks)?;
     if agent != CodingAgent::Codex {
         return Ok(vec![change]);
@@ -35,11 +41,17 @@ pub fn plan(agent: CodingAgent, file: &Path, command: Option<&HookCommand>) -> R
 }
 
 /// Replaces Haltgate's hooks in a JSON file with `wanted`.
-fn edit_hooks(agent: CodingAgent, change: &mut FileChange, wanted: &Map<String, Value>) -> Result<(), CliError> {
+fn edit_hooks(
+    agent: CodingAgent,
+    change: &mut FileChange,
+    wanted: &Map<String, Value>,
+) -> Result<(), CliError> {
     let invalid = |reason: &dyn Display| invalid_file(&change.path, reason);
     let text = change.before.as_deref().unwrap_or_default();
     let document = json::document(agent, text).map_err(|error| invalid(&error))?;
-    let root = document.object_value_or_create().ok_or_else(|| invalid(&"the file is not a JSON object"))?;
+    let root = document
+        .object_value_or_create()
+        .ok_or_else(|| invalid(&"the file is not a JSON object"))?;
     let wanted_settings = json!({ "hooks": wanted });
     if has_same_hooks(&root.to_serde_value().unwrap_or_default(), &wanted_settings) {
         return Ok(());
@@ -49,7 +61,9 @@ fn edit_hooks(agent: CodingAgent, change: &mut FileChange, wanted: &Map<String, 
         root.append("version", 1_u32.into());
     }
     for (event, entries) in wanted {
-        let hooks = root.object_value_or_create("hooks").ok_or_else(|| invalid(&"`hooks` is not an object"))?;
+        let hooks = root
+            .object_value_or_create("hooks")
+            .ok_or_else(|| invalid(&"`hooks` is not an object"))?;
         let list = hooks.array_value_or_create(event);
         let list = list.ok_or_else(|| invalid(&format!("`hooks.{event}` is not a list")))?;
         for entry in json::items(Some(entries)) {
@@ -85,7 +99,9 @@ fn remove_hooks(root: &CstObject, wanted: &Map<String, Value>) {
     };
     let mut has_removed_event = false;
     for event in hooks.properties() {
-        let is_emptied = event.array_value().is_some_and(|list| remove_from_list(list.elements()));
+        let is_emptied = event
+            .array_value()
+            .is_some_and(|list| remove_from_list(list.elements()));
         if is_emptied && !wanted.contains_key(&event.decoded_name().unwrap_or_default()) {
             event.remove();
             has_removed_event = true;
@@ -120,9 +136,12 @@ fn to_syntax(value: &Value) -> CstInputValue {
         Value::Number(number) => CstInputValue::Number(number.to_string()),
         Value::String(text) => CstInputValue::String(text.clone()),
         Value::Array(items) => CstInputValue::Array(items.iter().map(to_syntax).collect()),
-        Value::Object(fields) => {
-            CstInputValue::Object(fields.iter().map(|(name, value)| (name.clone(), to_syntax(value))).collect())
-        }
+        Value::Object(fields) => CstInputValue::Object(
+            fields
+                .iter()
+                .map(|(name, value)| (name.clone(), to_syntax(value)))
+                .collect(),
+        ),
     }
 }
 
@@ -135,8 +154,10 @@ fn edit_codex_trust(hooks: &FileChange) -> Result<FileChange, CliError> {
     let unchanged = config.to_string();
     let parse = |text: &Option<String>| text.as_deref().and_then(json::parse).unwrap_or_default();
     let (before, after) = (parse(&hooks.before), parse(&hooks.after));
-    let (own_before, others_before): (Vec<_>, Vec<_>) = handlers(&before).into_iter().partition(Handler::runs_haltgate);
-    let (own_after, others_after): (Vec<_>, Vec<_>) = handlers(&after).into_iter().partition(Handler::runs_haltgate);
+    let (own_before, others_before): (Vec<_>, Vec<_>) =
+        handlers(&before).into_iter().partition(Handler::runs_haltgate);
+    let (own_after, others_after): (Vec<_>, Vec<_>) =
+        handlers(&after).into_iter().partition(Handler::runs_haltgate);
     let key = |handler: &Handler<'_>| codex_trust::key(&hooks.path, handler);
 
     let state = table(config.as_table_mut(), "hooks").and_then(|hooks| table(hooks, "state"));
@@ -145,7 +166,10 @@ fn edit_codex_trust(hooks: &FileChange) -> Result<FileChange, CliError> {
         for handler in &own_before {
             state.remove(&key(handler));
         }
-        let moves = others_before.iter().zip(&others_after).filter(|(old, new)| old.position != new.position);
+        let moves = others_before
+            .iter()
+            .zip(&others_after)
+            .filter(|(old, new)| old.position != new.position);
         let moves = Vec::from_iter(moves.filter_map(|(old, new)| Some((key(new), state.remove(&key(old))?))));
         for (key, entry) in moves {
             state.insert(&key, entry);
@@ -182,6 +206,9 @@ fn table<'a>(parent: &'a mut dyn TableLike, name: &str) -> Option<&'a mut dyn Ta
 }
 
 fn invalid_file(path: &Path, reason: &dyn Display) -> CliError {
-    let hint = format!("nothing was changed; correct the file with `{}`, and try again", edit_command(path));
+    let hint = format!(
+        "nothing was changed; correct the file with `{}`, and try again",
+        edit_command(path)
+    );
     file_error(path)(reason).with_hint(hint)
 }

@@ -32,7 +32,11 @@ struct Original {
 /// Records the files before `changes` are applied. `removal` removes any earlier hooks from them.
 pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange]) -> Result<(), CliError> {
     let mut record = read(private_file);
-    for (change, removal) in changes.iter().zip(removal).filter(|(change, _)| change.has_effect()) {
+    for (change, removal) in changes
+        .iter()
+        .zip(removal)
+        .filter(|(change, _)| change.has_effect())
+    {
         let original = Original {
             text: record.without_hooks(removal),
             written: digest(change.after.as_deref()),
@@ -43,7 +47,10 @@ pub fn save(private_file: &Path, changes: &[FileChange], removal: &[FileChange])
     }
     record.created_dirs.sort_by(|first, second| second.cmp(first));
     record.created_dirs.dedup();
-    write_private(&path(private_file), &serde_json::to_string(&record).map_err(CliError::failure)?)
+    write_private(
+        &path(private_file),
+        &serde_json::to_string(&record).map_err(CliError::failure)?,
+    )
 }
 
 /// Makes a removal restore the original files where it can. Returns the directories to remove.

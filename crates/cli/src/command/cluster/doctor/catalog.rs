@@ -32,17 +32,24 @@ pub async fn check(remote: &Remote, guards: &[admin::Guard]) -> Result<Vec<Probl
     while let Some(message) = items.message().await? {
         if let Some(Item::Entry(entry)) = message.item
             && entry.kind == "verdict"
-            && entry.tool_name.parse::<ToolName>().is_ok_and(|tool| !tool.is_model_call())
+            && ToolName::parse(&entry.tool_name).is_ok_and(|tool| !tool.is_model_call())
         {
             let agent = format!("org/{}/agent/{}", entry.organization_id, entry.agent_id);
             calls.entry(agent).or_default().insert(entry.tool_name);
         }
     }
-    Ok(calls.iter().filter_map(|(agent, tools)| check_agent(agent, tools, guards)).collect())
+    Ok(calls
+        .iter()
+        .filter_map(|(agent, tools)| check_agent(agent, tools, guards))
+        .collect())
 }
 
 fn check_agent(agent: &str, tools: &BTreeSet<String>, guards: &[admin::Guard]) -> Option<Problem> {
-    let is_within = |inner: &str, outer: &str| inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let is_within = |inner: &str, outer: &str| {
+        inner
+            .strip_prefix(outer)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
     // A session can also select a named guard, whose scope is `PARENT/guard/NAME`.
     let applies = |scope: &str| {
         let parent = scope.split("/guard/").next().unwrap_or(scope);
@@ -50,12 +57,15 @@ fn check_agent(agent: &str, tools: &BTreeSet<String>, guards: &[admin::Guard]) -
     };
     let guards = Vec::from_iter(guards.iter().filter(|guard| applies(&guard.scope)));
     let configs = || guards.iter().filter_map(|guard| guard.config.as_ref());
-    let mut patterns = configs().flat_map(|config| &config.tools).filter_map(|fact| fact.tool.parse::<ToolPattern>().ok());
-    let names = Vec::from_iter(tools.iter().filter_map(|tool| tool.parse::<ToolName>().ok()));
+    let mut patterns = configs()
+        .flat_map(|config| &config.tools)
+        .filter_map(|fact| ToolPattern::parse(&fact.tool).ok());
+    let names = Vec::from_iter(tools.iter().filter_map(|tool| ToolName::parse(tool).ok()));
     if patterns.any(|pattern| names.iter().any(|name| pattern.matches_ignore_case(name))) {
         return None;
     }
-    let needs_catalog = configs().any(|config| !config.tools.is_empty() || config.rules.iter().any(|rule| !rule.signals.is_empty()));
+    let needs_catalog = configs()
+        .any(|config| !config.tools.is_empty() || config.rules.iter().any(|rule| !rule.signals.is_empty()));
     let has_shell = SHELL_TOOLS.iter().any(|tool| tools.contains(*tool));
     if !needs_catalog && !has_shell {
         return None;

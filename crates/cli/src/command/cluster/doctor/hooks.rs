@@ -24,13 +24,17 @@ pub fn check(dir: &Path, claude_settings: Option<&Path>) -> (Vec<Problem>, Vec<C
         for hook in &hooks {
             let place = format!("{} ({})", agent.title(), hook.file.display());
             let faults = hook.faults.iter();
-            problems.extend(faults.map(|fault| Problem::new(format!("{place}: {}", fault.problem), &fault.fix)));
+            problems
+                .extend(faults.map(|fault| Problem::new(format!("{place}: {}", fault.problem), &fault.fix)));
         }
         if let [.., first, second] = Vec::from_iter(hooks.iter().filter(|hook| hook.is_enabled)).as_slice() {
-            let (title, first_file, second_file) = (agent.title(), first.file.display(), second.file.display());
+            let (title, first_file, second_file) =
+                (agent.title(), first.file.display(), second.file.display());
             let options = if first.file == second.file { "" } else { " --undo" };
             problems.push(Problem::new(
-                format!("{title} has hooks in {first_file} and in {second_file}, so each call is checked twice"),
+                format!(
+                    "{title} has hooks in {first_file} and in {second_file}, so each call is checked twice"
+                ),
                 format!("remove one with `{}`", second.repair_command(agent, dir, options)),
             ));
         }
@@ -54,7 +58,11 @@ fn check_syntax(agent: CodingAgent, file: &Path) -> Option<Problem> {
         (Ok(text), _) => json::document(agent, &text).err()?.to_string(),
     };
     Some(Problem::new(
-        format!("{}: cannot read the {} settings, so any hooks in them fail open: {error}", file.display(), agent.title()),
+        format!(
+            "{}: cannot read the {} settings, so any hooks in them fail open: {error}",
+            file.display(),
+            agent.title()
+        ),
         format!("correct the file with `{}`", edit_command(file)),
     ))
 }
@@ -109,7 +117,11 @@ mod tests {
             let (problems, _) = check(dir.path(), Some(&file));
             let is_about_file = |problem: &&String| problem.contains(file.to_str().unwrap());
             let problems = Vec::from_iter(problems.iter().map(|problem| format!("{problem:?}")));
-            assert_eq!(problems.iter().filter(is_about_file).count(), findings, "{settings}");
+            assert_eq!(
+                problems.iter().filter(is_about_file).count(),
+                findings,
+                "{settings}"
+            );
         }
     }
 

@@ -1,0 +1,297 @@
+"""Tests `haltgate setup`, and the checks of `haltgate doctor` that need no cluster.
+
+The tests run the installed commands as the coding agents would. The real agents are in
+`integration`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_real_node import BINARY
+from test_run_command import TIMEOUT, User
+from test_run_command import user as user
+
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+FILES = {
+    "claude-code": ".claude/settings.json",
+    "codex": ".codex/hooks.json",
+    "gemini": ".gemini/settings.json",
+    "copilot": ".copilot/hooks/haltgate.json",
+    "opencode": ".config/opencode/plugins/haltgate.js",
+}
+OTHER_HOOK = {"matcher": "Bash", "hooks": [{"type": "command", "command": "lint hook codex"}]}
+
+
+def write(path: Path, contents: object) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    text = contents if isinstance(contents, str) else json.dumps(contents, indent=2) + "\n"
+    path.write_bytes(text.encode())
+    return path
+
+
+def setup(user: User, *arguments: str) -> str:
+    result = user.haltgate("setup", *arguments)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def snapshot(user: User) -> dict[Path, bytes | None]:
+    """Returns every file and directory in the home directory, except for Haltgate's own."""
+    paths = (path for path in user.home.rglob("*") if ".local" not in path.parts)
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}
+
+
+def run_hook(user: User, tool: str, arguments: object, **variables: str) -> str:
+    """Runs the installed hook of Claude Code. Returns its message, or "" if the tool may run."""
+    settings = json.loads((user.home / FILES["claude-code"]).read_text())
+    event = {
+        "hook_event_name": "PreToolUse",
+        "session_id": "one",
+        "tool_use_id": os.urandom(8).hex(),
+        "cwd": str(user.home / "project"),
+        "tool_name": tool,
+        "tool_input": arguments,
+    }
+    result = subprocess.run(
+        ["/bin/sh", "-c", settings["hooks"]["PreToolUse"][-1]["hooks"][0]["command"]],
+        input=json.dumps(event),
+        env={"HOME": str(user.home), **variables},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+    assert result.returncode in (0, 2), result.stderr
+    return result.stderr if result.returncode else result.stdout if "deny" in result.stdout else ""
+
+
+@pytest.mark.parametrize("agent", FILES)
+def test_setup_is_idempotent_and_undo_leaves_nothing(user: User, agent: str) -> None:
+    assert f"+++ {user.home / FILES[agent]}" in setup(user, agent, "--dry-run")
+    assert not list(user.home.iterdir())
+
+    output = setup(user, agent)
+    for text in "+++ ", "approvals approve", "kill engage", f"setup {agent} --undo":
+        assert text in output
+    installed = snapshot(user)
+    assert "+++" not in setup(user, agent)
+    assert snapshot(user) == installed
+    doctor = user.haltgate("doctor")
+    assert (doctor.returncode, doctor.stdout) == (0, "")
+
+    setup(user, agent, "--undo")
+    assert not snapshot(user)
+    assert "nothing was changed" in setup(user, agent, "--undo")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "{}",
+        '{"z":1.50,"hooks":{"BeforeTool":[]},"a":"\\u00e9"}',
+        '{\r\n\t// Keep this.\r\n\t"z": 1, /* And this. */\r\n\t"a": [1,2]\r\n}\r\n',
+    ],
+)
+def test_undo_restores_the_same_bytes(user: User, text: str) -> None:
+    file = write(user.home / FILES["gemini"], text)
+    setup(user, "gemini")
+    assert "hook gemini" in file.read_text()
+    assert file.read_text().count("this.") == text.count("this.")
+    setup(user, "gemini", "--undo")
+    assert file.read_bytes() == text.encode()
+
+
+def test_link_mode_and_later_edits_are_kept(user: User) -> None:
+    settings = {"z": 1, "env": {"TOKEN": "secret"}, "hooks": {"PreToolUse": [OTHER_HOOK]}, "a": 2}
+    target = write(user.home / "dotfiles/claude.json", settings)
+    original = target.read_text()
+    target.chmod(0o640)
+    link = user.home / FILES["claude-code"]
+    link.parent.mkdir()
+    link.symlink_to("../dotfiles/claude.json")
+
+    assert "secret" not in setup(user, "claude-code")
+    assert list(json.loads(target.read_text())) == list(settings)
+    target.write_text(target.read_text().replace('"z": 1', '"z":   3'))
+    setup(user, "claude-code", "--undo")
+
+    assert target.read_text() == original.replace('"z": 1', '"z":   3')
+    assert link.is_symlink()
+    assert target.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize(
+    ("agent", "name", "text"),
+    [
+        ("claude-code", FILES["claude-code"], '{"a": '),
+        ("claude-code", FILES["claude-code"], "{} // Claude Code does not allow comments."),
+        ("claude-code", FILES["claude-code"], '{"hooks": {}, "hooks": {}}'),
+        ("gemini", FILES["gemini"], '{"hooks": {"BeforeTool": 1}}'),
+        ("gemini", FILES["gemini"], "[]"),
+        ("codex", ".codex/config.toml", "model = "),
+    ],
+)
+def test_invalid_file_is_left_alone(user: User, agent: str, name: str, text: str) -> None:
+    write(user.home / name, text)
+    before = snapshot(user)
+    result = user.haltgate("setup", agent)
+    assert result.returncode == 2
+    assert name in result.stderr
+    assert snapshot(user) == before
+
+
+def test_home_variables_are_honored(user: User) -> None:
+    names = "CLAUDE_CONFIG_DIR", "CODEX_HOME", "GEMINI_CLI_HOME", "COPILOT_HOME", "XDG_CONFIG_HOME"
+    for agent, name in zip(FILES, names, strict=True):
+        user.env[name] = str(user.home / name)
+        assert f"+++ {user.home / name}/" in setup(user, agent, "--dry-run")
+
+
+def test_undo_keeps_the_trust_of_codex_in_hooks_that_move(user: User) -> None:
+    config = write(user.home / ".codex/config.toml", '# Mine.\nmodel = "m"\n')
+    setup(user, "codex")
+    file = user.home / FILES["codex"]
+    hooks = json.loads(file.read_text())
+    hooks["hooks"]["PreToolUse"].append(OTHER_HOOK)
+    write(file, hooks)
+    entry = '\n[hooks.state."{}:pre_tool_use:{}:0"]\ntrusted_hash = "sha256:mine"\n'
+    config.write_text(config.read_text() + entry.format(file, 1))
+
+    setup(user, "codex", "--undo")
+
+    assert json.loads(file.read_text()) == {"hooks": {"PreToolUse": [OTHER_HOOK]}}
+    assert config.read_text() == '# Mine.\nmodel = "m"\n' + entry.format(file, 0)
+
+
+def test_hook_works_from_an_unusual_path_and_fails_closed_without_it(user: User) -> None:
+    binary = user.home / "it's a $dir/haltgate"
+    binary.parent.mkdir()
+    shutil.copy(str(BINARY), binary)
+    subprocess.run([binary, "setup", "claude-code"], env=user.env, cwd=user.home, check=True)
+    assert not run_hook(user, "Bash", {"command": "ls"})
+    assert "policy:" in run_hook(user, "Bash", {"command": "rm -rf /"})
+    binary.unlink()
+    assert "not found" in run_hook(user, "Bash", {"command": "ls"})
+    assert "every tool is blocked" in user.haltgate("doctor").stdout
+
+
+def test_cluster_is_used_in_a_later_shell_and_its_key_stays_private(user: User) -> None:
+    with Node.dev() as node:
+        variables = {"HALTGATE_URL": f"https://{node.info['https']}", "HALTGATE_CA": str(node.ca)}
+        user.env |= {**variables, "HALTGATE_API_KEY": node.api_key + "x"}
+        assert "nothing was changed" in user.haltgate("setup", "claude-code").stderr
+        assert not snapshot(user)
+
+        user.env["HALTGATE_API_KEY"] = node.api_key
+        assert user.haltgate("setup", "claude-code", "--preset=team").returncode == 2
+        assert node.api_key not in setup(user, "claude-code")
+        assert node.api_key not in (user.home / FILES["claude-code"]).read_text()
+        [key_file] = user.state.glob("setup/*.key")
+        assert key_file.stat().st_mode & 0o777 == 0o600
+
+        for name in *variables, "HALTGATE_API_KEY":
+            del user.env[name]
+        assert "+++" not in setup(user, "claude-code")
+        assert not run_hook(user, "Bash", {"command": "ls"})
+        assert not user.is_node_running()
+    setup(user, "claude-code", "--undo")
+    assert not key_file.exists()
+
+
+def test_preset_replaces_the_guard_and_a_later_setup_keeps_it(user: User) -> None:
+    assert user.haltgate("setup", "codex", "--preset=sollo").returncode == 2
+    assert not snapshot(user)
+    setup(user, "codex", "--preset=repo")
+    setup(user, "claude-code")
+    assert "policy:" in run_hook(user, "Bash", {"command": "unknown-program"})
+
+
+def test_project_gets_no_second_hook(user: User) -> None:
+    user.env["CLAUDE_CONFIG_DIR"] = str(user.home / "user")
+    setup(user, "claude-code", "--project")
+    assert (user.home / ".claude/settings.local.json").exists()
+    assert "checked twice" in user.haltgate("setup", "claude-code").stderr
+    assert "checked twice" in user.haltgate("doctor").stdout
+    setup(user, "claude-code", "--project", "--undo")
+    assert "already has" in user.haltgate("setup", "claude-code", "--project").stderr
+
+
+def test_hook_skips_only_the_servers_that_the_same_haltgate_guards(user: User) -> None:
+    guard = write(user.home / "guard.toml", 'rules = [{id = "all", effect = "deny"}]')
+    setup(user, "claude-code", "--guard", str(guard))
+    wrapped: dict[str, Any] = {"command": str(BINARY), "args": ["mcp", "--name=a", "--", "server"]}
+    impostor = write(user.home / "project/haltgate", "")
+    impostor.chmod(0o755)
+    servers = {
+        "wrapped": wrapped,
+        "plain": {"command": "server"},
+        "impostor": {**wrapped, "command": str(impostor)},
+        "elsewhere": {**wrapped, "args": ["mcp", "--url=https://other", "--", "server"]},
+        "other-node": {**wrapped, "env": {"XDG_STATE_HOME": "/other"}},
+        "redefined": wrapped,
+        "wrapped__too": {"command": "server"},
+    }
+    write(user.home / ".claude.json", {"mcpServers": servers})
+    write(user.home / "project/.mcp.json", {"mcpServers": {"redefined": {"command": "server"}}})
+    skipped = [name for name in servers if not run_hook(user, f"mcp__{name}__read", {})]
+    assert skipped == ["wrapped"]
+
+
+@pytest.mark.parametrize(
+    ("agent", "name", "old", "new", "problem"),
+    [
+        ("claude-code", "", '"onFailure": "block",', "", "fails open"),
+        ("claude-code", "", "|| exit 2", "|| true", "fails open"),
+        ("claude-code", "", '"hooks": {', '"disableAllHooks": true, "hooks": {', "is disabled"),
+        ("claude-code", "", '"hooks": [', '"matcher": "Edit", "hooks": [', "only the tools"),
+        ("codex", "", "90s", "80s", "has not trusted it"),
+        ("codex", ".codex/config.toml", "trusted_", "enabled = false\ntrusted_", "is disabled"),
+        ("gemini", "", " || exit 2", "", "fails open"),
+        ("gemini", "", "150000", "150", "its timeout of 150ms"),
+        ("gemini", "", '"hooks": {', '"hooks" {', "cannot read"),
+        ("copilot", "", '"timeoutSec": 150', '"timeoutSec": 30', "its timeout of 30s"),
+        ("opencode", "", "throw new", "new", "was altered"),
+    ],
+)
+def test_doctor_reports_a_damaged_hook_with_its_fix(
+    user: User, agent: str, name: str, old: str, new: str, problem: str
+) -> None:
+    setup(user, agent)
+    file = user.home / (name or FILES[agent])
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
+
+    result = user.haltgate("doctor", "--output=json")
+
+    assert result.returncode == 1
+    [finding] = json.loads(result.stdout)
+    assert problem in finding["problem"]
+    command = finding["fix"].split("`")[-2].split()
+    if command[0] == "haltgate":
+        assert user.haltgate(*command[1:]).returncode == 0
+        assert user.haltgate("doctor").returncode == 0
+    else:
+        assert str(file) in command
+
+
+def test_doctor_reports_a_guard_that_describes_none_of_the_tools(user: User) -> None:
+    guard = write(user.home / "guard.toml", '[[tools]]\ntool = "shell"')
+    setup(user, "claude-code", "--guard", str(guard))
+    assert user.haltgate("doctor").returncode == 0
+    assert not run_hook(user, "Bash", {"command": "rm -rf /"})
+    output = user.haltgate("doctor").stdout
+    assert "describes none of the tools that it calls (Bash)" in output
+    assert "`haltgate local guard put org/local/agent/run FILE`" in output
+    setup(user, "claude-code", "--preset=solo")
+    assert user.haltgate("doctor").returncode == 0
