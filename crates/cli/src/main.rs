@@ -33,7 +33,10 @@ fn main() -> ExitCode {
         Err(error) => return report_usage(&error),
     };
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if matches!(cli.command, Command::PrivateNode(_) | Command::Hook(_) | Command::Mcp(_)) {
+    if matches!(
+        cli.command,
+        Command::PrivateNode(_) | Command::Hook(_) | Command::Mcp(_)
+    ) {
         // A call passes through several tasks, and waking another thread for each step takes
         // longer than the step itself. Each thread also needs memory.
         builder.worker_threads(1);

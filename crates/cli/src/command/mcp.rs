@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
 use crate::args::{AgentConnectionArgs, Mcp, McpCommand, Output};
-use crate::command::agent_connection::AgentConnection;
+use crate::command::agent_connection::{AgentConnection, Announcement};
 use crate::command::development::local_node;
 use crate::error::{CliError, ExitStatus};
 use crate::{input_file, output};
@@ -45,7 +45,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
     let config = Config {
         pins: pin_file(&name)?,
-        name,
+        name: name.clone(),
         wait: args.wait,
         project_dir: project_dir
             .and_then(|dir| dir.to_str().map(str::to_owned))
@@ -54,6 +54,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     };
     let connector = Arc::new(Connector {
         args: args.connection,
+        name,
         opened: OnceCell::new(),
     });
     let first = tokio::spawn(Arc::clone(&connector).open_early());
@@ -96,6 +97,8 @@ fn pin_file(name: &str) -> Result<PinFile, CliError> {
 /// Connects to the cluster, and tries again for each call until it has succeeded.
 struct Connector {
     args: AgentConnectionArgs,
+    /// The name of the server.
+    name: String,
     /// The connection and the session key.
     opened: OnceCell<(AgentConnection, String)>,
 }
@@ -134,6 +137,10 @@ impl Connector {
             let mut connection = AgentConnection::open(&self.args).await?;
             connection.ensure_guard().await?;
             connection.keep_node_running();
+            connection.announce(&Announcement::McpProxy {
+                server: self.name.clone(),
+                process: std::process::id(),
+            });
             let session_key = connection.session_key(None);
             Ok((connection, session_key))
         };
