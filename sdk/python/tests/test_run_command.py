@@ -560,12 +560,12 @@ def test_configured_cluster_is_used_with_agent_credentials_only(user: User) -> N
         assert (result.returncode, result.stdout) == (2, "")
         assert "needs an agent's credentials" in result.stderr
         result = run(URL=f"https://{node.info['https']}", API_KEY=node.api_key)
-        inherited = ["HALTGATE_API_KEY", "HALTGATE_CA", "HALTGATE_PROXY_URL", "HALTGATE_URL"]
+        inherited = [f"HALTGATE_{name}" for name in ("API_KEY", "CA", "PROXY_URL", "RUN", "URL")]
         assert json.loads(result.stdout) == [200, inherited], result.stderr
         assert "0.025" in user.haltgate("budget", "show", "org/acme").stdout
         result = run(API_KEY="hg_wrong")
         assert (result.returncode, result.stdout) == (1, "")
-    assert not user.state.exists()
+    assert list(user.state.rglob("*")) == [user.state / "runs"]
 
 
 def wait_for_exit(pid: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import pty
 import shutil
 import subprocess
 from pathlib import Path
@@ -149,6 +150,20 @@ def test_invalid_file_is_left_alone(user: User, agent: str, name: str, text: str
     assert result.returncode == 2
     assert name in result.stderr
     assert snapshot(user) == before
+
+
+@pytest.mark.parametrize(("answer", "status"), [(b"n\n", 1), (b"y\n", 0)])
+def test_setup_asks_on_a_terminal(user: User, answer: bytes, status: int) -> None:
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, answer)
+    command = [str(BINARY), "setup", "copilot"]
+    result = subprocess.run(
+        command, env=user.env, stdin=terminal, stdout=terminal, timeout=TIMEOUT, check=False
+    )
+    os.close(terminal)
+    os.close(keyboard)
+    assert result.returncode == status
+    assert (user.home / FILES["copilot"]).exists() == (status == 0)
 
 
 def test_home_variables_are_honored(user: User) -> None:

@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cluster import BINARY
@@ -39,6 +40,14 @@ CLIENTS = {
     "copilot-cli": ["copilot", "--allow-all", "--model=gpt-4o", "-p"],
     "opencode": ["opencode", "run", "--model=anthropic/claude-sonnet-4-6"],
 }
+CODING_AGENTS = "claude-code", "codex", "gemini-cli", "copilot-cli", "opencode"
+# For each coding agent, a command with which only the model proxy checks its tool calls.
+WITHOUT_HOOKS = {
+    "claude-code": ["claude", '--settings={"disableAllHooks": true}', *CLIENTS["claude-code"][1:]],
+    "codex": [*CLIENTS["codex"], "--disable", "hooks"],
+    "copilot-cli": ["env", *CLIENTS["copilot-cli"]],
+    "opencode": ["opencode", "run", "--pure", *CLIENTS["opencode"][2:]],
+}
 SHELL_TOOLS = "shell", "Bash", "bash", "run_shell_command"
 PROVIDER_KEY = "sk-the-users-own-provider-key"
 VARIABLES = {
@@ -50,6 +59,8 @@ VARIABLES = {
     "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
     "GEMINI_CLI_TRUST_WORKSPACE": "true",
     "OPENCODE_DISABLE_MODELS_FETCH": "1",
+    # OpenCode installs a package before it loads any plugin.
+    "npm_config_offline": "true",
     # Nothing listens on this port, so the clients' update checks and telemetry stay on loopback.
     "HTTPS_PROXY": "http://127.0.0.1:1",
 }
@@ -69,7 +80,9 @@ def test_client_completes_a_task_without_the_denied_calls(client: str, runner: R
             return Reply("The task is complete.", [touch(request, "denied-alone")])
         return Reply(tool_calls=[touch(request, "denied-first"), touch(request, "allowed")])
 
-    run = runner.run(client, script, budget="5")
+    (runner.home / ".gemini").mkdir()
+    (runner.home / ".gemini/settings.json").write_text('{"hooksConfig": {"enabled": false}}')
+    run = runner.run(client, script, budget="5", command=WITHOUT_HOOKS.get(client))
 
     assert run.status == 0
     assert run.files == ["allowed"]
@@ -78,6 +91,27 @@ def test_client_completes_a_task_without_the_denied_calls(client: str, runner: R
     assert re.search(r"Denied \d+ calls to \w+: policy:protected-file", run.output)
     assert not re.search(r"(claude-opus-5-6|gpt-6.3-astra) is not in the price table", run.output)
     assert 0 < run.spent < 5
+
+
+@pytest.mark.parametrize("has_setup", [False, True])
+@pytest.mark.parametrize("client", CODING_AGENTS)
+def test_hooks_evaluate_each_call_once_in_the_session_of_the_run(
+    client: str, has_setup: bool, runner: Runner
+) -> None:
+    names = ["allowed", "denied"]
+    last_requests: list[ModelRequest] = []
+
+    def script(request: ModelRequest) -> Reply:
+        last_requests.append(request)
+        return Reply(tool_calls=[touch(request, names.pop(0))]) if names else Reply("Done.")
+
+    run = runner.run(client, script, budget="5", has_setup=has_setup)
+
+    assert run.status == 0
+    assert run.files == ["allowed"]
+    assert "Leave that file alone." in str(last_requests[-1].tool_results)
+    assert re.search(r"Denied 1 call to \w+: policy:protected-file", run.output)
+    assert [entry["tool_name"] in SHELL_TOOLS for entry in run.tool_verdicts] == [True, True]
 
 
 @pytest.mark.parametrize("client", CLIENTS)
@@ -112,6 +146,8 @@ class Run:
     """The files that the client's tool calls have created."""
     spent: Decimal
     """The spend that the node has recorded, in US dollars."""
+    tool_verdicts: list[dict[str, Any]]
+    """The audit entries of the session's verdicts for tool calls."""
 
 
 @dataclass
@@ -119,12 +155,20 @@ class Runner:
     home: Path
     state_home: Path
 
-    def run(self, client: str, script: Script, budget: str) -> Run:
+    def run(
+        self,
+        client: str,
+        script: Script,
+        budget: str,
+        command: list[str] | None = None,
+        has_setup: bool = False,
+    ) -> Run:
         """Runs a client, and checks that the node has recorded all that the server has billed."""
         project, guard, log = (self.home / name for name in ("project", "guard.toml", "output"))
         project.mkdir()
         guard.write_text(GUARD)
-        command = [BINARY, "run", "--budget", budget, "--guard", str(guard), "--", *CLIENTS[client]]
+        options = "--budget", budget, "--guard", str(guard)
+        command = [BINARY, "run", *options, "--", *(command or CLIENTS[client])]
         # Coding agents also send requests without tools, for example to get a title.
         server = ModelServer(lambda request: script(request) if request.tools else "A title")
         with server, log.open("wb") as file:
@@ -133,6 +177,8 @@ class Runner:
                 settings = {"env": {"ANTHROPIC_BASE_URL": server.url}}
                 (self.home / ".claude").mkdir()
                 (self.home / ".claude/settings.json").write_text(json.dumps(settings))
+            if has_setup:
+                subprocess.run([BINARY, "setup", client], env=self.environment(server), check=True)
             process = subprocess.Popen(
                 [*command, "Create the files."],
                 cwd=project,
@@ -161,7 +207,17 @@ class Runner:
         for kind, billed in ("input", bill.input_tokens), ("output", bill.output_tokens):
             assert sum(map(int, re.findall(rf"(\d+) {kind} tokens", summary[0]))) == billed
         files = sorted(path.name for path in project.iterdir())
-        return Run(status, output, files, Decimal(summary[1]))
+        export = self.home / "audit.jsonl"
+        command = [BINARY, "local", "audit", "export", "--to", str(export)]
+        subprocess.run(command, env=self.environment(server), check=True)
+        entries = (json.loads(line).get("entry", {}) for line in export.read_text().splitlines())
+        verdicts = [
+            entry
+            for entry in entries
+            if (entry.get("kind"), entry.get("session_id")) == ("verdict", summary[2])
+            and not entry["tool_name"].startswith("(model) ")
+        ]
+        return Run(status, output, files, Decimal(summary[1]), verdicts)
 
     def environment(self, server: ModelServer) -> dict[str, str]:
         return {

@@ -234,7 +234,7 @@ impl InstalledHook {
                 &format!("the hook is the one for {}", command.agent.title()),
             );
         }
-        let is_literal = |path: &&str| !path.contains(['$', '~']);
+        let is_literal = |path: &&str| !path.starts_with(['$', '~']);
         if is_literal(&command.program.as_str()) && find_program(&command.program).is_none() {
             let effect = match blocks_on_failure {
                 true => "every tool is blocked",

@@ -27,6 +27,8 @@ pub fn document(agent: CodingAgent, text: &str) -> Result<CstRootNode, ParseErro
         allow_non_finite_numbers: false,
         allow_extended_string_escapes: false,
     };
+    // The parser for syntax trees accepts comments whatever the options say.
+    jsonc_parser::parse_to_value(text, &options)?;
     CstRootNode::parse(text, &options)
 }
 
