@@ -5,6 +5,7 @@
 //! scripts are only parsed and are never run. `make test-shell-parser` runs these tests.
 
 #![expect(
+    clippy::indexing_slicing,
     clippy::unwrap_used,
     reason = "test helpers should panic on invalid test data"
 )]
@@ -301,7 +302,7 @@ fn generate(template: &str, depth: u32, state: &mut usize) -> String {
         } else {
             (*state >> 8) % alternatives.len()
         };
-        script += &generate(alternatives.get(index).unwrap(), depth.saturating_sub(1), state);
+        script += &generate(alternatives[index], depth.saturating_sub(1), state);
         script += piece.get(1..).unwrap();
     }
     script
