@@ -168,6 +168,10 @@ fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TAR
 bench: release setup-bench ## Compare with Redis and etcd, or with the binary that BEFORE names.
 	@scripts/bench $(or $(REPEATS),5)
 
+.PHONY: score-presets
+score-presets: build ## Measure the error rates of the presets; CASES names another data directory.
+	@scripts/score-presets $(CARGO_TARGET_DIR)/debug/haltgate $(CASES)
+
 .PHONY: bench-embedded
 bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rust library.
 	@$(CARGO) bench --locked --package haltgate-embedded --bench verdict

@@ -20,6 +20,7 @@ def check(
     *,
     guard_file: StrPath | None = None,
     allowlist: Collection[str] = (),
+    workspace: StrPath | None = None,
 ) -> Evaluation:
     """Inspects a shell command, SQL statement, path, URL or email address without executing it.
 
@@ -31,6 +32,7 @@ def check(
         guard_file: The guard file whose rules apply. The default is the `team` preset, which
             requires approval for anything that it does not know to be safe.
         allowlist: The commands, SQL functions, directories, hosts or addresses that are expected.
+        workspace: The directory in which the agent may change files and run project code.
 
     Raises:
         ValueError: `kind` or the guard file is invalid.
@@ -41,6 +43,7 @@ def check(
     if kind not in (None, "shell", "sql", "path", "url", "mail"):
         raise ValueError(f"kind must be shell, sql, path, url or mail, not {kind!r}")
     options = [*_option("guard", guard_file), *_repeated("allowlist", allowlist)]
+    options += _option("workspace", workspace)
     result = run_command("check", *options, *([kind] if kind else []), "-", input=text.encode())
     return _evaluation(result, kind=result["kind"])
 
@@ -61,8 +64,8 @@ def evaluate(
 
     The result describes the first call with the strictest verdict, and its `calls` has the result
     of each call. An allowed call counts as successful. This function needs no `init`. The limits
-    have the same meaning as in `init`, with one exception: a guard file, or `limits` with both
-    `rules` and `tools`, is evaluated without the default rules.
+    have the same meaning as in `init`, with one exception: a guard file, or `limits` with
+    `extends` or with both `rules` and `tools`, is evaluated without the default rules.
 
     Args:
         calls: The calls in order. Each is a pair of a tool and its parameters, or a mapping with
@@ -86,7 +89,8 @@ def evaluate(
         merged = with_max_repeats(merged, max_repeats)
     # Everything becomes one guard here, in which the catalog of the default rules would disable a
     # rule for `tool.unlisted`.
-    if default_rules and guard_file is None and not {"rules", "tools"} <= merged.keys():
+    has_own_policy = "extends" in merged or {"rules", "tools"} <= merged.keys()
+    if default_rules and guard_file is None and not has_own_policy:
         own_ids = [rule.get("id") for rule in rules_of(merged)]
         added = [rule for rule in DEFAULT_RULES["rules"] if rule["id"] not in own_ids]
         merged["rules"] = [*(merged.get("rules") or ()), *added]

@@ -141,6 +141,8 @@ class BaseSession(Generic[CallType]):
         estimated_tokens: int | None = None,
         follow_approval: bool = False,
         subagent: str | None = None,
+        cwd: str | None = None,
+        project_dir: str | None = None,
     ) -> CallType:
         """Returns a context manager that runs its block only if the cluster allows the call.
 
@@ -169,6 +171,9 @@ class BaseSession(Generic[CallType]):
             subagent: The name of the subagent that makes the call. Loop detection counts the calls
                 of each subagent separately, and an approval is valid only for the subagent that
                 requested it. Instances that are named `NAME#INSTANCE` share their approvals.
+            cwd: The tool's working directory, as an absolute path. Relative paths in `params` are
+                resolved against it, and an approval is valid only for the same directory.
+            project_dir: The absolute path that `.` stands for in a guard's `workspace`.
 
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
@@ -180,6 +185,7 @@ class BaseSession(Generic[CallType]):
             ValueError: `id`, `estimate` or `wait` is invalid.
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
+        fields |= {"cwd": cwd or None, "project_dir": project_dir or None}
         return self._call_type(self, params, id, estimate, wait, fields)
 
     def wrap(self, client: T, *, subagent: str | None = None) -> T:

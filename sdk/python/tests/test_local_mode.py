@@ -382,6 +382,20 @@ def test_check_detects_the_kind_and_explains() -> None:
     assert "root directory" in result.explanation
     assert haltgate.check("DROP TABLE users").kind == "sql"
     assert haltgate.check("git status", "shell", allowlist=["git status"]).allowed
+    assert not haltgate.check("rm -rf /srv/app/out").allowed
+    assert haltgate.check("rm -rf /srv/app/out", workspace="/srv/app").allowed
+
+
+def test_limits_can_extend_a_preset() -> None:
+    limits = {"extends": ["team"], "workspace": ["."]}
+    assert haltgate.evaluate([("pay", {})], limits=limits).reason == "policy:unlisted-tool"
+    session = haltgate.init(limits=limits).session
+    params = {"command": "rm -rf out"}
+    with session.call("Bash", params, cwd="/srv/app/web", project_dir="/srv/app"):
+        pass
+    with pytest.raises(haltgate.Denied, match="haltgate.access"):
+        with session.call("Bash", params, cwd="/root/.local/state/haltgate"):
+            pass
 
 
 def test_evaluate_keeps_state_between_calls() -> None:

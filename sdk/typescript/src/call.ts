@@ -34,6 +34,13 @@ export interface CallOptions {
   followApproval?: boolean | undefined;
   /** The subagent that makes the call. Loops are detected separately for each subagent. */
   subagent?: string | undefined;
+  /**
+   * The tool's working directory, as an absolute path. Relative paths in the parameters are
+   * resolved against it, and an approval is valid only for the same directory.
+   */
+  cwd?: string | undefined;
+  /** The absolute path that `.` stands for in a guard's `workspace`. */
+  projectDir?: string | undefined;
   /** JSON Pointers, such as `/password`, to the parameters that approvers must not see. */
   secretParams?: readonly string[] | undefined;
   /** Cancels the wait for a verdict or an approver, and then aborts the call's own `signal`. */
@@ -128,7 +135,9 @@ export class Call<P extends object = Record<string, unknown>> {
       copy = convertEdit(copy, structuredClone(successor.params)) as P;
       const fields = {
         ...attempt.fields,
-        secret_params: secretPaths(successor.params, options),
+        cwd: options.cwd || undefined,
+    project_dir: options.projectDir || undefined,
+    secret_params: secretPaths(successor.params, options),
         nonce: successor.nonce,
         // The cluster finds the approval by its ID, or else by the tool and parameters.
         ...(approval && !options.followApproval

@@ -404,6 +404,7 @@ test("check detects the kind of its input and explains the verdict", async () =>
   assert.notEqual(result.explanation, "");
   assert.equal((await haltgate.check("DROP TABLE users")).kind, "sql");
   assert((await haltgate.check("git status", { kind: "shell", allowlist: ["git *"] })).allowed);
+  assert((await haltgate.check("rm -rf /srv/app/out", { workspace: "/srv/app" })).allowed);
 });
 
 test("evaluate returns the verdict of each call", async () => {

@@ -42,6 +42,8 @@ export interface CheckOptions {
   guardFile?: string | URL | undefined;
   /** The commands, SQL functions, directories, hosts or addresses that are expected. */
   allowlist?: readonly string[] | undefined;
+  /** The directory in which the agent may change files and run project code. */
+  workspace?: string | URL | undefined;
 }
 
 /** The result of `check` or `evaluate`. */
@@ -105,14 +107,15 @@ export async function check(
   kindOrOptions: TextKind | CheckOptions = {},
 ): Promise<Evaluation & { readonly kind: TextKind }> {
   const options = typeof kindOrOptions === "string" ? { kind: kindOrOptions } : kindOrOptions;
-  checkOptions("check", options, ["kind", "guardFile", "allowlist"]);
-  const { kind, guardFile, allowlist = [] }: CheckOptions = options;
+  checkOptions("check", options, ["kind", "guardFile", "allowlist", "workspace"]);
+  const { kind, guardFile, allowlist = [], workspace }: CheckOptions = options;
   if (typeof text !== "string") throw new TypeError("the text for check must be a string");
   if (kind !== undefined && !KINDS.includes(kind)) {
     throw new RangeError(`kind must be one of ${KINDS.join(", ")}`);
   }
   const args = [
     ...pathFlag("guard", "guardFile", guardFile),
+    ...pathFlag("workspace", "workspace", workspace),
     ...names("allowlist", allowlist).map((pattern) => `--allowlist=${pattern}`),
     ...(kind ? [kind] : []),
   ];
@@ -127,8 +130,8 @@ export async function check(
  *
  * The result describes the first call with the strictest verdict, and its `calls` has the result of
  * each call. An allowed call counts as successful. This function needs no `init`. The limits have
- * the same meaning as in `init`, with one exception: a guard file, or `limits` with both `rules`
- * and `tools`, is evaluated without the default rules.
+ * the same meaning as in `init`, with one exception: a guard file, or `limits` with `extends` or
+ * with both `rules` and `tools`, is evaluated without the default rules.
  */
 export async function evaluate(
   calls: readonly EvaluatedCall[],
@@ -144,7 +147,8 @@ export async function evaluate(
   if (!options.guardFile) Object.assign(limits, withMaxRepeats(limits, options.maxRepeats));
   // Everything becomes one guard here, in which the catalog of the default rules would disable a
   // rule for `tool.unlisted`.
-  if (options.defaultRules !== false && !options.guardFile && !(limits.rules && limits.tools)) {
+  const hasOwnPolicy = limits.extends || (limits.rules && limits.tools);
+  if (options.defaultRules !== false && !options.guardFile && !hasOwnPolicy) {
     const own = [limits.rules ?? []].flat();
     const isTaken = (id: string) => own.some((rule) => isRecord(rule) && rule.id === id);
     limits.rules = [...own, ...DEFAULT_RULES.rules.filter(({ id }) => !isTaken(id))];
