@@ -389,13 +389,15 @@ def test_check_detects_the_kind_and_explains() -> None:
 def test_limits_can_extend_a_preset() -> None:
     limits = {"extends": ["team"], "workspace": ["."]}
     assert haltgate.evaluate([("pay", {})], limits=limits).reason == "policy:unlisted-tool"
-    session = haltgate.init(limits=limits).session
-    params = {"command": "rm -rf out"}
-    with session.call("Bash", params, cwd="/srv/app/web", project_dir="/srv/app"):
-        pass
-    with pytest.raises(haltgate.Denied, match="haltgate.access"):
-        with session.call("Bash", params, cwd="/root/.local/state/haltgate"):
-            pass
+    haltgate.init(limits=limits)
+
+    def delete(cwd: str) -> str:
+        with run.call("Bash", {"command": "rm -rf out"}, cwd=cwd, project_dir="/srv/app"):
+            return "ran"
+
+    with haltgate.run() as run:
+        assert outcome(delete, "/srv/app/web") == "ran"
+        assert outcome(delete, "/root/.local/state/haltgate") == "policy:haltgate.access"
 
 
 def test_evaluate_keeps_state_between_calls() -> None:

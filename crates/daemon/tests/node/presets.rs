@@ -132,7 +132,7 @@ async fn failing_test_can_run_30_times_but_not_forever() {
         }
         allowed += 1;
         assert!(allowed < 40);
-        let report = json!({ "session_key": "run", "call": response["request_id"], "success": false });
+        let report = json!({ "session_key": "run", "call": response["request_id"], "ok": false });
         let settled = agent.post("/v1/calls/outcome", &report).await;
         assert_eq!(settled["warnings"], json!([]));
     }
