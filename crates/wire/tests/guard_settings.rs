@@ -87,9 +87,10 @@ fn values(key: &str) -> (Combination, Value) {
         }
         "tools" => {
             let inspect = json!({ "path": ["q"], "as": "sql", "allowlist": ["f"], "dialect": "mysql", "optional": true });
+            let path = json!({ "path": ["p"], "as": "path", "access": "read", "cwd": ["d"], "alternatives": [["r"]] });
             let row = json!({
                 "tool": "a", "type": "t", "operation": "o", "target": ["x"], "adds_labels": ["l"], "sinks": ["spend"],
-                "blast_radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect], "read_only": true,
+                "blast_radius": "limited", "irreversible": true, "level": 2, "inspect": [inspect, path], "read_only": true,
             });
             (Independent, json!([[], [{ "tool": "a" }], [row]]))
         }
@@ -97,6 +98,7 @@ fn values(key: &str) -> (Combination, Value) {
             Independent,
             json!([[], [{ "type": "a" }], [{ "type": "a", "operations": ["b"] }]]),
         ),
+        "workspace" => (Independent, json!([[], ["."], ["/srv/app", "."]])),
         "allowed_types" => (Independent, json!([[], ["a"]])),
         "policy_keys" => (
             Independent,
@@ -167,7 +169,8 @@ fn all_keys() -> Vec<String> {
     let others = ["version", "parent_guard_id", "agents"].map(str::to_owned);
     keys()
         .into_keys()
-        .filter(|key| key != "breakers")
+        // `extends` is not a setting, because it is replaced with the content of the presets.
+        .filter(|key| key != "breakers" && key != "extends")
         .chain(others)
         .chain(breakers.map(|key| format!("breakers.{key}")))
         .collect()

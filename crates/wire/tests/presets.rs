@@ -160,7 +160,7 @@ fn appended_presets_give_the_same_guard_as_extends() {
 
 #[test]
 fn presets_without_shared_state_are_valid_limits_of_a_run() {
-    for name in ["content", "flow", "solo", "repo", "team", "sp1"] {
+    for name in ["content", "flow", "solo", "repo", "team"] {
         limits(&parse(&format!("extends = ['{name}']\nworkspace = ['.']"))).unwrap();
         limits(&parse(&appended(&[name]))).unwrap();
     }

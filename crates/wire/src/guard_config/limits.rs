@@ -43,8 +43,8 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
         return reject(
             "extends",
             format!(
-                "names a preset that sets `{key}`, which {subject} in the limits of a run; use `team` and `flow` \
-                 in place of `prod`, or ask an operator to store the preset in a guard"
+                "names a preset that sets `{key}`, which {subject} in the limits of a run; use another preset, \
+                 such as `team`, or ask an operator to store this one in a guard"
             ),
         );
     }
