@@ -44,7 +44,10 @@ async fn preset_solo_inspects_large_arguments_and_allows_harmless_ones() {
         (
             "Write",
             "content",
-            format!("{text}-----BEGIN PRIVATE KEY-----"),
+            format!(
+                "{text}-----BEGIN PRIVATE KEY-----\n{}",
+                "MIIEvQIBADANBgkqhkiG9w0BAQEFAASC".repeat(4)
+            ),
             "secret.private_key",
         ),
         (
