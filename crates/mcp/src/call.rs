@@ -77,10 +77,9 @@ impl<T: Transport> Call<T> {
     /// Returns the definition of the tool if it may be called, or `null` if it has never had one.
     async fn check_tool(&self) -> Result<Arc<Value>, String> {
         let name = self.request.target();
-        if [READ_RESOURCE, GET_PROMPT]
-            .iter()
-            .any(|method| method.eq_ignore_ascii_case(&name))
-        {
+        // Such a tool would match the rules and the catalog entries for resources or prompts.
+        let lowercase = name.to_ascii_lowercase();
+        if lowercase.ends_with(READ_RESOURCE) || lowercase.ends_with(GET_PROMPT) {
             return Err(self.refuse(&format!(
                 "Haltgate reserves the tool name `{name}`, so the call did not run."
             )));

@@ -11,6 +11,7 @@ use std::time::Duration;
 use decision::NanoUsd;
 use serde_json::Value;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 use wire::{Code, RpcError};
 
@@ -27,6 +28,8 @@ pub const UNAVAILABLE: &str = "daemon_unavailable";
 pub const ALREADY_ALLOWED: &str = "already_allowed";
 /// The reason for the denial of a call whose parameters an approver has edited.
 const SUPERSEDED: &str = "hitl_transition:superseded_original";
+/// The delay before a call is sent again if it is still waiting although it has been approved.
+const APPROVED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A session that requests a verdict before each tool call. Create one with the `guarded` method of
 /// the cluster client or of the embedded library.
@@ -140,7 +143,7 @@ impl GuardedSession {
         if request.request_id.is_empty() {
             request.request_id = request_id();
         }
-        let (mut is_edited, mut note) = (false, String::new());
+        let (mut is_edited, mut note, mut approved) = (false, String::new(), None::<Instant>);
         let (report, log_index) = loop {
             let report = OutcomeReport::new(&self.backend, &request);
             let response = match self.backend.pre_exec(request.clone()).await {
@@ -171,6 +174,13 @@ impl GuardedSession {
             let Some(timeout) = timeout else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
+            // A pause can keep a call waiting although it has been approved.
+            if request.approval_id == approval_id {
+                if approved.is_none_or(|time| time.elapsed() >= timeout) {
+                    return Err(RunError::Hitl { reason, approval_id });
+                }
+                tokio::time::sleep(APPROVED_RETRY_DELAY).await;
+            }
             on_pending(&approval_id);
             let approval = sp::WaitApprovalRequest {
                 session_id: self.session_id.clone(),
@@ -182,6 +192,7 @@ impl GuardedSession {
             if !decision.note.is_empty() {
                 note = format!(" The approver wrote: {}", decision.note);
             }
+            approved.get_or_insert_with(Instant::now);
             request.approval_id = approval_id;
             let is_replaced = apply_edit(&mut request, decision);
             if verdict == sp::Verdict::Deny && !is_replaced {
