@@ -63,6 +63,7 @@ lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses,
 test: build-tests ## Run the unit, integration and SDK tests and a short simulation.
 	@$(STEP) tests      scripts/test-rust
 	@$(STEP) doctests   $(CARGO) test --locked --workspace --doc --quiet
+	@$(STEP) presets    scripts/test-presets
 	@$(STEP) simulation scripts/simulate 0..20
 	@$(STEP) sdk        scripts/test-python-sdk
 	@$(STEP) typescript scripts/test-typescript-sdk
