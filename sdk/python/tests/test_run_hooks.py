@@ -10,7 +10,7 @@ import pytest
 from model_server import Reply, ToolCall
 from test_real_node import BINARY
 from test_run_command import User
-from test_run_command import user as user
+from test_run_command import user as user  # noqa: PLC0414
 from test_setup_command import FILES, setup, snapshot
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from test_real_node import BINARY
 from test_run_command import TIMEOUT, User
-from test_run_command import user as user
+from test_run_command import user as user  # noqa: PLC0414
 
 from haltgate.testing import Node
 
