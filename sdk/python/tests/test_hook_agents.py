@@ -334,6 +334,9 @@ def test_tool_names_and_arguments_are_normalized(user: User) -> None:
     gemini, copilot = Conversation(user, "gemini"), Conversation(user, "copilot")
     context = {"server_name": "my-notes", "tool_name": "erase"}
     assert "policy:never" in gemini.call("mcp_my-notes_erase", mcp_context=context).reason
+    (user.home / ".codex").mkdir()
+    (user.home / ".codex/config.toml").write_text('[mcp_servers.my-notes]\ncommand = "notes"')
+    assert "policy:never" in Conversation(user, "codex").call("mcp__my_notes__erase").reason
     for arguments in "secret", '{"input": "secret"}':
         assert "policy:patch" in copilot.call("apply_patch", arguments).reason
 

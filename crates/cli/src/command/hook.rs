@@ -135,8 +135,9 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     if servers.is_guarded_by_mcp_proxy(&args.connection.url, enclosing_run().as_ref()) {
         return Ok(Reply::Pass);
     }
-    // The names of these two agents do not show that a tool belongs to an MCP server.
-    if let (CodingAgent::Copilot | CodingAgent::OpenCode, Some(name)) = (args.agent, servers.qualified_name())
+    // Codex alters the name of an MCP server, and the other two do not mark it as one.
+    if let CodingAgent::Codex | CodingAgent::Copilot | CodingAgent::OpenCode = args.agent
+        && let Some(name) = servers.qualified_name()
     {
         input.event.tool_name = name;
     }
