@@ -126,6 +126,10 @@ test-clients: build-tests ## Run the providers' SDKs and five coding agents thro
 test-shell-parser: setup-build setup-test ## Compare the shell inspector's parser with shfmt.
 	@$(STEP) shell-parser $(CARGO) test --locked --package haltgate-decision --test shell_parser -- --ignored
 
+.PHONY: test-mcp
+test-mcp: build-tests ## Run the official MCP clients and the conformance tool through the MCP proxy.
+	@$(STEP) mcp scripts/test-mcp clients
+
 .PHONY: test-llama
 test-llama: build-tests ## Compare recorded tokens with those of llama-server. Needs micromamba.
 	@$(STEP) llama scripts/test-model-calls llama
@@ -184,6 +188,10 @@ bench-inspection: setup-build ## Measure the time to inspect a shell command.
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench
+
+.PHONY: bench-mcp
+bench-mcp: release setup-test ## Measure the latency and memory of the MCP proxy.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-mcp bench
 
 .PHONY: bench-local
 bench-local: release setup-test ## Measure the startup, call latency and memory of local mode.
