@@ -28,13 +28,7 @@ const FILES: [(&str, &[&str]); 8] = [
     ),
     ("content", &[include_str!("../../presets/content.toml")]),
     ("flow", &[include_str!("../../presets/flow.toml")]),
-    (
-        "solo",
-        &[
-            include_str!("../../presets/solo.toml"),
-            include_str!("../../presets/mcp_tools.toml"),
-        ],
-    ),
+    ("solo", &[include_str!("../../presets/solo.toml")]),
     ("team", &[include_str!("../../presets/team.toml")]),
     ("repo", &[include_str!("../../presets/repo.toml")]),
     ("prod", &[include_str!("../../presets/prod.toml")]),
