@@ -171,7 +171,10 @@ def test_accepting_a_link_approves_nothing(start: Start, home: Home) -> None:
         approval = approval_id(link["params"]["message"])
         assert link["params"]["url"].endswith(f"/console/approvals/{approval}")
         before_retry(approval)
-        retry = {"requestState": result["requestState"], "inputResponses": {key: {"action": "accept"}}}
+        retry = {
+            "requestState": result["requestState"],
+            "inputResponses": {key: {"action": "accept"}},
+        }
         return dict(proxy.request("tools/call", name="pay", _meta=META, **retry))
 
     assert "needs a person's approval" in text(follow_link(lambda _: None))
@@ -211,10 +214,12 @@ def test_outcomes_are_reported(launch: Start, home: Home) -> None:
     assert text(proxy.call("fail")) == "no such file"
     proxy.call("echo")
     proxy.close()
-    session = home.local("session", "show", proxy.session())["session_id"]
-    export = home.run("local", "audit", "export").stdout
-    entries = [line for line in export.splitlines() if session in line and '"success"' in line]
-    assert sorted('"success":true' in entry for entry in entries) == [False, True]
+    export = proxy.directory / "audit.jsonl"
+    home.run("local", "audit", "export", "--to", str(export))
+    entries = [json.loads(line).get("entry", {}) for line in export.read_text().splitlines()]
+    outcomes = {e["tool_name"]: e["detail"] for e in entries if e.get("kind") == "settlement"}
+    assert outcomes[f"mcp.{proxy.name}.fail"].endswith("success false")
+    assert outcomes[f"mcp.{proxy.name}.echo"].endswith("success true")
 
 
 @pytest.mark.parametrize(
@@ -236,7 +241,9 @@ def test_halt_cancels_calls_and_tasks(start: Start, home: Home) -> None:
     wait_for(lambda: len(proxy.received()) == 2)
     with home.halt():
         assert "run_halted" in text(proxy.response(request))
-        assert wait_for(lambda: proxy.received("notifications/cancelled"))[0]["requestId"] == request
+        assert (
+            wait_for(lambda: proxy.received("notifications/cancelled"))[0]["requestId"] == request
+        )
         assert wait_for(lambda: proxy.received("tasks/cancel")) == [{"taskId": "task-1"}]
         assert "run_halted" in text(proxy.call("echo"))
         assert "run_halted" in text(proxy.request("resources/read", uri="a:b"))
@@ -316,7 +323,11 @@ def test_death_of_the_server_fails_the_calls_in_flight(launch: Start) -> None:
     proxy = launch(Proxy)
     pids = text(proxy.call("fork")).split()
     waiting, _ = start_payment(proxy)
-    requests = [waiting, proxy.send("tools/call", name="hang"), proxy.send("tools/call", name="die")]
+    requests = [
+        waiting,
+        proxy.send("tools/call", name="hang"),
+        proxy.send("tools/call", name="die"),
+    ]
     for request in requests:
         assert "exited" in text(proxy.response(request))
     assert proxy.process.wait(TIMEOUT) == 1

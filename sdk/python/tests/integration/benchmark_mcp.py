@@ -77,7 +77,9 @@ def verdicts(node: Node) -> Callable[[int], float]:
 
     def verdict(number: int) -> float:
         call = {"tool": "mcp.bench.echo", "params": {"text": f"message {number}"}}
-        elapsed, response = post(f"/v1/sessions/{session}/calls", {**call, "request_id": str(number)})
+        elapsed, response = post(
+            f"/v1/sessions/{session}/calls", {**call, "request_id": str(number)}
+        )
         assert response["verdict"] == "ALLOW", response
         post(f"/v1/sessions/{session}/calls/{number}/outcome", {"success": True})
         return elapsed

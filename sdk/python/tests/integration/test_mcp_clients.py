@@ -128,7 +128,7 @@ def test_official_client_works_through_the_proxy(
         pending = wait_for(lambda: client.done() or home.local("approvals", "list"))
         assert not client.done(), client.result()
         assert log.read_text().split() == ["echo"]
-        home.local("approvals", "approve", pending[0]["approval_id"])
+        home.local("approvals", "approve", pending[0]["approval"])
         results = client.result()
     is_error, denial = results.pop("forbidden")
     assert is_error and "policy:never" in denial
