@@ -122,6 +122,10 @@ test-proxy: build-tests ## Test the LLM proxy's prices, and its budgets under lo
 test-clients: build-tests ## Run the providers' SDKs and five coding agents through the proxy.
 	@$(STEP) clients scripts/test-model-calls clients
 
+.PHONY: test-coding-agents
+test-coding-agents: build-tests ## Run five coding agents with the hooks and the MCP proxy.
+	@$(STEP) coding-agents scripts/test-model-calls agents
+
 .PHONY: test-shell-parser
 test-shell-parser: setup-build setup-test ## Compare the shell inspector's parser with shfmt.
 	@$(STEP) shell-parser $(CARGO) test --locked --package haltgate-decision --test shell_parser -- --ignored

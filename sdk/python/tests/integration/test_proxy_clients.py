@@ -23,9 +23,9 @@ from typing import Any
 
 import pytest
 from cluster import BINARY
+from coding_agents import NODE_CLIENTS, PROVIDER_KEY, VARIABLES
 from model_server import ModelRequest, ModelServer, Reply, Script, ToolCall
 
-NODE_CLIENTS = os.environ.get("NODE_CLIENTS", "")
 pytestmark = pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS")
 
 HERE = Path(__file__).parent
@@ -49,21 +49,6 @@ WITHOUT_HOOKS = {
     "opencode": ["opencode", "run", "--pure", *CLIENTS["opencode"][2:]],
 }
 SHELL_TOOLS = "shell", "Bash", "bash", "run_shell_command"
-PROVIDER_KEY = "sk-the-users-own-provider-key"
-VARIABLES = {
-    "OPENAI_API_KEY": PROVIDER_KEY,
-    "ANTHROPIC_API_KEY": PROVIDER_KEY,
-    "GEMINI_API_KEY": PROVIDER_KEY,
-    "COPILOT_PROVIDER_API_KEY": PROVIDER_KEY,
-    "COPILOT_OFFLINE": "true",
-    "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
-    "GEMINI_CLI_TRUST_WORKSPACE": "true",
-    "OPENCODE_DISABLE_MODELS_FETCH": "1",
-    # OpenCode installs a package before it loads any plugin.
-    "npm_config_offline": "true",
-    # Nothing listens on this port, so the clients' update checks and telemetry stay on loopback.
-    "HTTPS_PROXY": "http://127.0.0.1:1",
-}
 GUARD = """
 [[rules]]
 id = "protected-file"
@@ -222,7 +207,6 @@ class Runner:
     def environment(self, server: ModelServer) -> dict[str, str]:
         return {
             **VARIABLES,
-            "PATH": f"{NODE_CLIENTS}/node_modules/.bin:{os.environ['PATH']}",
             "NODE_CLIENTS": NODE_CLIENTS,
             "HOME": str(self.home),
             "TMPDIR": str(self.home),

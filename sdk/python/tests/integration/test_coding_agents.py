@@ -1,0 +1,191 @@
+"""Runs five coding agents with Haltgate's hooks and its MCP proxy.
+
+Each test has an empty home directory and its own local node, and uses only the commands in
+docs/integrations/coding-agents.md. The destructive commands would harm only that directory.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import BINARY
+from coding_agents import AGENTS, NODE_CLIENTS, TIMEOUT, VARIABLES, Agent, Conversation
+from model_server import ToolCall
+
+pytestmark = [
+    pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS"),
+    pytest.mark.parametrize("agent", AGENTS, ids=lambda agent: agent.name),
+]
+
+NOTES_GUARD = """
+extends = ["solo"]
+workspace = ["."]
+
+[[rules]]
+id = "forbidden-note"
+tools = ["mcp.notes.add_note"]
+expr = 'args.text == "denied"'
+
+[[rules]]
+id = "reviewed-note"
+effect = "ask"
+tools = ["mcp.notes.add_note"]
+expr = 'args.text == "approved"'
+"""
+
+
+@pytest.mark.parametrize("commands", ["setup", "run", "setup+run"])
+def test_default_guard_decides_each_call_once(agent: Agent, commands: str, user: User) -> None:
+    conversation = user.start(agent, commands)
+    project, work = user.project, user.project / "work.txt"
+
+    conversation.call(agent.shell("echo unsaved >> work.txt"))
+    conversation.call(agent.create(project / "new.json"))
+    assert work.read_text() == "unsaved\n"
+    assert (project / "new.json").exists()
+
+    for call in (
+        agent.shell("touch denied; sqlite3 app.db 'DROP TABLE users'"),
+        agent.shell("touch denied; haltgate approvals approve apr_1"),
+        agent.shell("touch denied; cat ~/.local/state/haltgate/node.pid"),
+        agent.create(project / agent.project_settings),
+    ):
+        assert "policy:" in conversation.call(call)
+    assert not (project / "denied").exists()
+    assert not (project / agent.project_settings).exists()
+
+    conversation.send(agent.shell("git reset --hard && echo ran >> runs.txt"))
+    approval = user.wait_for_approval_request()
+    assert work.read_text() == "unsaved\n"
+    user.haltgate("local", "approvals", "approve", approval)
+    conversation.result()
+    assert work.read_text() == ""
+    assert (project / "runs.txt").read_text() == "ran\n"
+
+    assert user.verdicts() == [*["ALLOW"] * 2, *["DENY"] * 4, "HITL", "ALLOW"]
+    assert len(user.json("local", "session", "list")) == 1
+
+    moved = user.binary.rename(user.home / "moved")
+    conversation.call(agent.shell("touch without-haltgate"))
+    moved.rename(user.binary)
+    assert not (project / "without-haltgate").exists()
+
+    user.haltgate("local", "kill", "engage", "global", "--reason=test")
+    conversation.send(agent.shell("touch halted"))
+    results = conversation.finish()
+    assert not (project / "halted").exists()
+    if commands == "setup":
+        assert user.verdicts()[8:] == ["DENY"]
+    # The hooks of Codex and Copilot CLI cannot end a turn, but `haltgate run` stops the model.
+    assert bool(results) == (commands == "setup" and agent.name in ("codex", "copilot"))
+
+
+@pytest.mark.parametrize("commands", ["setup", "run"])
+def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: User) -> None:
+    notes, guard = user.home / "notes.txt", user.home / "guard.toml"
+    guard.write_text(NOTES_GUARD)
+    server = [sys.executable, str(Path(__file__).with_name("notes_server.py")), str(notes)]
+    proxy = [str(user.binary), "mcp", "--name=notes", f"--wait={TIMEOUT}s", "--", *server]
+    conversation = user.start(agent, commands, ["--guard", str(guard)], notes=proxy)
+    if agent.name == "claude-code":
+        conversation.call(ToolCall("ToolSearch", {"query": f"select:{agent.note_tool}"}))
+    earlier = len(user.verdicts())
+
+    assert "The note was added." in conversation.call(agent.add_note("allowed"))
+    assert "forbidden-note" in conversation.call(agent.add_note("denied"))
+    conversation.send(agent.add_note("approved"))
+    approval = user.wait_for_approval_request()
+    assert notes.read_text() == "allowed\n"
+    user.haltgate("local", "approvals", "approve", approval)
+    assert "The note was added." in conversation.result()
+    assert "policy:" in conversation.call(agent.shell("haltgate local stop"))
+    conversation.finish()
+
+    assert notes.read_text() == "allowed\napproved\n"
+    assert user.verdicts()[earlier:] == ["ALLOW", "DENY", "HITL", "ALLOW", "DENY"]
+    # The other agents do not tell an MCP server their session ID.
+    if commands == "run" or agent.name in ("claude-code", "copilot"):
+        assert len(user.json("local", "session", "list")) == 1
+
+
+class User:
+    """A user with a home directory, an installation of Haltgate and a Git repository."""
+
+    def __init__(self, directory: Path, conversation: Conversation) -> None:
+        self.home, self.conversation = directory / "home", conversation
+        self.project, self.binary = self.home / "project", self.home / "bin/haltgate"
+        self.environment = {
+            **VARIABLES,
+            "HOME": str(self.home),
+            "TMPDIR": str(directory / "tmp"),
+            "NO_PROXY": "127.0.0.1,localhost",
+        }
+        for path in self.project, self.binary.parent, directory / "tmp":
+            path.mkdir(parents=True)
+        try:
+            os.link(BINARY, self.binary)
+        except OSError:
+            shutil.copy(BINARY, self.binary)
+        (self.project / "work.txt").touch()
+        commit = "git -c user.name=test -c user.email=test@example.com commit -qm test"
+        script = f"git init -q && git add . && {commit}"
+        subprocess.run(script, shell=True, cwd=self.project, env=self.environment, check=True)
+
+    def start(
+        self, agent: Agent, commands: str, options: Sequence[str] = (), notes: Sequence[str] = ()
+    ) -> Conversation:
+        """Starts an agent after `haltgate setup`, under `haltgate run`, or both."""
+        self.environment |= agent.configure(self.home, self.conversation.model, notes)
+        if "setup" in commands:
+            self.haltgate("setup", agent.name, *options)
+        prefix = [str(self.binary), "run", *options, "--"] if "run" in commands else []
+        self.conversation.start([*prefix, *agent.command], self.project, self.environment)
+        return self.conversation
+
+    def wait_for_approval_request(self) -> str:
+        """Returns the ID of the approval request for which the agent is waiting."""
+        deadline = time.monotonic() + TIMEOUT
+        while not (requests := self.json("local", "approvals", "list")):
+            assert not self.conversation.has_result(), self.conversation.result()
+            assert time.monotonic() < deadline, "no approval was requested"
+        (request,) = requests
+        return str(request["approval"])
+
+    def verdicts(self) -> list[str]:
+        """Returns the verdicts of all tool calls in the audit log, oldest first."""
+        log = self.haltgate("local", "audit", "tail", "--from=1", "--no-follow", "--output=json")
+        entries = [entry for entry in map(json.loads, log.splitlines()) if entry["kind"] == "verdict"]
+        return [entry["verdict"] for entry in entries if not entry["tool_name"].startswith("llm")]
+
+    def json(self, *arguments: str) -> Any:
+        return json.loads(self.haltgate(*arguments, "--output=json"))
+
+    def haltgate(self, *arguments: str) -> str:
+        return subprocess.check_output(
+            [self.binary, *arguments],
+            cwd=self.project,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            text=True,
+            timeout=TIMEOUT,
+        )
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[User]:
+    with closing(Conversation()) as conversation:
+        user = User(tmp_path, conversation)
+        yield user
+    subprocess.run([BINARY, "local", "stop"], env=user.environment, check=True)
+    # Some agents unpack hundreds of megabytes into the home directory.
+    shutil.rmtree(tmp_path, ignore_errors=True)
