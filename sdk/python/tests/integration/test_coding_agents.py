@@ -20,7 +20,6 @@ from typing import Any
 import pytest
 from cluster import BINARY
 from coding_agents import AGENTS, NODE_CLIENTS, TIMEOUT, VARIABLES, Agent, Conversation
-from model_server import ToolCall
 
 pytestmark = [
     pytest.mark.skipif(not NODE_CLIENTS, reason="needs the clients in NODE_CLIENTS"),
@@ -97,9 +96,6 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     server = [sys.executable, str(Path(__file__).with_name("notes_server.py")), str(notes)]
     proxy = [str(user.binary), "mcp", "--name=notes", f"--wait={TIMEOUT}s", "--", *server]
     conversation = user.start(agent, commands, ["--guard", str(guard)], notes=proxy)
-    if agent.name == "claude-code":
-        conversation.call(ToolCall("ToolSearch", {"query": f"select:{agent.note_tool}"}))
-    earlier = len(user.verdicts())
 
     assert "The note was added." in conversation.call(agent.add_note("allowed"))
     assert "forbidden-note" in conversation.call(agent.add_note("denied"))
@@ -112,7 +108,7 @@ def test_mcp_proxy_decides_each_call_once(agent: Agent, commands: str, user: Use
     conversation.finish()
 
     assert notes.read_text() == "allowed\napproved\n"
-    assert user.verdicts()[earlier:] == ["ALLOW", "DENY", "HITL", "ALLOW", "DENY"]
+    assert user.verdicts() == ["ALLOW", "DENY", "HITL", "ALLOW", "DENY"]
     # The other agents do not tell an MCP server their session ID.
     if commands == "run" or agent.name in ("claude-code", "copilot"):
         assert len(user.json("local", "session", "list")) == 1
@@ -164,8 +160,9 @@ class User:
     def verdicts(self) -> list[str]:
         """Returns the verdicts of all tool calls in the audit log, oldest first."""
         log = self.haltgate("local", "audit", "tail", "--from=1", "--no-follow", "--output=json")
-        entries = [entry for entry in map(json.loads, log.splitlines()) if entry["kind"] == "verdict"]
-        return [entry["verdict"] for entry in entries if not entry["tool_name"].startswith("llm")]
+        entries = [json.loads(line)["entry"] for line in log.splitlines()]
+        verdicts = [entry for entry in entries if entry["kind"] == "verdict"]
+        return [entry["verdict"] for entry in verdicts if "(model)" not in entry["tool_name"]]
 
     def json(self, *arguments: str) -> Any:
         return json.loads(self.haltgate(*arguments, "--output=json"))
