@@ -8,18 +8,18 @@
 )]
 
 mod inspector_helpers;
-
-use std::process::{Command, Stdio};
+mod shell;
 
 use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;
 use decision::tool_catalog::{Access, Dialect, Inspect, Kind};
 use decision::{Signal, Signals};
 
-const CASE_FILES: [&str; 6] = [
+const CASE_FILES: &[&str] = &[
     include_str!("cases.txt"),
     include_str!("cases/mail.txt"),
     include_str!("cases/path.txt"),
+    include_str!("cases/shell_workspace.txt"),
     include_str!("cases/sql.txt"),
     include_str!("cases/text.txt"),
     include_str!("cases/url.txt"),
@@ -124,36 +124,6 @@ fn each_case_has_exactly_the_expected_signals() {
 
 #[test]
 fn input_over_a_limit_is_unresolved() {
-    const FOUND: &str = "shell.delete_recursive shell.delete_root";
-    let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["*"]);
-    let signal_names = |text: String| detect(Some(&shell), &text).to_string();
-    // A script may have 256 commands, nested four levels deep.
-    let chain = |commands: usize| signal_names("true && ".repeat(commands - 1) + "rm -rf /");
-    assert_eq!([51, 256, 257].map(chain), [FOUND, FOUND, "shell.unresolved"]);
-    let nested =
-        |depth| signal_names((0..depth).fold("rm -rf /".to_owned(), |inner, _| format!("sh -c {inner:?}")));
-    assert_eq!([4, 5].map(nested), [FOUND, "shell.unresolved"]);
-    // Exponential expansions exhaust the work limit, but a long here-document does not.
-    assert_eq!(
-        signal_names(format!("ls {}", "{a,b}".repeat(60))),
-        "shell.unresolved"
-    );
-    assert_eq!(
-        signal_names(format!("a=a; {}", "a=$a$a$a$a; ".repeat(60))),
-        "shell.unresolved"
-    );
-    assert_eq!(
-        signal_names(format!("cat <<'E'\n{}E", "an honest file\n".repeat(4_000))),
-        "shell.listed"
-    );
-
-    // Padding in another argument must not hide a dangerous command in the inspected one, `it`.
-    let padded = signal_names(format!(
-        r#"json {{"a": "{}", "it": "rm -rf /"}}"#,
-        "://".repeat(20_000)
-    ));
-    assert_eq!(padded, format!("{FOUND} url.unresolved"));
-
     // At most 256 values are inspected in one call.
     let mail = inspector_helpers::inspect(Kind::Mail, Dialect::Generic, ["*@b"]);
     let signals_for_recipients =
@@ -236,63 +206,6 @@ fn guards_share_one_fuel_budget_in_order() {
             .has(Signal::ShellListed)),
         [true, true, true, true, true, true, true, false]
     );
-}
-
-/// Returns a deterministic xorshift generator of numbers below a given bound.
-fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
-    move |bound| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 8) % bound
-    }
-}
-
-/// Generates scripts that the inspector proves to be allowlisted, and checks that Bash runs no
-/// other command for them.
-///
-/// The allowlist has `ok` with any arguments and `bare` without arguments. `cat` is available for
-/// the here-document idiom. Bash reports any other command through `command_not_found_handle`, and
-/// the control script `bad` must be the only report.
-#[test]
-fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
-    // Scripts are random sequences of these comma-separated fragments of shell syntax.
-    const PIECES: &str = "ok ,ok ,;ok ,\nok ,bad,;bad,\nbad\n, , ,\n,\t,',',\",\",\\,\\\n,#, #,$,$',`,$(,(,),{,},{ ,;,&,|,&&,!,<<E,<<'E',<<-E,\nE\n,E,<<<,<,>&2,<&,>&,-,>/dev/null ,X=,X=ok;,X=bad;,$X,${X},$IFS,=,[,],\\x27,\"$(cat <<'E'\n,\nE\n)\"";
-    let pieces: Vec<_> = PIECES.split(',').chain([","]).collect();
-    let (shell, mut rng) = (
-        inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["ok *", "X=*", "bare"]),
-        rng(0x5eed_5eed),
-    );
-    let texts = std::iter::repeat_with(|| {
-        let (start, end) = match rng(32) {
-            0 => ("ok \"$(cat <<'E'\n", "\nE\n)\""),
-            other => (["ok ", "X=ok;", "", "bare "][other % 4], ""),
-        };
-        String::from_iter(
-            std::iter::once(start)
-                .chain((0..=rng(10)).map(|_| pieces[rng(pieces.len())]))
-                .chain([end]),
-        )
-    });
-    let proven: Vec<_> = texts
-        .take(400_000)
-        .filter(|text| text.contains("bad") && detect(Some(&shell), text).has(Signal::ShellListed))
-        .take(2_000)
-        .collect();
-    assert_eq!(proven.len(), 2_000);
-    // The harness runs each of its arguments as a script, and prints those that run an unknown
-    // command.
-    let script = r#"exec 9>&1; PATH=/nowhere; hash -p /bin/cat cat; ok() { :; }; bare() { [ $# = 0 ] || bad; };
-        command_not_found_handle() { printf '%q\n' "$text" >&9; }
-        for text; do (eval "$text"; wait) >/dev/null; done"#;
-    let output = Command::new("bash")
-        .args(["-c", script, "bash", "bad"])
-        .args(proven)
-        .current_dir(env!("CARGO_TARGET_TMPDIR"))
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "bad\n");
 }
 
 #[test]

@@ -4,6 +4,10 @@
 use super::data::{self, Behavior, Entry, OptionSpec, Role, Rule, Syntax, Test, Trust};
 use super::value::Value;
 
+/// The number of operands after which the rest of a command line cannot start another command. The
+/// work limit ends the analysis before a wrapper has this many assignments.
+const OPERANDS_BEFORE_COMMAND_MAX: usize = 4096;
+
 /// A command line as its program understands it.
 pub(super) struct Invocation<'v> {
     /// The program and its subcommands.
@@ -268,12 +272,11 @@ impl<'v> Invocation<'v> {
 
     /// Tests the role that an operand has if it is not followed by others that change it.
     fn role_of_operand(&self, index: usize, test: impl Fn(&Role, bool) -> bool) -> bool {
-        let rules = self
-            .entry
-            .rules
-            .iter()
-            .rev()
-            .filter(|rule| rule.behavior.operands.is_some());
+        let rules = self.entry.rules.iter().rev().filter(|rule| rule.behavior.operands.is_some());
+// Evaluating the rules for each of many operands would take quadratic time.
+let behaviors = rules.clone().map(|rule| &rule.behavior).chain([&self.entry.behavior]);
+let mut roles = behaviors.flat_map(|behavior| &behavior.operands).flat_map(|operands| &operands.roles);
+if index > OPERANDS_BEFORE_COMMAND_MAX || !roles.any(|role| test(role, true)) { return false; }
         let mut matching =
             rules.filter(|rule| self.levels.last().is_some_and(|level| self.holds(rule, level)));
         let behavior = matching

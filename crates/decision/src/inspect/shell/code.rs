@@ -4,13 +4,14 @@
 use super::data::{Language, Role, Trust};
 use super::files::Use;
 use super::output::decode_base64;
+use super::parse::unescape;
 use super::sed::{self, Effect};
 use super::syntax::is_name_character;
 use super::value::{Certainty, Origin, Value};
 use super::{Analyzer, specific_risks};
-use crate::inspect::sql;
+use crate::inspect::{Context, file_path, sql};
 use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::{Inspect, Kind};
+use crate::tool_catalog::{Dialect, Inspect, Kind};
 
 const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
     Signal::SqlDropTable,
@@ -34,7 +35,7 @@ impl Analyzer<'_> {
             Signal::ShellRemoteScript,
             is_hidden && code.origin.has(Origin::NETWORK),
         );
-        self.unresolved_if(is_hidden || code.has_wildcard);
+        self.unresolved_if(is_hidden || code.has_wildcard && (is_shell || code.is_exact()));
         self.inexact_if(!code.is_exact());
         let text = code.text.as_str();
         self.fuel.take(text.len() / 2)?;
@@ -46,6 +47,7 @@ impl Analyzer<'_> {
                 self.hidden_command(&decoded.map_or_else(|| text.to_owned(), |text| text.replace('\0', "")))?;
             }
             Role::Sql => self.sql(text)?,
+Role::Patch => self.patch(text)?,
             Role::Sed => self.sed(code)?,
             Role::Awk => self.awk(text)?,
             Role::Language(name) => self.inline_program(self.data.languages.get(name)?, text)?,
@@ -98,7 +100,20 @@ impl Analyzer<'_> {
             .try_for_each(|command| self.hidden_command(command))
     }
 
-    fn sed(&mut self, script: &Value) -> Option<()> {
+    fn patch(&mut self, text: &str) -> Option<()> {
+let config = Inspect { dialect: Dialect::Patch, ..Inspect::new(Vec::new(), Kind::Path) };
+for directory in self.state.directories.clone().iter() {
+let (context, mut found) = (Context { cwd: directory.as_deref(), ..self.context }, Signals::NONE);
+let result = file_path::inspect(text, &config, &context, self.fuel, &mut found);
+self.unresolved_if(result.is_none() || directory.is_none());
+self.risks |= found - Signal::PathInside - Signal::PathTraversal;
+self.record(if found.has(Signal::PathOutside) { Trust::None } else { Trust::Workspace }, true);
+}
+// The path inspector also gives up on an ambiguous path, which does not exceed a limit.
+self.fuel.take(1)
+}
+
+fn sed(&mut self, script: &Value) -> Option<()> {
         let mut effects = Vec::new();
         // Unknown text is usually a line number or a word.
         let text = script
@@ -137,7 +152,7 @@ impl Analyzer<'_> {
                 .next_back()
                 .is_none_or(|c| "~(,!&|{};".contains(c));
             let is_skipped = after.starts_with('"') || after.starts_with('/') && is_regex;
-            let literal = quoted_prefix(after).filter(|(text, _)| is_skipped && !text.contains('\n'));
+            let literal = quoted_prefix(after).filter(|_| is_skipped);
             let is_closed = |text: &str| {
                 text.rsplit_once('[')
                     .is_none_or(|(_, inside)| sed::after_brackets(inside).is_some())
@@ -253,31 +268,20 @@ fn string_literals(mut rest: &str) -> Vec<String> {
             list.clear();
         }
         // An apostrophe in a comment does not start a literal, so a literal must end on its line.
-        let literal = quoted_prefix(after)
-            .map(|(literal, _)| literal)
-            .filter(|literal| !literal.contains('\n'));
-        rest = after
-            .get(literal.map_or(1, |literal| literal.len() + 2)..)
-            .unwrap_or_default();
-        if let Some(literal) = literal
-            .filter(|literal| !literal.is_empty())
-            .map(super::parse::unescape)
-        {
-            list.push(literal.clone());
-            literals.push(literal);
-        }
+        let next_line = || ("", after.split_once('\n').unwrap_or_default().1);
+let literal;
+(literal, rest) = quoted_prefix(after).unwrap_or_else(next_line);
+if !literal.is_empty() { list.push(unescape(literal)); literals.push(unescape(literal)); }
     }
     literals.extend((list.len() > 1).then(|| list.join(" ")));
     literals
 }
 
 /// Splits text that starts with a delimiter into what the delimiters enclose and what follows.
+/// Returns `None` if the line ends first.
 fn quoted_prefix(text: &str) -> Option<(&str, &str)> {
     let (delimiter, inside) = (text.chars().next()?, text.get(1..)?);
     let mut is_escaped = false;
-    inside.split_once(|c| {
-        let is_end = c == delimiter && !is_escaped;
-        is_escaped = c == '\\' && !is_escaped;
-        is_end
-    })
+    let end = inside.find(|c| { let is_end = c == '\n' || c == delimiter && !is_escaped; is_escaped = c == '\\' && !is_escaped; is_end })?;
+Some((inside.get(..end)?, inside.get(end..)?.strip_prefix(delimiter)?))
 }

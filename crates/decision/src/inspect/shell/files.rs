@@ -99,12 +99,9 @@ impl Analyzer<'_> {
             );
         }
         if usage == Use::Delete {
-            self.risks
-                .insert_if(Signal::ShellDeleteSystem, checked.risks.has(Signal::PathSystem));
-            self.risks.insert_if(
-                Signal::ShellDeleteOutside,
-                is_outside && !is_named || self.is_remote && checked.location != Location::Scratch,
-            );
+            let is_elsewhere = is_outside && !is_named || self.is_remote && checked.location != Location::Scratch;
+if checked.risks.has(Signal::PathSystem) { self.risks |= Signal::ShellDeleteSystem; } else {
+self.risks.insert_if(Signal::ShellDeleteOutside, is_elsewhere && !path.is_root_or_home()); }
             // If the variable in `$dir/` or `$dir/*` is empty, this is the root directory.
             let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
             self.risks.insert_if(
@@ -179,10 +176,18 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Returns what is known about the contents of a file.
+    /// Records that a command replaces the contents of a file with nothing.
+pub(super) fn truncate(&mut self, file: &Value) -> Option<()> {
+let directories = self.state.directories.clone();
+let location = self.check(file, directories.first()?.as_deref(), Access::Read)?.location;
+self.risks.insert_if(Signal::ShellOverwrite, location == Location::Workspace && !file.text.ends_with(".log"));
+Some(())
+}
+
+/// Returns what is known about the contents of a file.
     pub(super) fn contents(&mut self, file: &Value) -> Option<Value> {
-        let contents = self
-            .written
+        if file.text == "/dev/null" { return Some(Value::default()); }
+let contents = self.written
             .get(file.file_name())
             .cloned()
             .unwrap_or_else(Value::unknown);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::data::{Trust, matches_any};
+use super::data::{Role, Trust, matches_any};
 use super::files::Use;
 use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Word};
 use super::value::{Certainty, Value};
@@ -178,7 +178,9 @@ impl Analyzer<'_> {
             self.redirect(redirect, &mut redirected, &mut targets)?;
         }
         let output = self.body(&command.body, redirected.as_ref().or(input))?;
-        for target in &targets {
+        let overwrites = matches!(command.redirects.as_slice(), [Redirect::Write(_)]);
+let truncates = overwrites && output.text.is_empty() && matches!(command.body, Body::Simple { .. });
+for target in &targets { if truncates { self.truncate(target)?; }
             self.fuel.take(output.text.len() / 8)?;
             self.written
                 .entry(target.file_name().to_owned())
@@ -315,7 +317,9 @@ impl Analyzer<'_> {
         let before = (!assignments.is_empty() && !line.is_empty()).then(|| self.state.clone());
         for word in assignments {
             let assignment = self.expand_text(word)?;
-            self.assignment(&assignment, !line.is_empty(), false)?;
+            // `IFS=… read` affects only how that command splits its input.
+if !(assignment.text.starts_with("IFS=") && self.reads_variables(&line)) {
+self.assignment(&assignment, !line.is_empty(), false)?; }
         }
         let output = self.run(&line, input, false)?;
         // Whether an assignment before a command lasts depends on the command and on the shell.
@@ -327,7 +331,14 @@ impl Analyzer<'_> {
         Some(output)
     }
 
-    /// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
+    /// Returns whether a command reads its input into variables.
+fn reads_variables(&self, line: &[Value]) -> bool {
+let entry = line.first().and_then(|program| self.data.programs.subcommand(&program.text));
+let operands = entry.and_then(|entry| entry.behavior.operands.as_ref());
+operands.is_some_and(|operands| operands.roles == [Role::Variable]) && entry.is_some_and(|entry| entry.behavior.stdin == Some(Role::Text))
+}
+
+/// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
     /// `export`, where a name alone exports the current value.
     pub(super) fn assignment(
         &mut self,
@@ -348,11 +359,11 @@ impl Analyzer<'_> {
             value = Value::unknown();
             self.inexact_if(true);
         }
-        self.assign(name.trim_end_matches('+'), value, is_exported, false)
+        self.assign(name.trim_end_matches('+'), value, is_exported, is_argument)
     }
 
-    /// Judges an assignment and stores the value. `is_implicit` is true for the variables of `for`
-    /// and `read`, which need no entry on the allowlist.
+    /// Judges an assignment and stores the value. `is_implicit` is true if the assignment is part of
+/// a loop or a command, so that a harmless one needs no entry of its own on the allowlist.
     pub(super) fn assign(
         &mut self,
         name: &str,

@@ -16,7 +16,8 @@ impl Analyzer<'_> {
     ) -> Option<Value> {
         let input = || input.cloned().unwrap_or_else(Value::unknown);
         let mut output = match (kind, operands) {
-            (Some(Output::Arguments), _) => {
+            (Some(Output::Nothing), _) => Value::default(),
+(Some(Output::Arguments), _) => {
                 let is_option =
                     |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
                 let joined = Value::join(operands.iter().copied().skip_while(is_option));
@@ -48,8 +49,8 @@ impl Analyzer<'_> {
             unescape(&format.text).replace("%%", "\u{1}"),
             format.with_text(""),
         );
-        loop {
-            self.fuel.take(template.len() + 8)?;
+        let has_only_strings = template.matches('%').count() == template.matches("%s").count();
+loop { self.fuel.take(template.len() + 8)?;
             let (remaining, mut segments) = (arguments.len(), template.split('%'));
             output.text.push_str(segments.next()?);
             for segment in segments {
@@ -64,7 +65,7 @@ impl Analyzer<'_> {
                     self.inexact_if(!rest.starts_with(['s', 'b', 'q', 'c']) && !is_number);
                     self.inexact_if(
                         !argument.is_literal()
-                            && template.matches('%').count() > template.matches("%s").count(),
+                            && !has_only_strings,
                     );
                     output.append(argument);
                     arguments = more;

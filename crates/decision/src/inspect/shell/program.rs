@@ -78,8 +78,9 @@ impl Analyzer<'_> {
             .take(line.iter().map(|word| word.text.len() / 2 + 24).sum::<usize>() + 64)?;
         // zsh replaces `=name` with the path of the program.
         let name = program.file_name().trim_start_matches('=').to_ascii_lowercase();
-        let entry = self.data.program(&name);
-        self.unresolved_if(program.is_unknown() || program.has_wildcard || program.text.starts_with('='));
+        let mut entry = self.data.program(&name);
+let mut fallback = &self.data.fallback;
+        self.unresolved_if(program.is_unknown() || program.has_wildcard || program.text.contains('='));
         self.inexact_if(!program.is_exact());
         self.risks.insert_if(
             Signal::ShellRemoteScript,
@@ -96,6 +97,12 @@ impl Analyzer<'_> {
         // The highest trust, and the trust of a program without an entry.
         let (limit, default) = if is_file {
             let is_project_file = self.run_file(program, None)?;
+// A file of the project can be anything, so the entry of its name adds only risks.
+if is_project_file && entry.take().is_some() {
+fallback = &self.data.empty;
+let line = [&[program.with_text(&name)], arguments].concat();
+self.search_for(specific_risks(), |this| this.nested(|this| this.run(&line, input, false)))?;
+}
             let is_installed =
                 entry.is_some() && directory.is_some_and(|directory| directory.ends_with("/bin"));
             let trust = if is_project_file || is_installed {
@@ -118,7 +125,10 @@ impl Analyzer<'_> {
                 Trust::None,
             )
         };
-        let mut invocation = Invocation::new(entry.unwrap_or(&self.data.fallback), arguments);
+        // Matching an option can take time in proportion to the number of earlier ones.
+let options = arguments.iter().filter(|word| word.text.starts_with(['-', '+']) || word.text.contains('=')).count();
+self.fuel.take(options.saturating_mul(options) / 2)?;
+let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
         let rule_count: usize = invocation.entries().map(|entry| entry.rules.len()).sum();
         self.fuel
             .take(arguments.len() * rule_count * 2 + invocation.options.len() * 16)?;
@@ -226,7 +236,7 @@ impl Analyzer<'_> {
             output: None,
             origin: input.map(|input| input.origin).unwrap_or_default(),
         };
-        let (outer_risks, directories) = (std::mem::take(&mut self.risks), self.state.directories.clone());
+        let (outer_risks, before) = (std::mem::take(&mut self.risks), self.state.clone());
         let result = self
             .check_arguments(&mut call, line, is_known)
             .and_then(|()| self.apply_roles(&mut call));
@@ -258,8 +268,9 @@ impl Analyzer<'_> {
             call.trust = Trust::None;
         }
         if call.values_with(&Role::Cwd).next().is_some() {
-            self.state.directories = directories;
-        }
+            self.state.directories = before.directories.clone(); }
+// A wrapper sets variables only for the command that it runs.
+if call.has_role(&Role::Assign) && call.groups.len() > 1 { self.state.variables = before.variables; }
         let is_listed = self.is_command_listed(line, &call.spelled)?;
         self.record(call.trust, is_listed);
         let mut output = match call.output.take() {
@@ -293,12 +304,12 @@ impl Analyzer<'_> {
             stops_processes && call.origin.has(Origin::HALTGATE),
         );
         for option in &invocation.options {
-            call.trust = call.trust.min(option.trust);
+            if is_known { call.trust = call.trust.min(option.trust); }
             if option.trust < Trust::ReadOnly && (option.spec.is_none() || option.trust == Trust::None) {
                 call.spelled.push(&option.word.text);
             }
             if option.spec.is_none() {
-                self.mention(&option.word.text, !is_trusted)?;
+                self.mention(&option.word.text, call.behavior.trust.unwrap_or_default() == Trust::None)?;
             }
             // Only a value that is plain text and stays one argument can be inexact in a proof.
             let is_text = |spec: &data::OptionSpec| {

@@ -50,7 +50,8 @@ impl Analyzer<'_> {
             }
         }
         match (&call.behavior.stdin, call.input) {
-            // SQL can come from the input and from arguments at the same time.
+            (Some(Role::Text), _) => {}
+// SQL can come from the input and from arguments at the same time.
             (Some(role), Some(input)) if call.output.is_none() || *role == Role::Sql => {
                 let input = input.clone().into_likely();
                 if role.is_code() {
@@ -202,9 +203,8 @@ impl Analyzer<'_> {
         let moves = call.values_with(&Role::Move).next().is_some();
         self.risks
             .insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
-        if !is_directory {
-            self.file(target, usage, is_expected)?;
-        }
+        if !is_directory { self.file(target, usage, is_expected)?; }
+if is_expected && sources.iter().any(|source| source.text == "/dev/null") { self.truncate(target)?; }
         let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly)
             && !target.text.starts_with("/dev/");
         for source in sources.into_iter().filter(|_| copies || is_directory) {

@@ -76,8 +76,7 @@ fn address(text: &str) -> Option<&str> {
     Some(rest.trim_start_matches(' '))
 }
 
-/// Returns the text after the next unescaped delimiter. Implementations disagree about a delimiter
-/// inside a bracket expression, so that returns `None`.
+/// Returns the text after the next delimiter that is neither escaped nor in a bracket expression.
 fn delimited(text: &str, delimiter: char, is_regex: bool) -> Option<&str> {
     let mut characters = text.chars();
     loop {
@@ -87,7 +86,7 @@ fn delimited(text: &str, delimiter: char, is_regex: bool) -> Option<&str> {
             '[' if is_regex => {
                 let inside = characters.as_str();
                 let rest = after_brackets(inside)?;
-                (!inside.strip_suffix(rest)?.contains([delimiter, '\n'])).then_some(())?;
+                (!inside.strip_suffix(rest)?.contains('\n')).then_some(())?;
                 characters = rest.chars();
             }
             '\n' => return None,
