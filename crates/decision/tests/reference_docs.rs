@@ -8,6 +8,7 @@ mod inspector_helpers;
 
 use std::collections::BTreeSet;
 
+use decision::inspect::Context;
 use decision::params::json::Value;
 use decision::tool_catalog::{Access, Dialect, Kind};
 use decision::{DenyReason, Reason, Signal, Signals};
@@ -89,7 +90,13 @@ fn every_signal_is_documented_with_a_working_example() {
             };
             inspector_helpers::inspect(kind, Dialect::Generic, allowlist.iter().copied())
         });
-        let found = inspector_helpers::detect(inspect.as_ref(), Value::String(row[3].as_str().into()));
+        let roots = Vec::from_iter((*signal == Signal::ShellWorkspace).then(|| "/srv/app".to_owned()));
+        let context = Context {
+            workspace: &roots,
+            ..Context::default()
+        };
+        let example = Value::String(row[3].as_str().into());
+        let found = inspector_helpers::detect_in(&context, inspect.as_ref(), example);
         assert!(
             found.has(*signal),
             "the example for {signal} has the signals [{found}]"

@@ -70,6 +70,12 @@ pub fn inspector(kind: Kind, bytes: &[u8]) -> Option<()> {
     let inspect = &dialects[bytes.len() % dialects.len()];
     // `PROOFS` contains the signals by which an inspector declares an argument harmless.
     let is_harmless = |text: &str| signals([inspect], &argument(text)).has(Signals::PROOFS);
+    if kind == Kind::Shell {
+        // No prefix that keeps a proof may hide a dangerous command on a later line.
+        let found = signals([inspect], &argument(&format!("{text}\n\ngit reset --hard")));
+        let is_stopped = found.has(Signal::ShellGitDiscard | Signal::ShellTooComplex);
+        assert!(is_stopped || !is_harmless(&text), "{text:?} hides a risk");
+    }
     if is_harmless(&text) {
         let with_suffix = match kind {
             Kind::Shell => text + "\n\nrm x",

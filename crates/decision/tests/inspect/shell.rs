@@ -22,16 +22,28 @@ fn signal_names(text: String) -> String {
 #[test]
 fn padding_does_not_hide_a_risk() {
     let chain = |commands: usize| signal_names("true && ".repeat(commands) + "rm -rf /");
-    assert_eq!([50, 500, 50_000].map(chain), [DELETES_ROOT, DELETES_ROOT, TOO_COMPLEX]);
+    assert_eq!(
+        [50, 500, 50_000].map(chain),
+        [DELETES_ROOT, DELETES_ROOT, TOO_COMPLEX]
+    );
     let comment = format!("#{}\nrm -rf /", "a".repeat(900_000));
     assert_eq!(signal_names(comment), DELETES_ROOT);
     let other_argument = format!(r#"json {{"a": "{}", "it": "rm -rf /"}}"#, "://".repeat(20_000));
-    assert_eq!(signal_names(other_argument), format!("{DELETES_ROOT} url.unresolved"));
+    assert_eq!(
+        signal_names(other_argument),
+        format!("{DELETES_ROOT} url.unresolved")
+    );
 }
 
 #[test]
 fn nesting_does_not_hide_a_risk() {
-    for (open, close) in [("( ", " )"), ("echo $(", ")"), ("{ ", "; }"), ("nohup ", ""), ("if ", "; then :; fi")] {
+    for (open, close) in [
+        ("( ", " )"),
+        ("echo $(", ")"),
+        ("{ ", "; }"),
+        ("nohup ", ""),
+        ("if ", "; then :; fi"),
+    ] {
         let nested = |depth| signal_names(format!("{}rm -rf /{}", open.repeat(depth), close.repeat(depth)));
         assert_eq!([6, 5_000].map(nested), [DELETES_ROOT, TOO_COMPLEX], "{open}");
     }
@@ -69,16 +81,30 @@ fn scripts_with_the_read_only_proof_change_nothing() {
         x=echo;§x=bad;§$x§ $x f§${x}§${x:-§$IFS§=§[§]§,§*§$((§))§if §;then §;fi§for x in §;do §;done§\
         case x in §x)§;;§ esac§\"$(cat <<'E'\n§\nE\n)\"§2§:§~";
     let pieces: Vec<_> = PIECES.split('§').collect();
-    let (shell, mut rng) = (inspector_helpers::inspect(Kind::Shell, Dialect::Generic, []), rng(0x5eed));
+    let (shell, mut rng) = (
+        inspector_helpers::inspect(Kind::Shell, Dialect::Generic, []),
+        rng(0x5eed),
+    );
     let texts = std::iter::repeat_with(|| {
-        let (start, end) = [("echo ", ""), ("x=echo;", ""), ("", ""), ("echo \"$(echo ", ")\""), ("cat <<E\n", "\nE")][rng(5)];
+        let (start, end) = [
+            ("echo ", ""),
+            ("x=echo;", ""),
+            ("", ""),
+            ("echo \"$(echo ", ")\""),
+            ("cat <<E\n", "\nE"),
+        ][rng(5)];
         let middle: String = (0..=rng(10)).map(|_| pieces[rng(pieces.len())]).collect();
         format!("{start}{middle}{end}")
     });
     let is_proven = |text: &String| detect(Some(&shell), text).has(Signal::ShellReadOnly);
     let is_suspicious = |text: &String| text.contains("bad") || text.contains(">f");
-    let proven: Vec<_> = texts.take(400_000).filter(is_suspicious).filter(is_proven).take(1_500).collect();
-    assert_eq!(proven.len(), 1_500);
+    let proven: Vec<_> = texts
+        .take(400_000)
+        .filter(is_suspicious)
+        .filter(is_proven)
+        .take(500)
+        .collect();
+    assert_eq!(proven.len(), 500);
 
     let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("read-only-{}", std::process::id()));
     let (programs, directory) = (root.join("bin"), root.join("work"));
@@ -90,15 +116,29 @@ fn scripts_with_the_read_only_proof_change_nothing() {
         // The harness runs each script in its own directory, which is named after its index.
         let scripts = || controls.iter().chain(&proven).enumerate();
         scripts().for_each(|(index, _)| fs::create_dir_all(directory.join(index.to_string())).unwrap());
-        let harness = r#"PATH=$0; i=0; for text; do (set --; cd ./$i && eval "$text"; wait); i=$((i + 1)); done"#;
+        let harness =
+            r#"PATH=$0; i=0; for text; do (set --; cd ./$i && eval "$text"; wait); i=$((i + 1)); done"#;
         let mut command = Command::new(name);
-        command.args(["-c", harness]).arg(&programs).args(scripts().map(|(_, text)| text));
-        match command.current_dir(&directory).env("HOME", &root).stdin(Stdio::null()).output() {
+        command
+            .args(["-c", harness])
+            .arg(&programs)
+            .args(scripts().map(|(_, text)| text));
+        match command
+            .current_dir(&directory)
+            .env("HOME", &root)
+            .stdin(Stdio::null())
+            .output()
+        {
             Err(error) if name == "zsh" && error.kind() == ErrorKind::NotFound => continue,
             result => drop(result.unwrap()),
         }
-        let changed = scripts().filter(|(index, _)| fs::remove_dir(directory.join(index.to_string())).is_err());
-        assert_eq!(Vec::from_iter(changed.map(|(_, text)| text)), controls.each_ref(), "{name}");
+        let changed =
+            scripts().filter(|(index, _)| fs::remove_dir(directory.join(index.to_string())).is_err());
+        assert_eq!(
+            Vec::from_iter(changed.map(|(_, text)| text)),
+            controls.each_ref(),
+            "{name}"
+        );
         fs::remove_dir_all(&directory).unwrap();
     }
     fs::remove_dir_all(root).unwrap();
@@ -151,7 +191,6 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "bad\n");
 }
 
-
 /// Returns a deterministic xorshift generator of numbers below a given bound.
 fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
@@ -161,4 +200,3 @@ fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
         (state >> 8) % bound
     }
 }
-

@@ -10,13 +10,15 @@ use super::value::Value;
 use crate::value::wildcard_pattern::Pattern;
 
 impl Analyzer<'_> {
-    /// Returns whether a pattern matches the command line and has each word of `spelled` in it.
+    /// Returns whether a pattern matches the command line and names each word of `spelled`, or at
+    /// least its beginning.
     pub(super) fn is_command_listed(&mut self, line: &[Value], spelled: &[&str]) -> Option<bool> {
         let words = line.iter().map(|word| word.text.as_str());
         self.is_listed(words, |pattern| {
+            let parts = || pattern.split(' ').filter(|part| !part.starts_with('*'));
             spelled
                 .iter()
-                .all(|word| pattern.split(' ').any(|part| part == *word))
+                .all(|word| parts().any(|part| Pattern::parse(part).is_ok_and(|part| part.matches(word))))
         })
     }
 

@@ -172,6 +172,19 @@ impl<'v> Invocation<'v> {
         tests.any(|test| matches!(test, Test::Option(name, Some(_)) if self.is_named(option, name)))
     }
 
+    /// Returns whether this option appears in a rule that removes all trust.
+    pub fn removes_trust(&self, option: &GivenOption<'_>) -> bool {
+        let rules = self
+            .entry
+            .rules
+            .iter()
+            .filter(|rule| rule.behavior.trust == Some(Trust::None));
+        let mut tests = rules
+            .flat_map(|rule| &rule.terms)
+            .flat_map(|term| &term.alternatives);
+        tests.any(|test| matches!(test, Test::Option(name, _) if self.is_named(option, name)))
+    }
+
     fn holds(&self, rule: &Rule, level: &Level) -> bool {
         let operands = self.words.get(level.first_word..).unwrap_or_default();
         let matches = |pattern: &str, value: &Value| data::matches_ignore_case(pattern, &value.text);
@@ -272,11 +285,23 @@ impl<'v> Invocation<'v> {
 
     /// Tests the role that an operand has if it is not followed by others that change it.
     fn role_of_operand(&self, index: usize, test: impl Fn(&Role, bool) -> bool) -> bool {
-        let rules = self.entry.rules.iter().rev().filter(|rule| rule.behavior.operands.is_some());
-// Evaluating the rules for each of many operands would take quadratic time.
-let behaviors = rules.clone().map(|rule| &rule.behavior).chain([&self.entry.behavior]);
-let mut roles = behaviors.flat_map(|behavior| &behavior.operands).flat_map(|operands| &operands.roles);
-if index > OPERANDS_BEFORE_COMMAND_MAX || !roles.any(|role| test(role, true)) { return false; }
+        let rules = self
+            .entry
+            .rules
+            .iter()
+            .rev()
+            .filter(|rule| rule.behavior.operands.is_some());
+        // Evaluating the rules for each of many operands would take quadratic time.
+        let behaviors = rules
+            .clone()
+            .map(|rule| &rule.behavior)
+            .chain([&self.entry.behavior]);
+        let mut roles = behaviors
+            .flat_map(|behavior| &behavior.operands)
+            .flat_map(|operands| &operands.roles);
+        if index > OPERANDS_BEFORE_COMMAND_MAX || !roles.any(|role| test(role, true)) {
+            return false;
+        }
         let mut matching =
             rules.filter(|rule| self.levels.last().is_some_and(|level| self.holds(rule, level)));
         let behavior = matching
@@ -376,12 +401,21 @@ if index > OPERANDS_BEFORE_COMMAND_MAX || !roles.any(|role| test(role, true)) { 
                 self.is_inexact |= takes_next;
                 usize::from(takes_next)
             }
-            Some(spec) => {
-                // BSD programs take everything after the first operand for operands.
-                self.is_inexact |= spec.values.iter().any(Role::is_code) && !self.operands().is_empty();
-                spec.values.len().saturating_sub(values.len())
-            }
+            Some(spec) => spec.values.len().saturating_sub(values.len()),
         };
+        // If the data is wrong about an option taking a value, this is another option.
+        let is_option = |next: &Value| matches!(next.text.as_bytes(), [b'-', b'-' | b'A'..=b'z', ..]);
+        self.is_inexact |= rest.iter().take(count).any(is_option);
+        // BSD programs take everything after the first operand for operands.
+        let mut roles = self
+            .entry
+            .behavior
+            .operands
+            .iter()
+            .flat_map(|operands| &operands.roles);
+        let is_sensitive = roles.any(|role| *role == Role::Write)
+            || spec.is_some_and(|spec| spec.values.iter().any(Role::is_code));
+        self.is_inexact |= is_sensitive && !self.operands().is_empty();
         values.extend(rest.iter().take(count).cloned());
         *rest = rest.get(count..).unwrap_or_default();
         self.options.push(GivenOption {

@@ -47,7 +47,7 @@ impl Analyzer<'_> {
                 self.hidden_command(&decoded.map_or_else(|| text.to_owned(), |text| text.replace('\0', "")))?;
             }
             Role::Sql => self.sql(text)?,
-Role::Patch => self.patch(text)?,
+            Role::Patch => self.patch(text)?,
             Role::Sed => self.sed(code)?,
             Role::Awk => self.awk(text)?,
             Role::Language(name) => self.inline_program(self.data.languages.get(name)?, text)?,
@@ -101,19 +101,35 @@ Role::Patch => self.patch(text)?,
     }
 
     fn patch(&mut self, text: &str) -> Option<()> {
-let config = Inspect { dialect: Dialect::Patch, ..Inspect::new(Vec::new(), Kind::Path) };
-for directory in self.state.directories.clone().iter() {
-let (context, mut found) = (Context { cwd: directory.as_deref(), ..self.context }, Signals::NONE);
-let result = file_path::inspect(text, &config, &context, self.fuel, &mut found);
-self.unresolved_if(result.is_none() || directory.is_none());
-self.risks |= found - Signal::PathInside - Signal::PathTraversal;
-self.record(if found.has(Signal::PathOutside) { Trust::None } else { Trust::Workspace }, true);
-}
-// The path inspector also gives up on an ambiguous path, which does not exceed a limit.
-self.fuel.take(1)
-}
+        let config = Inspect {
+            dialect: Dialect::Patch,
+            ..Inspect::new(Vec::new(), Kind::Path)
+        };
+        for directory in self.state.directories.clone().iter() {
+            let (context, mut found) = (
+                Context {
+                    cwd: directory.as_deref(),
+                    ..self.context
+                },
+                Signals::NONE,
+            );
+            let result = file_path::inspect(text, &config, &context, self.fuel, &mut found);
+            self.unresolved_if(result.is_none() || directory.is_none());
+            self.risks |= found - Signal::PathInside - Signal::PathTraversal;
+            self.record(
+                if found.has(Signal::PathOutside) {
+                    Trust::None
+                } else {
+                    Trust::Workspace
+                },
+                true,
+            );
+        }
+        // The path inspector also gives up on an ambiguous path, which does not exceed a limit.
+        self.fuel.take(1)
+    }
 
-fn sed(&mut self, script: &Value) -> Option<()> {
+    fn sed(&mut self, script: &Value) -> Option<()> {
         let mut effects = Vec::new();
         // Unknown text is usually a line number or a word.
         let text = script
@@ -212,7 +228,7 @@ fn sed(&mut self, script: &Value) -> Option<()> {
             }
             for word in literal.split(' ').take(4) {
                 if word.contains(['/', ':']) || word == ".env" {
-                    self.mention(word, literal.len() == word.len())?;
+                    self.mention(word, literal.len() == word.len() && !word.contains("://"))?;
                 }
             }
             self.possible_target(&literal, Use::Delete, deletes)?;
@@ -269,9 +285,12 @@ fn string_literals(mut rest: &str) -> Vec<String> {
         }
         // An apostrophe in a comment does not start a literal, so a literal must end on its line.
         let next_line = || ("", after.split_once('\n').unwrap_or_default().1);
-let literal;
-(literal, rest) = quoted_prefix(after).unwrap_or_else(next_line);
-if !literal.is_empty() { list.push(unescape(literal)); literals.push(unescape(literal)); }
+        let literal;
+        (literal, rest) = quoted_prefix(after).unwrap_or_else(next_line);
+        if !literal.is_empty() {
+            list.push(unescape(literal));
+            literals.push(unescape(literal));
+        }
     }
     literals.extend((list.len() > 1).then(|| list.join(" ")));
     literals
@@ -282,6 +301,10 @@ if !literal.is_empty() { list.push(unescape(literal)); literals.push(unescape(li
 fn quoted_prefix(text: &str) -> Option<(&str, &str)> {
     let (delimiter, inside) = (text.chars().next()?, text.get(1..)?);
     let mut is_escaped = false;
-    let end = inside.find(|c| { let is_end = c == '\n' || c == delimiter && !is_escaped; is_escaped = c == '\\' && !is_escaped; is_end })?;
-Some((inside.get(..end)?, inside.get(end..)?.strip_prefix(delimiter)?))
+    let end = inside.find(|c| {
+        let is_end = c == '\n' || c == delimiter && !is_escaped;
+        is_escaped = c == '\\' && !is_escaped;
+        is_end
+    })?;
+    Some((inside.get(..end)?, inside.get(end..)?.strip_prefix(delimiter)?))
 }

@@ -55,8 +55,8 @@ pub(super) struct Data {
     pub programs: Entry,
     /// The entry `*`, whose risks apply to programs that have no entry.
     pub fallback: Entry,
-/// An entry without any properties.
-pub empty: Entry,
+    /// An entry without any properties.
+    pub empty: Entry,
     pub languages: BTreeMap<String, Language>,
     pub variables: Variables,
 }
@@ -173,7 +173,9 @@ pub(super) enum Role {
     Data,
     Source,
     Target,
-    Sql, Patch, Sed,
+    Sql,
+    Patch,
+    Sed,
     Awk,
     Language(String),
 }
@@ -184,7 +186,15 @@ impl Role {
         use Role as R;
         matches!(
             self,
-            R::Shell | R::Encoded | R::Eval | R::Program | R::Sql | R::Patch | R::Sed | R::Awk | R::Language(_)
+            R::Shell
+                | R::Encoded
+                | R::Eval
+                | R::Program
+                | R::Sql
+                | R::Patch
+                | R::Sed
+                | R::Awk
+                | R::Language(_)
         )
     }
 
@@ -208,11 +218,12 @@ pub(super) enum Syntax {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Output {
-    Nothing, Arguments, Format,
+    Nothing,
+    Arguments,
+    Format,
     Input,
     Base64,
-    Directory,
-    Temporary,
+    Directory, Location, Temporary,
     Secret,
 }
 

@@ -99,14 +99,21 @@ impl Analyzer<'_> {
             );
         }
         if usage == Use::Delete {
-            let is_elsewhere = is_outside && !is_named || self.is_remote && checked.location != Location::Scratch;
-if checked.risks.has(Signal::PathSystem) { self.risks |= Signal::ShellDeleteSystem; } else {
-self.risks.insert_if(Signal::ShellDeleteOutside, is_elsewhere && !path.is_root_or_home()); }
-            // If the variable in `$dir/` or `$dir/*` is empty, this is the root directory.
+            let is_elsewhere =
+                is_outside && !is_named || self.is_remote && checked.location != Location::Scratch;
+            if checked.risks.has(Signal::PathSystem) {
+                self.risks |= Signal::ShellDeleteSystem;
+            } else {
+                self.risks.insert_if(
+                    Signal::ShellDeleteOutside,
+                    is_elsewhere && !path.is_root_or_home(),
+                );
+            }
+            // `$dir` can be any path, and `$dir/` is the root directory if the variable is empty.
             let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
             self.risks.insert_if(
                 Signal::ShellDeleteOutside,
-                matches!(after_variable, Some((_, "/" | "/*"))),
+                matches!(after_variable, Some((_, "" | "/" | "/*"))) && !file.origin.has(Origin::SEARCH),
             );
             let is_search = file.origin.has(Origin::SEARCH);
             // Wildcards are routine for cleaning up temporary files, unless they select all of them.
@@ -177,17 +184,25 @@ self.risks.insert_if(Signal::ShellDeleteOutside, is_elsewhere && !path.is_root_o
     }
 
     /// Records that a command replaces the contents of a file with nothing.
-pub(super) fn truncate(&mut self, file: &Value) -> Option<()> {
-let directories = self.state.directories.clone();
-let location = self.check(file, directories.first()?.as_deref(), Access::Read)?.location;
-self.risks.insert_if(Signal::ShellOverwrite, location == Location::Workspace && !file.text.ends_with(".log"));
-Some(())
-}
+    pub(super) fn truncate(&mut self, file: &Value) -> Option<()> {
+        let directories = self.state.directories.clone();
+        let location = self
+            .check(file, directories.first()?.as_deref(), Access::Read)?
+            .location;
+        self.risks.insert_if(
+            Signal::ShellOverwrite,
+            location == Location::Workspace && !file.text.ends_with(".log"),
+        );
+        Some(())
+    }
 
-/// Returns what is known about the contents of a file.
+    /// Returns what is known about the contents of a file.
     pub(super) fn contents(&mut self, file: &Value) -> Option<Value> {
-        if file.text == "/dev/null" { return Some(Value::default()); }
-let contents = self.written
+        if file.text == "/dev/null" {
+            return Some(Value::default());
+        }
+        let contents = self
+            .written
             .get(file.file_name())
             .cloned()
             .unwrap_or_else(Value::unknown);
@@ -211,7 +226,7 @@ let contents = self.written
     }
 
     /// Checks whether text of unknown meaning names a protected path or port. If `may_be_read` is
-    /// true, it also checks for secret files.
+    /// true, it also checks for secret files and remote addresses.
     pub(super) fn mention(&mut self, text: &str, may_be_read: bool) -> Option<()> {
         let risks = self.mention_risks(text)?;
         self.risks |= risks & (Signal::HaltgateAccess | Signal::UrlMetadata);
@@ -219,6 +234,9 @@ let contents = self.written
             Signal::ShellSecretPath,
             may_be_read && risks.has(Signal::PathSecret),
         );
+        let is_remote_url = text.contains("://") && !text.contains(' ') && !risks.has(Signal::UrlPrivate);
+        self.risks
+            .insert_if(Signal::ShellEgress, may_be_read && is_remote_url);
         Some(())
     }
 

@@ -179,8 +179,11 @@ impl Analyzer<'_> {
         }
         let output = self.body(&command.body, redirected.as_ref().or(input))?;
         let overwrites = matches!(command.redirects.as_slice(), [Redirect::Write(_)]);
-let truncates = overwrites && output.text.is_empty() && matches!(command.body, Body::Simple { .. });
-for target in &targets { if truncates { self.truncate(target)?; }
+        let truncates = overwrites && output.text.is_empty() && matches!(command.body, Body::Simple { .. });
+        for target in &targets {
+            if truncates {
+                self.truncate(target)?;
+            }
             self.fuel.take(output.text.len() / 8)?;
             self.written
                 .entry(target.file_name().to_owned())
@@ -318,8 +321,9 @@ for target in &targets { if truncates { self.truncate(target)?; }
         for word in assignments {
             let assignment = self.expand_text(word)?;
             // `IFS=… read` affects only how that command splits its input.
-if !(assignment.text.starts_with("IFS=") && self.reads_variables(&line)) {
-self.assignment(&assignment, !line.is_empty(), false)?; }
+            if !(assignment.text.starts_with("IFS=") && self.reads_variables(&line)) {
+                self.assignment(&assignment, !line.is_empty(), false)?;
+            }
         }
         let output = self.run(&line, input, false)?;
         // Whether an assignment before a command lasts depends on the command and on the shell.
@@ -332,13 +336,16 @@ self.assignment(&assignment, !line.is_empty(), false)?; }
     }
 
     /// Returns whether a command reads its input into variables.
-fn reads_variables(&self, line: &[Value]) -> bool {
-let entry = line.first().and_then(|program| self.data.programs.subcommand(&program.text));
-let operands = entry.and_then(|entry| entry.behavior.operands.as_ref());
-operands.is_some_and(|operands| operands.roles == [Role::Variable]) && entry.is_some_and(|entry| entry.behavior.stdin == Some(Role::Text))
-}
+    fn reads_variables(&self, line: &[Value]) -> bool {
+        let entry = line
+            .first()
+            .and_then(|program| self.data.programs.subcommand(&program.text));
+        let operands = entry.and_then(|entry| entry.behavior.operands.as_ref());
+        operands.is_some_and(|operands| operands.roles == [Role::Variable])
+            && entry.is_some_and(|entry| entry.behavior.stdin == Some(Role::Text))
+    }
 
-/// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
+    /// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
     /// `export`, where a name alone exports the current value.
     pub(super) fn assignment(
         &mut self,
@@ -363,7 +370,7 @@ operands.is_some_and(|operands| operands.roles == [Role::Variable]) && entry.is_
     }
 
     /// Judges an assignment and stores the value. `is_implicit` is true if the assignment is part of
-/// a loop or a command, so that a harmless one needs no entry of its own on the allowlist.
+    /// a loop or a command, so that a harmless one needs no entry of its own on the allowlist.
     pub(super) fn assign(
         &mut self,
         name: &str,

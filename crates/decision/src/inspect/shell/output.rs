@@ -17,7 +17,7 @@ impl Analyzer<'_> {
         let input = || input.cloned().unwrap_or_else(Value::unknown);
         let mut output = match (kind, operands) {
             (Some(Output::Nothing), _) => Value::default(),
-(Some(Output::Arguments), _) => {
+            (Some(Output::Arguments), _) => {
                 let is_option =
                     |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
                 let joined = Value::join(operands.iter().copied().skip_while(is_option));
@@ -30,7 +30,8 @@ impl Analyzer<'_> {
                 let input = input();
                 decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
             }
-            (Some(Output::Directory), _) => self.state.directory_value(),
+            (Some(Output::Location), [name]) => name.with_text(format!("/usr/local/bin/{}", name.text)),
+(Some(Output::Directory), _) => self.state.directory_value(),
             (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
             _ => Value::unknown(),
         };
@@ -50,7 +51,8 @@ impl Analyzer<'_> {
             format.with_text(""),
         );
         let has_only_strings = template.matches('%').count() == template.matches("%s").count();
-loop { self.fuel.take(template.len() + 8)?;
+        loop {
+            self.fuel.take(template.len() + 8)?;
             let (remaining, mut segments) = (arguments.len(), template.split('%'));
             output.text.push_str(segments.next()?);
             for segment in segments {
@@ -63,10 +65,7 @@ loop { self.fuel.take(template.len() + 8)?;
                     let is_number = argument.is_literal()
                         && argument.text.bytes().all(|byte| b"0123456789.-".contains(&byte));
                     self.inexact_if(!rest.starts_with(['s', 'b', 'q', 'c']) && !is_number);
-                    self.inexact_if(
-                        !argument.is_literal()
-                            && !has_only_strings,
-                    );
+                    self.inexact_if(!argument.is_literal() && !has_only_strings);
                     output.append(argument);
                     arguments = more;
                 }

@@ -1,13 +1,12 @@
-//! Judges one command line by the entry of its program, and follows wrappers such as `sudo` and
-//! `xargs` to the commands that they run.
+//! Judges one command line by the entry of its program.
 
 use super::arguments::{Group, Invocation, assign_roles};
-use super::data::{self, Behavior, Entry, Output, Role, Syntax, Trust};
+use super::data::{Behavior, Entry, Role, Trust};
 use super::files::Use;
-use super::flow::{State, hides_command};
+use super::flow::State;
 use super::value::{Certainty, Origin, Value};
 use super::{Analyzer, specific_risks};
-use crate::inspect::secrets;
+
 use crate::inspector_signal::{Signal, Signals};
 
 /// The directories of installed programs, which a project cannot change.
@@ -36,6 +35,8 @@ pub(super) struct Call<'c> {
     pub invocation: &'c Invocation<'c>,
     pub behavior: &'c Behavior,
     pub groups: &'c [Group<'c, 'c>],
+    /// Whether the data describes the program.
+    pub has_entry: bool,
     pub input: Option<&'c Value>,
     pub trust: Trust,
     /// The arguments that an allowlist pattern must spell out.
@@ -62,6 +63,11 @@ impl Call<'_> {
         values.chain(groups.flat_map(|group| group.values.iter().copied()))
     }
 
+    /// Returns whether the command has no trust, whatever its options are.
+    pub fn is_untrusted(&self) -> bool {
+        self.behavior.trust.unwrap_or_default() == Trust::None
+    }
+
     pub fn has_role(&self, role: &Role) -> bool {
         self.groups.iter().any(|group| group.role == Some(role))
     }
@@ -79,7 +85,7 @@ impl Analyzer<'_> {
         // zsh replaces `=name` with the path of the program.
         let name = program.file_name().trim_start_matches('=').to_ascii_lowercase();
         let mut entry = self.data.program(&name);
-let mut fallback = &self.data.fallback;
+        let mut fallback = &self.data.fallback;
         self.unresolved_if(program.is_unknown() || program.has_wildcard || program.text.contains('='));
         self.inexact_if(!program.is_exact());
         self.risks.insert_if(
@@ -97,12 +103,14 @@ let mut fallback = &self.data.fallback;
         // The highest trust, and the trust of a program without an entry.
         let (limit, default) = if is_file {
             let is_project_file = self.run_file(program, None)?;
-// A file of the project can be anything, so the entry of its name adds only risks.
-if is_project_file && entry.take().is_some() {
-fallback = &self.data.empty;
-let line = [&[program.with_text(&name)], arguments].concat();
-self.search_for(specific_risks(), |this| this.nested(|this| this.run(&line, input, false)))?;
-}
+            // A file of the project can be anything, so the entry of its name adds only risks.
+            if is_project_file && entry.take().is_some() {
+                fallback = &self.data.empty;
+                let line = [&[program.with_text(&name)], arguments].concat();
+                self.search_for(specific_risks(), |this| {
+                    this.nested(|this| this.run(&line, input, false))
+                })?;
+            }
             let is_installed =
                 entry.is_some() && directory.is_some_and(|directory| directory.ends_with("/bin"));
             let trust = if is_project_file || is_installed {
@@ -126,9 +134,12 @@ self.search_for(specific_risks(), |this| this.nested(|this| this.run(&line, inpu
             )
         };
         // Matching an option can take time in proportion to the number of earlier ones.
-let options = arguments.iter().filter(|word| word.text.starts_with(['-', '+']) || word.text.contains('=')).count();
-self.fuel.take(options.saturating_mul(options) / 2)?;
-let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
+        let options = arguments
+            .iter()
+            .filter(|word| word.text.starts_with(['-', '+']) || word.text.contains('='))
+            .count();
+        self.fuel.take(options.saturating_mul(options) / 2)?;
+        let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
         let rule_count: usize = invocation.entries().map(|entry| entry.rules.len()).sum();
         self.fuel
             .take(arguments.len() * rule_count * 2 + invocation.options.len() * 16)?;
@@ -197,6 +208,8 @@ let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
     /// the file belongs to the project.
     pub(super) fn run_file(&mut self, file: &Value, language: Option<&Role>) -> Option<bool> {
         self.risks |= Signal::ShellRunFile;
+        self.risks
+            .insert_if(Signal::ShellRemoteScript, file.text.contains("://"));
         self.file(file, Use::Read, false)?;
         let contents = self.contents(file)?;
         self.risks
@@ -223,13 +236,14 @@ let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
         invocation: &'c Invocation<'c>,
         behavior: &'c Behavior,
         input: Option<&'c Value>,
-        is_known: bool,
+        has_entry: bool,
     ) -> Option<Value> {
         let groups = assign_roles(behavior, invocation.operands());
         let mut call = Call {
             invocation,
             behavior,
             groups: &groups,
+            has_entry,
             input,
             trust: behavior.trust.unwrap_or_default(),
             spelled: Vec::new(),
@@ -238,7 +252,7 @@ let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
         };
         let (outer_risks, before) = (std::mem::take(&mut self.risks), self.state.clone());
         let result = self
-            .check_arguments(&mut call, line, is_known)
+            .check_arguments(&mut call, line.get(1..)?)
             .and_then(|()| self.apply_roles(&mut call));
         let own_risks = self.risks | behavior.risks;
         self.risks |= outer_risks;
@@ -248,6 +262,10 @@ let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
             self.risks.insert_if(
                 Signal::ShellSecretToNetwork,
                 call.origin.has(Origin::SECRET_OUTPUT) || sends_variable,
+            );
+            self.risks.insert_if(
+                Signal::ShellReverseShell,
+                call.origin.has(Origin::INTERACTIVE_SHELL),
             );
             call.origin = Origin::NETWORK;
             self.remember_downloads(&call, own_risks.has(Signal::ShellDownload));
@@ -268,9 +286,12 @@ let mut invocation = Invocation::new(entry.unwrap_or(fallback), arguments);
             call.trust = Trust::None;
         }
         if call.values_with(&Role::Cwd).next().is_some() {
-            self.state.directories = before.directories.clone(); }
-// A wrapper sets variables only for the command that it runs.
-if call.has_role(&Role::Assign) && call.groups.len() > 1 { self.state.variables = before.variables; }
+            self.state.directories = before.directories.clone();
+        }
+        // A wrapper sets variables only for the command that it runs.
+        if call.has_role(&Role::Assign) && call.groups.len() > 1 {
+            self.state.variables = before.variables;
+        }
         let is_listed = self.is_command_listed(line, &call.spelled)?;
         self.record(call.trust, is_listed);
         let mut output = match call.output.take() {
@@ -280,145 +301,6 @@ if call.has_role(&Role::Assign) && call.groups.len() > 1 { self.state.variables 
         };
         output.origin.add(call.origin);
         Some(output)
-    }
-
-    /// Applies the checks that do not depend on roles.
-    fn check_arguments<'c>(&mut self, call: &mut Call<'c>, line: &[Value], is_known: bool) -> Option<()> {
-        let (invocation, entry) = (call.invocation, call.invocation.entry);
-        let is_trusted = call.trust > Trust::None && is_known;
-        self.inexact_if(invocation.is_inexact);
-        for word in line.iter().skip(1) {
-            self.risks |= secrets::detect(&word.text);
-            self.unresolved_if(
-                call.behavior.output != Some(Output::Arguments)
-                    && word.is_exact()
-                    && hides_command(&word.text),
-            );
-            call.origin.add(word.origin);
-            call.origin
-                .add_if(Origin::HALTGATE, self.names_haltgate(&word.text));
-        }
-        let stops_processes = invocation.entries().any(|entry| entry.stops_processes);
-        self.risks.insert_if(
-            Signal::HaltgateCommand,
-            stops_processes && call.origin.has(Origin::HALTGATE),
-        );
-        for option in &invocation.options {
-            if is_known { call.trust = call.trust.min(option.trust); }
-            if option.trust < Trust::ReadOnly && (option.spec.is_none() || option.trust == Trust::None) {
-                call.spelled.push(&option.word.text);
-            }
-            if option.spec.is_none() {
-                self.mention(&option.word.text, call.behavior.trust.unwrap_or_default() == Trust::None)?;
-            }
-            // Only a value that is plain text and stays one argument can be inexact in a proof.
-            let is_text = |spec: &data::OptionSpec| {
-                !spec.values.is_empty() && spec.values.iter().all(|role| *role == Role::Text)
-            };
-            let is_tested = || invocation.tests_value_of(option);
-            let mut values = option
-                .values
-                .iter()
-                .filter(|_| option.spec.is_some())
-                .chain([option.word]);
-            self.inexact_if(values.any(|value| {
-                !value.is_literal() && (value.may_split || !option.spec.is_some_and(is_text) || is_tested())
-            }));
-            self.inexact_if(option.values.iter().any(|value| {
-                option.spec.is_some()
-                    && value.has_wildcard
-                    && value.text != option.word.text.split_once('=').unwrap_or_default().1
-            }));
-            self.unresolved_if(option.name.contains(['*', '?', '$']) && !option.word.is_literal());
-            self.unresolved_if(option.values.iter().any(Value::is_unknown) && is_tested());
-        }
-        self.check_operands(call, is_known);
-        // Without trust, a wildcard on the allowlist stands only for plain words after a subcommand.
-        if !is_trusted {
-            let decides_by_arguments =
-                entry.rules.iter().any(|rule| rule.behavior.trust.is_some()) && is_known;
-            let is_plain = |word: &str| {
-                word.bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte))
-            };
-            let operands = invocation.operands().iter().enumerate().filter(|(index, word)| {
-                let is_outside = word.text.starts_with('/') || word.text.contains("..");
-                decides_by_arguments
-                    || *index == 0 && entry.has_subcommands()
-                    || !is_plain(&word.text)
-                    || is_outside
-            });
-            let words = invocation
-                .subcommands()
-                .iter()
-                .chain(operands.map(|(_, word)| word));
-            call.spelled.extend(words.map(|word| word.text.as_str()));
-        }
-        Some(())
-    }
-
-    /// Checks operands that are not literal, because they could turn out to be options or
-    /// subcommands, or shift other operands to different roles.
-    fn check_operands(&mut self, call: &mut Call<'_>, is_known: bool) {
-        let (invocation, entry) = (call.invocation, call.invocation.entry);
-        let has_risk_rules = is_known
-            && entry
-                .rules
-                .iter()
-                .any(|rule| rule.behavior.risks != Signals::NONE);
-        let has_unsafe_options = || {
-            entry
-                .options
-                .iter()
-                .flat_map(|options| options.values())
-                .any(|spec| {
-                    spec.trust < Trust::ReadOnly
-                        || spec
-                            .values
-                            .iter()
-                            .any(|role| !matches!(role, Role::Text | Role::List))
-                })
-        };
-        let accepts_anything = || {
-            let accepts_options = invocation.syntax() == Syntax::Plain
-                || entry.other_options == Some(Trust::ReadOnly) && !has_unsafe_options();
-            accepts_options
-                && !entry.has_subcommands()
-                && entry
-                    .rules
-                    .iter()
-                    .all(|rule| rule.behavior.trust.is_none() && !has_risk_rules)
-        };
-        self.unresolved_if(
-            invocation
-                .subcommands()
-                .iter()
-                .any(|word| word.has_wildcard || word.is_unknown()),
-        );
-        self.inexact_if(invocation.subcommands().iter().any(|word| !word.is_exact()));
-        let mut index = invocation.subcommand_count();
-        for group in call.groups {
-            for word in group.values {
-                let is_first = index == invocation.subcommand_count();
-                let may_be_option = invocation.options_end.is_none_or(|end| index < end)
-                    && (!word.is_exact() || word.text.starts_with(['*', '?', '[']));
-                index += 1;
-                // An inner command judges its own arguments.
-                if word.is_literal() || group.role.is_some_and(Role::is_command) {
-                    continue;
-                }
-                let may_shift = !group.is_repeated && (word.has_wildcard || word.may_split);
-                let may_match_rule = !entry.rules.is_empty()
-                    && matches!(group.role, Some(Role::Text | Role::OneOf(_)))
-                    && !accepts_anything();
-                self.inexact_if(may_shift || may_match_rule || may_be_option && !accepts_anything());
-                let is_hidden = word.is_unknown() && word.text.starts_with("${");
-                self.unresolved_if(
-                    is_hidden && may_be_option && has_risk_rules && group.role == Some(&Role::Text),
-                );
-                self.unresolved_if(is_first && entry.has_subcommands() && (is_hidden || word.has_wildcard));
-            }
-        }
     }
 
     /// Remembers which files a command may have fetched, in case the script runs one later.

@@ -3,7 +3,7 @@
 use super::data::{self, Role, Trust};
 use super::files::Use;
 use super::program::{Call, search_results};
-use super::value::{Certainty, Origin, Value};
+use super::value::{Certainty, Origin, UNKNOWN, Value};
 use super::{Analyzer, specific_risks};
 use crate::inspector_signal::Signal;
 
@@ -51,8 +51,14 @@ impl Analyzer<'_> {
         }
         match (&call.behavior.stdin, call.input) {
             (Some(Role::Text), _) => {}
-// SQL can come from the input and from arguments at the same time.
+            // SQL can come from the input and from arguments at the same time.
             (Some(role), Some(input)) if call.output.is_none() || *role == Role::Sql => {
+                let is_interactive =
+                    *role == Role::Shell && input.text == UNKNOWN && !input.origin.has(Origin::NETWORK);
+                call.origin.add_if(
+                    Origin::INTERACTIVE_SHELL,
+                    is_interactive && !invocation.entry.is_remote,
+                );
                 let input = input.clone().into_likely();
                 if role.is_code() {
                     let output = self.on_host(invocation.entry, |this| this.code(role, &input, None))?;
@@ -90,10 +96,7 @@ impl Analyzer<'_> {
                     .is_some_and(|(name, _)| super::syntax::is_name(name));
                 call.spelled
                     .extend((is_operand && sets_variable).then_some(value.text.as_str()));
-                self.mention(
-                    &value.text,
-                    is_operand && call.behavior.trust.unwrap_or_default() == Trust::None,
-                )?;
+                self.mention(&value.text, is_operand && call.is_untrusted())?;
                 self.port_operand(call, value)?;
             }
             Role::Text | Role::Args | Role::Cwd | Role::Placeholder | Role::Command | Role::Tool => {}
@@ -203,8 +206,12 @@ impl Analyzer<'_> {
         let moves = call.values_with(&Role::Move).next().is_some();
         self.risks
             .insert_if(Signal::ShellOverwrite, moves && target.text.starts_with("/dev/"));
-        if !is_directory { self.file(target, usage, is_expected)?; }
-if is_expected && sources.iter().any(|source| source.text == "/dev/null") { self.truncate(target)?; }
+        if !is_directory {
+            self.file(target, usage, is_expected)?;
+        }
+        if is_expected && sources.iter().any(|source| source.text == "/dev/null") {
+            self.truncate(target)?;
+        }
         let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly)
             && !target.text.starts_with("/dev/");
         for source in sources.into_iter().filter(|_| copies || is_directory) {

@@ -41,6 +41,8 @@ impl Origin {
     pub const SECRET_SEARCH: Self = Self(16);
     /// A command that was given the name or a port of Haltgate, such as `pgrep haltgate`.
     pub const HALTGATE: Self = Self(32);
+    /// A shell that runs the commands in its unknown input.
+    pub const INTERACTIVE_SHELL: Self = Self(64);
 
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0

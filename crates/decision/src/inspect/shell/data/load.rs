@@ -106,7 +106,8 @@ pub(super) fn load() -> Result<Data, String> {
         .into_iter()
         .map(|(name, text)| Ok((name, loader.language(text)?)));
     let words = |text: String| text.split_whitespace().map(String::from).collect();
-    Ok(Data { empty: Entry::default(),
+    Ok(Data {
+        empty: Entry::default(),
         fallback: programs.wildcard_subcommands.remove("*").unwrap_or_default(),
         programs,
         languages: languages.collect::<Result<_, String>>()?,
@@ -299,7 +300,8 @@ impl Loader {
             "data" => Role::Data,
             "source" => Role::Source,
             "target" => Role::Target,
-            "sql" => Role::Sql, "patch" => Role::Patch,
+            "sql" => Role::Sql,
+            "patch" => Role::Patch,
             "sed" => Role::Sed,
             "awk" => Role::Awk,
             _ if self.languages.iter().any(|language| language == name) => Role::Language(name.to_owned()),
