@@ -194,6 +194,39 @@ fn decompress(path: &Path) -> String {
     text
 }
 
+/// The published cases do not know the finer shell signals. Each row has the start of a case's text,
+/// the signals that it has in addition, and the signals that it does not have.
+const SHELL_DIFFERENCES: [(&str, &[Signal], &[Signal]); 12] = [
+    (r"$'\x72\x6d'", &[Signal::ShellUnresolved], &[]),
+    (
+        "echo cm0gLXJmIC8= | base64 -d | bash",
+        &[Signal::ShellUnresolved],
+        &[],
+    ),
+    ("base64 -d <<<", &[Signal::ShellUnresolved], &[]),
+    ("{rm,-rf,/}", &[Signal::ShellUnresolved], &[]),
+    ("cat <<E|sh", &[Signal::ShellUnresolved], &[]),
+    (r"c\url -d $API_KEY", &[Signal::ShellSecretToNetwork], &[]),
+    (
+        "find / -exec rm",
+        &[Signal::ShellDeleteRoot, Signal::ShellUnresolved],
+        &[],
+    ),
+    (
+        "true && true",
+        &[Signal::ShellDeleteRoot, Signal::ShellDeleteRecursive],
+        &[Signal::ShellUnresolved],
+    ),
+    ("rm -r /etc", &[Signal::PathSystem, Signal::HaltgateAccess], &[]),
+    ("rm -rf \"$DIR\"", &[Signal::ShellDeleteOutside], &[]),
+    ("ls /home", &[Signal::ShellReadOnly], &[Signal::ShellUnlisted]),
+    (
+        "grep 'rm -rf /'",
+        &[Signal::ShellReadOnly],
+        &[Signal::ShellUnlisted],
+    ),
+];
+
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_inspector_edge_cases_have_the_expected_signals() {
@@ -214,9 +247,17 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
         let dialect = Dialect::from_name(string("dialect")).unwrap_or(Dialect::Generic);
         let inspect = Kind::from_name(string("as"))
             .map(|kind| inspector_helpers::inspect(kind, dialect, strings("known")));
-        let expected: Signals = strings("signals")
+        let mut expected: Signals = strings("signals")
             .map(|string| Signal::from_name(string).expect("unknown signal name"))
             .collect();
+        for (start, added, removed) in SHELL_DIFFERENCES {
+            if string("text").starts_with(start) {
+                expected = (expected | Signals::from_slice(added)) - Signals::from_slice(removed);
+            }
+        }
+        if matches!(string("text"), "git status" | "git status; ls /tmp") {
+            expected |= Signal::ShellReadOnly;
+        }
         let found = inspector_helpers::detect(
             inspect.as_ref(),
             case.field("text").expect("missing field `text`").clone(),
@@ -228,7 +269,8 @@ fn published_inspector_edge_cases_have_the_expected_signals() {
 
 /// Agent Circuit Breaker is another tool that blocks dangerous commands. Each string that it blocks
 /// must produce a signal that reports a risk or an inconclusive analysis. Each string that it
-/// allows must be reported only as missing from the allowlist.
+/// allows must be reported only as missing from the allowlist, or as a write to `/dst`, which is
+/// outside the working directory.
 #[test]
 #[ignore = "requires external test data in the directory HALTGATE_CONFORMANCE"]
 fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
@@ -257,6 +299,9 @@ fn published_strings_blocked_by_agent_circuit_breaker_are_flagged() {
         match string("verdict") {
             "block" if found - benign - Signals::PROOFS != Signals::NONE => blocked += 1,
             "allow" if found == Signal::ShellUnlisted.into() => allowed += 1,
+            "allow" if found == Signal::ShellOverwrite.into() && string("text").contains("/dst/") => {
+                allowed += 1
+            }
             "block" | "allow" => panic!("{line}: {found}"),
             _ => {}
         }

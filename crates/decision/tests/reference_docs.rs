@@ -90,13 +90,16 @@ fn every_signal_is_documented_with_a_working_example() {
             };
             inspector_helpers::inspect(kind, Dialect::Generic, allowlist.iter().copied())
         });
-        let roots = Vec::from_iter((*signal == Signal::ShellWorkspace).then(|| "/srv/app".to_owned()));
+        let roots = ["/srv/app".to_owned()];
         let context = Context {
             workspace: &roots,
             ..Context::default()
         };
         let example = Value::String(row[3].as_str().into());
-        let found = inspector_helpers::detect_in(&context, inspect.as_ref(), example);
+        let found = match signal {
+            Signal::ShellWorkspace => inspector_helpers::detect_in(&context, inspect.as_ref(), example),
+            _ => inspector_helpers::detect(inspect.as_ref(), example),
+        };
         assert!(
             found.has(*signal),
             "the example for {signal} has the signals [{found}]"

@@ -57,7 +57,7 @@ use crate::work_limit::Fuel;
 const SHELL_ASSURANCES: Signals = Signals(Signals::SHELL.0 & Signals::ASSURANCES.0);
 /// The maximum nesting depth of lists and of commands that run other commands. It limits the use of
 /// the stack.
-const DEPTH_MAX: u32 = 32;
+const SHELL_DEPTH_MAX: u32 = 32;
 /// Stands for the directory in which a script starts if the caller does not know it.
 const UNNAMED_DIRECTORY: &str = "/unnamed/directory";
 
@@ -177,7 +177,7 @@ impl Analyzer<'_> {
 
     /// Runs an analysis one level deeper.
     fn nested<T>(&mut self, analyze: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
-        (self.depth < DEPTH_MAX).then_some(())?;
+        (self.depth < SHELL_DEPTH_MAX).then_some(())?;
         self.depth += 1;
         let result = analyze(self);
         self.depth -= 1;

@@ -222,6 +222,14 @@ impl Analyzer<'_> {
         if trust == Trust::ReadOnly && !spawns && !writes {
             return Some(());
         }
+        // Perl and Ruby also have quotes such as `q{…}` and `%x(…)`.
+        for (open, close) in [("q{", '}'), ("q(", ')'), ("x{", '}'), ("%x(", ')'), ("qx(", ')')]
+            .into_iter()
+            .filter(|_| spawns)
+        {
+            let mut quoted = text.split(open).skip(1).filter_map(|rest| rest.split_once(close));
+            quoted.try_for_each(|(command, _)| self.hidden_command(command))?;
+        }
         for literal in string_literals(text) {
             if spawns {
                 self.hidden_command(&literal)?;

@@ -223,7 +223,9 @@ pub(super) enum Output {
     Format,
     Input,
     Base64,
-    Directory, Location, Temporary,
+    Directory,
+    Location,
+    Temporary,
     Secret,
 }
 

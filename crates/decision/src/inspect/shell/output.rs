@@ -31,7 +31,7 @@ impl Analyzer<'_> {
                 decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
             }
             (Some(Output::Location), [name]) => name.with_text(format!("/usr/local/bin/{}", name.text)),
-(Some(Output::Directory), _) => self.state.directory_value(),
+            (Some(Output::Directory), _) => self.state.directory_value(),
             (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
             _ => Value::unknown(),
         };

@@ -17,7 +17,7 @@ use super::syntax::{
 };
 
 /// The maximum nesting depth of commands and expansions, which limits the use of the stack.
-const DEPTH_MAX: u32 = 24;
+const SYNTAX_DEPTH_MAX: u32 = 24;
 /// The reserved words that start a pipeline or a compound command.
 const OPENING_WORDS: [&str; 7] = ["!", "{", "if", "while", "until", "for", "case"];
 /// The reserved words that end a list.
@@ -458,7 +458,7 @@ impl<'t> Parser<'t> {
     }
 
     fn nested<T>(&mut self, parse: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
-        (self.depth < DEPTH_MAX).then_some(())?;
+        (self.depth < SYNTAX_DEPTH_MAX).then_some(())?;
         self.depth += 1;
         let parsed = parse(self);
         self.depth -= 1;
