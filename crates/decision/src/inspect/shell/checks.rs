@@ -52,7 +52,7 @@ impl Analyzer<'_> {
         let is_tested = || call.invocation.tests_value_of(option);
         self.unresolved_if(option.values.iter().any(Value::is_unknown) && is_tested());
         let Some(spec) = option.spec else {
-            self.inexact_if(!word.is_literal());
+            self.inexact_if(!word.is_exact() || word.has_wildcard && !word.text.contains('='));
             return self.mention(&word.text, call.is_untrusted());
         };
         // A proof permits an inexact value only if it is plain text and remains one argument. A

@@ -54,11 +54,20 @@ impl Analyzer<'_> {
             self.risks.insert_if(Signal::ShellSecretPath, is_secret);
             self.inexact_if(checked.location == Location::Unknown || !file.is_exact());
             // A home directory contains secrets, which a recursive search would read.
-            if checked.location == Location::Outside && self.is_root_or_home(file) {
+            if checked.location == Location::Outside
+                && (self.is_root_or_home(file) || self.contains_state(file, directory)?)
+            {
                 self.record(Trust::None, false);
             }
         }
         Some(())
+    }
+
+    /// Returns whether a directory has Haltgate's own files somewhere below it.
+    fn contains_state(&mut self, file: &Value, directory: Option<&str>) -> Option<bool> {
+        let below = self.check(file, directory, Access::Delete)?.risks
+            - self.check(file, directory, Access::Write)?.risks;
+        Some(below.has(Signal::HaltgateAccess))
     }
 
     fn change(&mut self, file: &Value, directory: Option<&str>, usage: Use, is_expected: bool) -> Option<()> {

@@ -367,9 +367,10 @@ impl<'t> Parser<'t> {
             self.doubt_if(!self.peek_word().is_empty());
             return Some(true);
         }
+        let start = self.rest;
         let target = self.word()?;
         redirects.push(match operator {
-            "<<" | "<<-" => self.start_document(&target, operator == "<<-"),
+            "<<" | "<<-" => self.start_document(&target, start.strip_suffix(self.rest)?, operator == "<<-"),
             "<<<" => Redirect::HereString(target),
             "<" => Redirect::Read(target),
             "<&" | ">&" => Redirect::Duplicate(target),

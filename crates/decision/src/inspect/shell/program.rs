@@ -103,6 +103,12 @@ impl Analyzer<'_> {
         // The highest trust, and the trust of a program without an entry.
         let (limit, default) = if is_file {
             let is_project_file = self.run_file(program, None)?;
+            let copy = self.contents(program)?;
+            if copy.origin.has(Origin::HALTGATE) {
+                self.search_for(Signal::HaltgateCommand.into(), |this| {
+                    this.nested(|this| this.run_guess(&copy, arguments))
+                })?;
+            }
             // A file of the project can be anything, so the entry of its name adds only risks.
             if is_project_file && entry.take().is_some() {
                 fallback = &self.data.empty;

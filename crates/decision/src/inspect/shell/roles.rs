@@ -223,6 +223,14 @@ impl Analyzer<'_> {
             copy.has_wildcard |= source.has_wildcard;
             self.file(&copy, usage, is_expected)?;
         }
+        // A copy of Haltgate's binary, or a link to it, is still Haltgate.
+        if copies && call.origin.has(Origin::HALTGATE) {
+            self.written
+                .entry(target.file_name().to_owned())
+                .or_default()
+                .origin
+                .add(Origin::HALTGATE);
+        }
         if let Some(input) = call.input {
             self.fuel.take(input.text.len() / 8)?;
             self.written.insert(target.file_name().to_owned(), input.clone());

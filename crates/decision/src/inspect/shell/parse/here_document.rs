@@ -17,10 +17,16 @@ pub(super) struct PendingDocument<'t> {
 }
 
 impl<'t> Parser<'t> {
-    pub(super) fn start_document(&mut self, delimiter: &Word<'t>, strips_tabs: bool) -> Redirect<'t> {
+    pub(super) fn start_document(
+        &mut self,
+        delimiter: &Word<'t>,
+        source: &str,
+        strips_tabs: bool,
+    ) -> Redirect<'t> {
         let is_quoted = delimiter.iter().any(|part| matches!(part, Part::Quoted(_)));
-        let delimiter = literal(delimiter).unwrap_or_default();
-        self.doubt_if(delimiter.is_empty() || delimiter.contains(['\n', '\t', '\\', '$']));
+        // Shells do not expand variables in a delimiter.
+        let delimiter = literal(delimiter).unwrap_or_else(|| source.replace(['"', '\''], ""));
+        self.doubt_if(delimiter.is_empty() || delimiter.contains(['\n', '\t', '\\', '$', '`', '(']));
         let text = Rc::new(OnceCell::new());
         self.pending.push(PendingDocument {
             delimiter,

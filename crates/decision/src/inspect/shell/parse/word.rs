@@ -166,6 +166,7 @@ impl<'t> Parser<'t> {
     /// expressions, which can run commands, so only arithmetic on numbers is exact.
     pub(super) fn arithmetic(&mut self) -> Option<Source<'t>> {
         let (mut word, mut open) = (Vec::new(), 2_usize);
+        let (start, mut is_command) = (self.rest, false);
         while open > 0 && !self.rest.is_empty() {
             let end = self.rest.find(['(', ')', '$', '`']);
             let text = self.advance(end.unwrap_or(self.rest.len()));
@@ -177,13 +178,19 @@ impl<'t> Parser<'t> {
             } else if self.eat(")") {
                 open -= 1;
                 // Bash reads `$((a) b)` as a command substitution.
-                self.doubt_if(open == 1 && !self.rest.starts_with(')'));
+                is_command |= open == 1 && !self.rest.starts_with(')');
             } else if !self.rest.is_empty() {
                 self.lower_if(Clarity::Inexact, true);
                 self.nested(|this| this.expansion(true, &mut word))?;
             }
         }
-        self.doubt_if(open > 0);
+        self.doubt_if(open > 0 || is_command);
+        if is_command {
+            return Some(Source::Backquoted(format!(
+                "( {}",
+                start.strip_suffix(self.rest)?
+            )));
+        }
         Some(Source::Computed(word))
     }
 
