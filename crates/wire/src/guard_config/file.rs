@@ -12,8 +12,8 @@ use crate::proto::shackle::v1::GuardConfig;
 /// Parses a guard file without validating its settings or resolving its presets.
 ///
 /// # Errors
-/// Fails if the text is not valid TOML, has an unknown key, or sets a key other than `extends`
-/// twice.
+/// Fails if the text is not valid TOML, has an unknown key, or sets a key other than `extends` and
+/// `tools` twice.
 pub fn parse(text: &str) -> Result<GuardConfig, Error> {
     let mut file: Table = toml::from_str(text)?;
     let tables: Vec<Table> = match file.remove("settings") {
@@ -25,7 +25,9 @@ pub fn parse(text: &str) -> Result<GuardConfig, Error> {
     for (key, value) in tables.into_iter().flatten() {
         match (file.get_mut(&key), value) {
             (None, value) => drop(file.insert(key, value)),
-            (Some(Value::Array(names)), Value::Array(more)) if key == "extends" => names.extend(more),
+            (Some(Value::Array(list)), Value::Array(more)) if key == "extends" || key == "tools" => {
+                list.extend(more);
+            }
             (Some(_), _) => {
                 return Err(Error::custom(format!(
                     "`{key}` is set both at the top of the file and under `[settings]`; remove one of them"
@@ -45,10 +47,10 @@ pub fn appendable(config: GuardConfig) -> Result<String, toml::ser::Error> {
     struct Settings {
         settings: [GuardConfig; 1],
     }
+    // The tools stay in the settings, because `[[tools]]` cannot follow `tools = [...]`.
     let mut settings = config;
     let tables = GuardConfig {
         rules: std::mem::take(&mut settings.rules),
-        tools: std::mem::take(&mut settings.tools),
         ..GuardConfig::default()
     };
     let settings = toml::to_string(&Settings { settings: [settings] })?;
