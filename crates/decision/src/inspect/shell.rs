@@ -18,8 +18,8 @@
 //! | `expand` | Turns words into the values that a program receives. |
 //! | `data` | Loads what is known about programs. No other module knows any program by name. |
 //! | `arguments` | Matches a command line with its entry, which gives each argument a role. |
-//! | `program` | Judges a command line, with `checks` for its options and `allowlist` for its text. |
-//! | `roles` | Judges each argument by its role, and follows wrappers to the commands that they run. |
+//! | `program` | Judges a command line, with the help of `checks` and `allowlist`. |
+//! | `roles` | Judges each argument by its role, and follows wrappers to inner commands. |
 //! | `files`, `code` | Judge the arguments that are paths and code. |
 //!
 //! Every step consumes [`Fuel`]. A script that exceeds a limit has the risk `shell.too_complex`, so

@@ -19,7 +19,7 @@ const SYSTEM_DIRECTORIES: [&str; 6] = [
     "/opt/homebrew/bin",
 ];
 
-/// The risks that are searched for in the arguments of an unknown program, which might be a wrapper.
+/// The risks to search for in the arguments of an unknown program, which might be a wrapper.
 const WRAPPED_RISKS: Signals = Signals::from_slice(&[
     Signal::ShellDeleteRoot,
     Signal::ShellDeleteSystem,
