@@ -9,6 +9,7 @@ import pty
 import re
 import select
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -130,6 +131,8 @@ def user(tmp_path: Path) -> Iterator[User]:
             yield user
         if user.is_node_running():
             user.kill_node()
+    # Each node preallocates about 100 MiB, and pytest keeps the directories of recent runs.
+    shutil.rmtree(user.state, ignore_errors=True)
 
 
 def read_line(process: subprocess.Popen[str]) -> str:

@@ -111,9 +111,9 @@ impl Agent {
             }
             match (self.kind, hook) {
                 (CodingAgent::Codex, _) => {
-                    added.extend(self.codex.into_iter().flat_map(|codex| codex.arguments(proxy)));
                     let hooks = hook.map(codex::hook_arguments).transpose();
                     added.extend(hooks.map_err(io::Error::other)?.unwrap_or_default());
+                    added.extend(self.codex.into_iter().flat_map(|codex| codex.arguments(proxy)));
                     offset = option_values(arguments, Some("-c"), "--config").1;
                 }
                 (CodingAgent::Gemini, _) => variables.extend(configure_gemini(arguments, hook, dir.path())?),
