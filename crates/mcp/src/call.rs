@@ -8,7 +8,9 @@ use proxy::api::Json;
 use serde_json::Value;
 
 use crate::continuations::Continuation;
-use crate::message::{self, CALL_TOOL, CAPABILITIES_KEY, ClientMessage, GET_PROMPT, Id, READ_RESOURCE};
+use crate::message::{
+    self, CALL_TOOL, CAPABILITIES_KEY, ClientMessage, EVALUATED_KEYS, GET_PROMPT, Id, READ_RESOURCE,
+};
 use crate::reply::{self, APPROVAL_INPUT, INTERNAL_ERROR, INVALID_PARAMS, Outgoing};
 use crate::state::{Proxy, Transport};
 use crate::verdict::{NotAllowed, Running};
@@ -252,7 +254,10 @@ impl<T: Transport> Call<T> {
 
     /// Identifies the call, however the client orders and formats its members.
     fn digest(&self) -> Digest {
-        let call = evaluated_members(&self.request).with("method", self.request.method().as_str());
+        let call = self
+            .request
+            .evaluated_members()
+            .with("method", self.request.method().as_str());
         let text = call.to_string();
         Digest::sha256(
             decision::params::canonical_params(text.as_bytes())
@@ -268,19 +273,6 @@ impl<T: Transport> Call<T> {
     fn fail(&self, code: i32, message: &str) -> String {
         reply::error(Some(&self.id), code, message)
     }
-}
-
-const EVALUATED_KEYS: [&str; 3] = ["uri", "name", "arguments"];
-
-/// Returns the members of `params` that say what a request does.
-pub fn evaluated_members(request: &ClientMessage) -> Json<'static> {
-    let members = request
-        .params()
-        .members()
-        .filter(|(key, _)| EVALUATED_KEYS.contains(key));
-    members.fold(Json::object(), |object, (key, value)| {
-        object.with(key, value.clone())
-    })
 }
 
 fn input_schema(definition: &Value) -> &Value {

@@ -31,6 +31,8 @@ pub const VERSION_KEY: &str = "io.modelcontextprotocol/protocolVersion";
 pub const CAPABILITIES_KEY: &str = "io.modelcontextprotocol/clientCapabilities";
 pub const CLIENT_INFO_KEY: &str = "io.modelcontextprotocol/clientInfo";
 
+/// The members of `params` that say what a request does.
+pub const EVALUATED_KEYS: [&str; 3] = ["uri", "name", "arguments"];
 const ENVELOPE_KEYS: [&str; 6] = ["jsonrpc", "id", "method", "params", "result", "error"];
 const CALL_KEYS: [&str; 5] = ["name", "arguments", "uri", "requestState", "inputResponses"];
 
@@ -153,6 +155,17 @@ impl ClientMessage {
     /// Returns the tool or prompt name, or the resource URI, of a request that is evaluated.
     pub fn target(&self) -> String {
         self.params()[target_key(&self.method())].text().into_owned()
+    }
+
+    /// Returns an object with the [`EVALUATED_KEYS`] that the request has.
+    pub fn evaluated_members(&self) -> Json<'static> {
+        let members = self
+            .params()
+            .members()
+            .filter(|(key, _)| EVALUATED_KEYS.contains(key));
+        members.fold(Json::object(), |object, (key, value)| {
+            object.with(key, value.clone())
+        })
     }
 
     /// Returns the protocol revision that the request declares, as those of 2026-07-28 and later do.

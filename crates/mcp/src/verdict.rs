@@ -147,11 +147,11 @@ impl Proxy {
                 tags(definition),
             )
         } else {
-            (
-                method,
-                crate::call::evaluated_members(request).to_string(),
-                HashMap::new(),
-            )
+            let mut members = request.evaluated_members();
+            if let Some(path) = file_path(&params["uri"].text()) {
+                members.set("path", path.as_str());
+            }
+            (method, members.to_string(), HashMap::new())
         };
         sp::PreExecRequest {
             tool_name: format!("mcp.{}.{tool}", self.config.name),
@@ -212,6 +212,16 @@ impl Proxy {
             transport.notify(reply::progress(token, number, &text)).await;
         }
     }
+}
+
+/// Returns the path in a `file:` URI, so that it can be inspected like that of any other file.
+fn file_path(uri: &str) -> Option<String> {
+    let url = reqwest::Url::parse(uri)
+        .ok()
+        .filter(|url| url.scheme() == "file")?;
+    let path = percent_encoding::percent_decode_str(url.path()).decode_utf8_lossy();
+    // Some servers read `file://dir/name` as a relative path.
+    Some(format!("{}{path}", url.host_str().unwrap_or_default()))
 }
 
 fn tags(definition: &Value) -> HashMap<String, String> {

@@ -65,6 +65,11 @@ class Home:
         assert process.returncode == 0, process.stderr
         return json.loads(process.stdout)
 
+    def close(self) -> None:
+        """Stops the node and deletes its data, for which it reserves about 100 MB."""
+        self.run("local", "stop")
+        shutil.rmtree(Path(self.env["HOME"], ".local"), ignore_errors=True)
+
     def put_guard(self, guard: str) -> None:
         (self.project / "guard.toml").write_text(guard)
         self.local("guard", "put", AGENT, str(self.project / "guard.toml"))

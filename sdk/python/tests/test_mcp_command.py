@@ -38,7 +38,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     home = Home(tmp_path_factory.mktemp("home"))
     home.put_guard(GUARD)
     yield home
-    home.run("local", "stop")
+    home.close()
 
 
 @pytest.fixture
@@ -112,12 +112,16 @@ def test_default_guard_inspects_well_known_arguments(tmp_path: Path) -> None:
         assert "shell.delete_root" in text(proxy.call("execute", command="rm -rf /"))
         assert "path.secret" in text(proxy.call("read_file", path="~/.ssh/id_rsa"))
         assert "path.settings" in text(proxy.call("write_file", path=".git/hooks/pre-push"))
+        assert "path.secret" in text(
+            proxy.request("resources/read", uri="FILE:///root/%2essh/id_rsa")
+        )
         assert proxy.received() == []
+        assert "result" in proxy.request("resources/read", uri="notes://first")
         assert not is_error(proxy.call("write_file", path="src/main.py"))
         assert not is_error(proxy.call("search", query="DROP TABLE syntax"))
     finally:
         proxy.close()
-        home.run("local", "stop")
+        home.close()
 
 
 def test_waiting_call_runs_once_after_approval(start: Start, home: Home) -> None:

@@ -10,6 +10,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -43,7 +44,7 @@ STRICTER_CHECKS = {"localhost-host-rebinding-rejected"}
 def home(tmp_path: Path) -> Iterator[Home]:
     home = Home(tmp_path)
     yield home
-    home.run("local", "stop")
+    home.close()
 
 
 @pytest.fixture
@@ -61,9 +62,10 @@ def start_server(stack: ExitStack, *command: str) -> str:
         env={**os.environ, "PORT": str(port)},
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
+        start_new_session=True,
     )
     stack.enter_context(process)
-    stack.callback(process.kill)
+    stack.callback(os.killpg, process.pid, signal.SIGKILL)
 
     def is_listening() -> bool:
         with socket.socket() as probe:
