@@ -200,6 +200,10 @@ impl<T: Transport> Call<T> {
     async fn settle(&self, mut running: Running, response: String) -> Result<String, String> {
         let mut json = Json::parse_levels(response.as_bytes(), 2)
             .map_err(|error| self.fail(INTERNAL_ERROR, &format!("The MCP server's response {error}.")))?;
+        if json.has("error") && !json.has("result") && self.transport.was_rejected() {
+            running.call.withdraw();
+            return Ok(response);
+        }
         let result = &json["result"];
         if result["resultType"].text() == "input_required" {
             let continuation =

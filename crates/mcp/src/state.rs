@@ -111,7 +111,13 @@ pub trait Transport: Clone + Send + Sync + 'static {
     /// Returns whether the client declared in its handshake that it can open a URL for its user.
     fn handshake_allows_links(&self) -> bool;
 
-    /// Returns the error response for a request whose headers contradict its arguments. `schema` is
+    /// Returns whether the server rejected the client's request before running it, as it does for an
+    /// unsupported revision or an expired session. That is not a failure of the tool.
+    fn was_rejected(&self) -> bool {
+        false
+    }
+
+    /// Returns an explanation if a request's headers contradict its arguments. `schema` is
     /// the tool's input schema, which says which arguments are repeated in headers.
     fn check_arguments(&self, _request: &ClientMessage, _schema: &serde_json::Value) -> Option<String> {
         None

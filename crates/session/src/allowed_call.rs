@@ -2,6 +2,7 @@
 
 use decision::Digest;
 use tokio::sync::watch;
+use wire::proto::shackle::v1::Execution;
 
 use crate::backend::Stop;
 use crate::outcome_report::{OutcomeReport, truncate};
@@ -26,6 +27,15 @@ impl AllowedCall {
     /// Records that the tool is starting.
     pub fn start(&mut self) {
         self.report.start();
+    }
+
+    /// Reports that the tool did not run after all, so that the call costs nothing.
+    pub fn withdraw(&mut self) {
+        if let Some(report) = &mut self.report.report {
+            report.set_execution(Execution::NotStarted);
+            report.error_message.clear();
+        }
+        self.report.send();
     }
 
     /// Makes the report add a label to the session, whatever the outcome is.

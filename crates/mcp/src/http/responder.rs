@@ -71,6 +71,11 @@ impl Responder {
         (*head.status_mut(), *head.headers_mut()) = (status, headers);
     }
 
+    /// Returns the status that was last set.
+    pub fn status(&self) -> StatusCode {
+        self.state.lock().head.status()
+    }
+
     /// Sets the fields that precede the data if the response is sent as an event.
     pub fn set_last_event_id(&self, fields: String) {
         self.state.lock().last_event_id = fields;
@@ -80,6 +85,7 @@ impl Responder {
     pub async fn stream(&self, events: String) {
         let body = {
             let mut state = self.state.lock();
+            *state.head.status_mut() = StatusCode::OK;
             state.send_head("text/event-stream");
             state.body.clone()
         };

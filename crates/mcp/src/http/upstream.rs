@@ -270,6 +270,10 @@ impl Transport for Upstream {
             .is_some_and(|session| self.listener.sessions_with_links.lock().contains(&session))
     }
 
+    fn was_rejected(&self) -> bool {
+        [StatusCode::BAD_REQUEST, StatusCode::NOT_FOUND].contains(&self.responder.status())
+    }
+
     fn check_arguments(&self, request: &ClientMessage, schema: &Value) -> Option<String> {
         let problem = headers::check_arguments(&self.headers.lock(), &request.params()["arguments"], schema)?;
         self.responder.set_head(StatusCode::BAD_REQUEST, HeaderMap::new());

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -62,9 +63,10 @@ def verdicts(node: Node) -> Callable[[int], float]:
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(node.local_url.removeprefix("unix://"))
 
-    def post(path: str, body: object) -> tuple[float, dict[str, str]]:
+    def post(path: str, body: object, key: str) -> tuple[float, dict[str, str]]:
         text = json.dumps(body)
         head = f"POST {path} HTTP/1.1\r\nhost: node\r\nauthorization: Bearer {node.api_key}\r\n"
+        head += f"idempotency-key: {key}\r\n"
         head += f"content-type: application/json\r\ncontent-length: {len(text)}\r\n\r\n"
         started = time.perf_counter()
         connection.sendall((head + text).encode())
@@ -73,15 +75,14 @@ def verdicts(node: Node) -> Callable[[int], float]:
         assert response.startswith(b"HTTP/1.1 20"), response
         return elapsed, json.loads(response.split(b"\r\n\r\n")[1])
 
-    session = post("/v1/sessions", {})[1]["session_id"]
+    session = post("/v1/sessions", {}, uuid.uuid4().hex)[1]["session_id"]
 
     def verdict(number: int) -> float:
         call = {"tool": "mcp.bench.echo", "params": {"text": f"message {number}"}}
-        elapsed, response = post(
-            f"/v1/sessions/{session}/calls", {**call, "request_id": str(number)}
-        )
+        key = uuid.uuid4().hex
+        elapsed, response = post(f"/v1/sessions/{session}/calls", call, key)
         assert response["verdict"] == "ALLOW", response
-        post(f"/v1/sessions/{session}/calls/{number}/outcome", {"success": True})
+        post(f"/v1/sessions/{session}/calls/{key}/outcome", {"success": True}, f"{key}-report")
         return elapsed
 
     return verdict

@@ -36,8 +36,12 @@ rules = [
   { id = "payment", tools = ["mcp.notes.pay"], effect = "ask" },
 ]
 """
-# Checks that pass only with the proxy, because it rejects requests that the server accepts.
-STRICTER_CHECKS = {"localhost-host-rebinding-rejected"}
+# Checks that pass only with the proxy, because it checks headers that the server does not.
+STRICTER_CHECKS = {
+    "localhost-host-rebinding-rejected",
+    "sep-2575-http-server-header-mismatch-400",
+    "tasks-headers-reject-mismatched-method",
+}
 
 
 @pytest.fixture
@@ -168,6 +172,9 @@ def test_conformance_results_are_the_same_with_the_proxy(
         "everything": [str(PROGRAMS / "mcp-server-everything"), "streamableHttp"],
         "python": [sys.executable, str(HERE / "mcp_sdk_server.py"), os.devnull, "{port}"],
     }[server]
+    if server == "python":
+        # The tool calls dozens of tools that this server lacks, which would trip the breaker.
+        home.put_guard("breakers.failure_excess_threshold = 0")
     url = start_server(stack, *command)
     direct = run_conformance(url, revision, home.project / "direct")
     proxied = run_conformance(start_proxy(stack, home, url), revision, home.project / "proxied")
