@@ -75,7 +75,7 @@ def verdicts(node: Node) -> Callable[[int], float]:
         assert response.startswith(b"HTTP/1.1 20"), response
         return elapsed, json.loads(response.split(b"\r\n\r\n")[1])
 
-    session = post("/v1/sessions", {}, uuid.uuid4().hex)[1]["session_id"]
+    session = post("/v1/sessions", {}, uuid.uuid4().hex)[1]["session"]
 
     def verdict(number: int) -> float:
         call = {"tool": "mcp.bench.echo", "params": {"text": f"message {number}"}}
