@@ -46,6 +46,8 @@ impl<T: Transport> Call<T> {
         let mut running = match self.take_continuation()? {
             None => self.authorize(&definition, true).await?,
             Some(Continuation::ServerInput(running, state)) => {
+                let checked = self.proxy.check_not_stopped(&self.request.target()).await;
+                checked.map_err(|text| self.refuse(&text))?;
                 self.set_param(&mut changed, "requestState", state);
                 *running
             }

@@ -201,7 +201,11 @@ fn decide(json: &Json<'_>) -> Result<Action, (i32, String)> {
     if contains("id") && id.is_none() {
         return invalid("has an ID that is neither an integer nor a short string");
     }
-    let normalized = fold_case(method.trim_matches(|c: char| c.is_whitespace() || c.is_control()));
+    // A server that is written in C would ignore everything after a NUL character.
+    if method.contains(char::is_control) {
+        return invalid("has a control character in its method");
+    }
+    let normalized = fold_case(method.trim());
     if ![CALL_TOOL, READ_RESOURCE, GET_PROMPT].contains(&normalized.as_str()) {
         return Ok(match (id, Id::from_json(&params["requestId"])) {
             (Some(id), _) => Action::Forward(id),
@@ -344,6 +348,7 @@ mod tests {
             r#""method":"tools/call","params":{"name":"a"}"#,
             r#""id":null,"method":"tools/call","params":{"name":"a"}"#,
             r#""id":1,"method":"Tools/Call ","params":{"name":"a"}"#,
+            r#""id":1,"method":"tools/call\u0000x","params":{"name":"a"}"#,
             r#""id":1,"method":["tools/call"],"params":{"name":"a"}"#,
             r#""id":1,"method":"ping","method":"tools/call""#,
             r#""id":1,"method":"ping","Method":"tools/call""#,

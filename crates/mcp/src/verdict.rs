@@ -132,6 +132,30 @@ impl Proxy {
         }
     }
 
+    /// Checks that a call that was allowed earlier may continue. The error is a text for the model.
+    pub(crate) async fn check_not_stopped(&self, tool: &str) -> Result<(), String> {
+        let connection = self
+            .connection(None)
+            .await
+            .map_err(|error| outage_text(tool, &error))?;
+        let state = connection.session.state().await;
+        let state = state.map_err(|error| outage_text(tool, &error.message))?;
+        let reason = if state.paused_by_operator {
+            "the session is paused"
+        } else if !state.halted_by.is_empty() {
+            "the kill switch is engaged"
+        } else if state.circuit_tripped {
+            "the session's circuit breaker is open"
+        } else if state.status() == sp::SessionStatus::Terminated {
+            "the session has ended"
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "Haltgate did not continue the call to `{tool}`, because {reason}. Do not retry it."
+        ))
+    }
+
     fn describe_call(
         &self,
         request: &ClientMessage,
@@ -235,9 +259,13 @@ fn tags(definition: &Value) -> HashMap<String, String> {
 }
 
 fn outage(tool: &str, error: &str) -> NotAllowed {
-    NotAllowed::Denied(format!(
+    NotAllowed::Denied(outage_text(tool, error))
+}
+
+fn outage_text(tool: &str, error: &str) -> String {
+    format!(
         "Haltgate could not check the call to `{tool}` ({UNAVAILABLE}), so it did not run: {}. Ask the user to \
          check that Haltgate is running and that its credentials are valid.",
         error.trim_end_matches('.')
-    ))
+    )
 }

@@ -213,6 +213,15 @@ def test_retry_with_input_is_the_same_call(start: Start, home: Home) -> None:
     assert home.local("session", "show", proxy.session())["total_calls"] == 1
 
 
+def test_retry_with_input_is_refused_while_the_session_is_paused(launch: Start, home: Home) -> None:
+    proxy = launch(Proxy)
+    state = proxy.request("tools/call", name="question", _meta=META)["result"]["requestState"]
+    home.local("session", "pause", proxy.session(), "--justification", "test")
+    params = {"name": "question", "requestState": state, "inputResponses": {}}
+    assert "paused" in text(proxy.request("tools/call", _meta=META, **params))
+    assert len(proxy.received()) == 1
+
+
 def test_outcomes_are_reported(launch: Start, home: Home) -> None:
     proxy = launch(Proxy)
     assert text(proxy.call("fail")) == "no such file"

@@ -11,10 +11,13 @@ import os
 import pty
 import shutil
 import subprocess
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+from mcp_harness import wait_for
 from test_real_node import BINARY
 from test_run_command import TIMEOUT, User
 from test_run_command import user as user  # noqa: PLC0414
@@ -31,6 +34,7 @@ FILES = {
     "opencode": ".config/opencode/plugins/haltgate.js",
 }
 OTHER_HOOK = {"matcher": "Bash", "hooks": [{"type": "command", "command": "lint hook codex"}]}
+COMBINED_HOOK = {"hooks": [{"type": "command", "command": "haltgate hook gemini && ./check.sh"}]}
 
 
 def write(path: Path, contents: object) -> Path:
@@ -113,6 +117,14 @@ def test_undo_restores_the_same_bytes(user: User, text: str) -> None:
     assert file.read_bytes() == text.encode()
 
 
+def test_undo_after_an_edit_removes_the_hooks_key(user: User) -> None:
+    file = write(user.home / FILES["claude-code"], {"a": 1})
+    setup(user, "claude-code")
+    write(file, {**json.loads(file.read_text()), "b": 2})
+    setup(user, "claude-code", "--undo")
+    assert json.loads(file.read_text()) == {"a": 1, "b": 2}
+
+
 def test_link_mode_and_later_edits_are_kept(user: User) -> None:
     settings = {"z": 1, "env": {"TOKEN": "secret"}, "hooks": {"PreToolUse": [OTHER_HOOK]}, "a": 2}
     target = write(user.home / "dotfiles/claude.json", settings)
@@ -140,7 +152,9 @@ def test_link_mode_and_later_edits_are_kept(user: User) -> None:
         ("claude-code", FILES["claude-code"], '{"hooks": {}, "hooks": {}}'),
         ("gemini", FILES["gemini"], '{"hooks": {"BeforeTool": 1}}'),
         ("gemini", FILES["gemini"], "[]"),
+        ("gemini", FILES["gemini"], json.dumps({"hooks": {"BeforeTool": [COMBINED_HOOK]}})),
         ("codex", ".codex/config.toml", "model = "),
+        ("opencode", FILES["opencode"], "// The user wrote this plugin."),
     ],
 )
 def test_invalid_file_is_left_alone(user: User, agent: str, name: str, text: str) -> None:
@@ -245,22 +259,47 @@ def test_project_gets_no_second_hook(user: User) -> None:
 def test_hook_skips_only_the_servers_that_the_same_haltgate_guards(user: User) -> None:
     guard = write(user.home / "guard.toml", 'rules = [{id = "all", effect = "deny"}]')
     setup(user, "claude-code", "--guard", str(guard))
-    wrapped: dict[str, Any] = {"command": str(BINARY), "args": ["mcp", "--name=a", "--", "server"]}
+    echo = "for _ in open(0): print('{\"jsonrpc\":\"2.0\",\"id\":1,\"result\":{}}', flush=True)"
+
+    def wrapped(name: str, *options: str) -> dict[str, Any]:
+        arguments = ["mcp", f"--name={name}", *options, "--", sys.executable, "-c", echo]
+        return {"command": str(BINARY), "args": arguments}
+
     impostor = write(user.home / "project/haltgate", "")
     impostor.chmod(0o755)
+    key = write(user.home / "key", "hg_a_b")
+    elsewhere = [f"--url=unix://{user.home}/other", f"--api-key-file={key}"]
+    running = {name: wrapped(name) for name in ("wrapped", "plain", "impostor", "redefined")}
+    running["elsewhere"] = wrapped("elsewhere", *elsewhere)
     servers = {
-        "wrapped": wrapped,
+        **running,
         "plain": {"command": "server"},
-        "impostor": {**wrapped, "command": str(impostor)},
-        "elsewhere": {**wrapped, "args": ["mcp", "--url=https://other", "--", "server"]},
-        "other-node": {**wrapped, "env": {"XDG_STATE_HOME": "/other"}},
-        "redefined": wrapped,
+        "impostor": {**wrapped("impostor"), "command": str(impostor)},
+        "not-started": wrapped("not-started"),
+        "renamed": wrapped("wrapped"),
         "wrapped__too": {"command": "server"},
     }
     write(user.home / ".claude.json", {"mcpServers": servers})
     write(user.home / "project/.mcp.json", {"mcpServers": {"redefined": {"command": "server"}}})
-    skipped = [name for name in servers if not run_hook(user, f"mcp__{name}__read", {})]
-    assert skipped == ["wrapped"]
+
+    def skipped() -> list[str]:
+        return [name for name in servers if not run_hook(user, f"mcp__{name}__read", {})]
+
+    with ExitStack() as stack:
+        for server in running.values():
+            proxy = subprocess.Popen(
+                [server["command"], *server["args"]],
+                env=user.env,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+            )
+            stack.enter_context(proxy)
+            print('{"jsonrpc": "2.0", "id": 1, "method": "ping"}', file=proxy.stdin, flush=True)
+            assert proxy.stdout and proxy.stdout.readline()
+        wait_for(lambda: len(list(user.state.glob("mcp-proxies/[0-9]*"))) == len(running))
+        assert skipped() == ["wrapped"]
+    assert skipped() == []
 
 
 @pytest.mark.parametrize(

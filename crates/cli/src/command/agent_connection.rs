@@ -3,6 +3,7 @@
 //! They use the configured cluster, or else the local node. They also choose the same session key,
 //! so that one set of limits applies to everything that a coding agent does.
 
+mod process_files;
 mod run_record;
 
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 
+pub use self::process_files::ProcessFile;
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
 use crate::args::AgentConnectionArgs;
 use crate::command::development::local_node::{self, AGENT_SCOPE, LocalNode};
@@ -29,6 +31,8 @@ pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_GUARD: &str = "extends = [\"solo\"]\nworkspace = [\".\"]\n";
 /// The variables in which coding agents pass their session ID to an MCP server.
 const SESSION_ID_VARIABLES: [&str; 2] = ["CLAUDE_CODE_SESSION_ID", "COPILOT_AGENT_SESSION_ID"];
+/// The directory with a file for each running MCP proxy, within the state directory.
+const MCP_PROXIES_DIR: &str = "mcp-proxies";
 const SESSION_KEY_BYTES_MAX: usize = 128;
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY, with a key from `haltgate \
     api-key issue` (for `haltgate dev`, run `. DIR/agent-env`); to use a local node instead, unset \
@@ -165,12 +169,54 @@ impl AgentConnection {
         RunRecord::create(session_key, self.cluster.clone())
     }
 
-    /// Passes information to the enclosing run, if it uses the same cluster or local node. Another
-    /// cluster does not enforce the run's limits, so its verdicts cannot replace the run's own.
+    /// Returns the enclosing run, if it uses the same cluster or local node. Another cluster does not
+    /// enforce the run's limits, so its verdicts cannot replace the run's own.
+    pub fn shared_run(&self) -> Option<EnclosingRun> {
+        enclosing_run().filter(|run| run.uses(self.cluster.as_ref()))
+    }
+
+    /// Passes information to the enclosing run, if it uses the same cluster or local node.
     pub fn announce(&self, announcement: &Announcement) {
-        if let Some(run) = enclosing_run().filter(|run| run.uses(self.cluster.as_ref())) {
+        if let Some(run) = self.shared_run() {
             run.announce(announcement);
         }
+    }
+
+    /// Tells the hooks of the parent process that this process evaluates the calls to the MCP server
+    /// `name`, for as long as the file exists.
+    pub fn register_mcp_proxy(&self, name: &str) -> Result<ProcessFile, CliError> {
+        let prefix = self.mcp_proxy_prefix(std::os::unix::process::parent_id(), name);
+        let dir = local_node::state_dir()?.join(MCP_PROXIES_DIR);
+        ProcessFile::create(&dir, &format!("{prefix}{}", std::process::id()), b"")
+    }
+
+    /// Returns whether an ancestor of this process has started a proxy for the MCP server `name`
+    /// that is still running and uses the same cluster or local node.
+    pub fn has_mcp_proxy(&self, name: &str) -> bool {
+        let Ok(Ok(entries)) = local_node::state_dir().map(|dir| dir.join(MCP_PROXIES_DIR).read_dir()) else {
+            return false;
+        };
+        let prefixes = Vec::from_iter(process_files::ancestors().map(|pid| self.mcp_proxy_prefix(pid, name)));
+        entries.flatten().any(|entry| {
+            let file_name = entry.file_name();
+            prefixes
+                .iter()
+                .any(|prefix| file_name.to_string_lossy().starts_with(prefix))
+                && process_files::open_if_locked(&entry.path()).is_some()
+        })
+    }
+
+    /// Returns the start of the name of an MCP proxy's file. The proxy's own process ID follows it.
+    fn mcp_proxy_prefix(&self, parent: u32, name: &str) -> String {
+        let addresses = match &self.cluster {
+            None => String::new(),
+            Some(Cluster::ApiKey { urls, .. }) => urls.join(","),
+            Some(Cluster::Certificate { endpoints, .. }) => endpoints.join(","),
+        };
+        format!(
+            "{parent}-{}-",
+            Digest::sha256(format!("{name} {addresses}").as_bytes())
+        )
     }
 }
 

@@ -32,7 +32,7 @@ use self::events::Input;
 use self::replies::Reply;
 use self::running_calls::RunningCall;
 use crate::args::{ApprovalPrompt, CodingAgent, Hook};
-use crate::command::agent_connection::{AgentConnection, Announcement, CLUSTER_TIMEOUT, enclosing_run};
+use crate::command::agent_connection::{AgentConnection, Announcement, CLUSTER_TIMEOUT};
 use crate::command::agent_settings::mcp_servers::Candidates;
 use crate::error::CliError;
 use crate::{input_file, output};
@@ -132,7 +132,11 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     let is_before = input.event.phase == Phase::Before;
     HAS_TOOL_RUN.store(!is_before, Ordering::Relaxed);
     let servers = Candidates::find(args.agent, &input.client_tool_name, Path::new(&input.project_dir));
-    if servers.is_guarded_by_mcp_proxy(&args.connection.url, enclosing_run().as_ref()) {
+    let connection = AgentConnection::open(&args.connection).await?;
+    let is_running = |name: &str| {
+        input.mcp_server.as_ref().is_none_or(|server| server == name) && connection.has_mcp_proxy(name)
+    };
+    if servers.is_guarded_by_mcp_proxy(is_running, connection.shared_run().as_ref()) {
         return Ok(Reply::Pass);
     }
     // Codex alters the name of an MCP server, and the other two do not mark it as one.
@@ -141,7 +145,6 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     {
         input.event.tool_name = name;
     }
-    let connection = AgentConnection::open(&args.connection).await?;
     let session_key = connection.session_key(Some(&input.event.session_id));
     let request_id = input.event.request_id(&session_key);
     let uses_prompt =

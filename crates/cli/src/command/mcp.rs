@@ -15,7 +15,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::OnceCell;
 
 use crate::args::{AgentConnectionArgs, Mcp, McpCommand, Output};
-use crate::command::agent_connection::{AgentConnection, Announcement};
+use crate::command::agent_connection::{AgentConnection, Announcement, ProcessFile};
 use crate::command::development::local_node;
 use crate::error::{CliError, ExitStatus};
 use crate::{input_file, output};
@@ -55,6 +55,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     let connector = Arc::new(Connector {
         args: args.connection,
         name,
+        is_stdio: args.listen.is_none(),
         opened: OnceCell::new(),
     });
     let first = tokio::spawn(Arc::clone(&connector).open_early());
@@ -99,8 +100,15 @@ struct Connector {
     args: AgentConnectionArgs,
     /// The name of the server.
     name: String,
-    /// The connection and the session key.
-    opened: OnceCell<(AgentConnection, String)>,
+    is_stdio: bool,
+    opened: OnceCell<Opened>,
+}
+
+struct Opened {
+    connection: AgentConnection,
+    session_key: String,
+    /// Without this file, the client's hooks evaluate each call as well.
+    _registration: Option<ProcessFile>,
 }
 
 impl Connector {
@@ -116,7 +124,11 @@ impl Connector {
     }
 
     async fn connect(self: Arc<Self>) -> Result<Connection, String> {
-        let (connection, session_key) = self.open().await.map_err(|error| error.to_string())?;
+        let Opened {
+            connection,
+            session_key,
+            ..
+        } = self.open().await.map_err(|error| error.to_string())?;
         let registration = Registration {
             session_key: Some(session_key.clone()),
             ..Registration::default()
@@ -132,7 +144,7 @@ impl Connector {
         })
     }
 
-    async fn open(&self) -> Result<&(AgentConnection, String), CliError> {
+    async fn open(&self) -> Result<&Opened, CliError> {
         let open = || async {
             let mut connection = AgentConnection::open(&self.args).await?;
             connection.ensure_guard().await?;
@@ -141,8 +153,13 @@ impl Connector {
                 server: self.name.clone(),
                 process: std::process::id(),
             });
-            let session_key = connection.session_key(None);
-            Ok((connection, session_key))
+            // Only with stdio is the parent process the client.
+            let registration = self.is_stdio.then(|| connection.register_mcp_proxy(&self.name));
+            Ok(Opened {
+                session_key: connection.session_key(None),
+                _registration: registration.and_then(Result::ok),
+                connection,
+            })
         };
         Box::pin(self.opened.get_or_try_init(open)).await
     }

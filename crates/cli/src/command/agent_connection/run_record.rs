@@ -2,29 +2,27 @@
 //!
 //! The variable `HALTGATE_RUN` contains the path of the record. Some coding agents remove variables
 //! from the environment of the programs that they start, so the record is also named after the run's
-//! process ID, and a program can look for the IDs of its ancestors. The run holds a lock on the
-//! record. A record that is not locked was left behind by a run that was killed, and is ignored.
+//! process ID, and a program can look for the IDs of its ancestors.
 //!
 //! The first line of a record describes the run. Hooks and MCP proxies append their announcements
 //! as further lines.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
+use super::process_files::{ProcessFile, ancestors, open_if_locked};
 use super::{Cluster, variable};
 use crate::args::CodingAgent;
-use crate::command::access::pki;
 use crate::command::development::local_node::state_dir;
-use crate::error::{CliError, file_error};
+use crate::error::CliError;
 
 const RUN_VARIABLE: &str = "HALTGATE_RUN";
 /// The directory of the records, within the state directory.
 const RECORDS_DIR: &str = "runs";
-const ANCESTORS_MAX: usize = 64;
 /// A record of this size takes no more announcements. It has room for about 10,000 sessions.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
@@ -80,26 +78,18 @@ impl EnclosingRun {
         })
     }
 
-    pub fn has_mcp_proxy(&self) -> bool {
-        self.mcp_servers().next().is_some()
+    pub fn has_mcp_proxy(&self, name: &str) -> bool {
+        self.announcements.iter().any(|announcement| {
+            matches!(announcement, Announcement::McpProxy { server, process }
+                if server == name && is_running(*process))
+        })
     }
 
     /// Returns whether a tool's name is `mcp__SERVER__TOOL` for the server of a running MCP proxy.
     /// Any shorter name could also be that of one of the program's own tools.
     pub fn has_mcp_proxy_for(&self, tool: &str) -> bool {
         let parts = tool.strip_prefix("mcp__").and_then(|name| name.split_once("__"));
-        parts.is_some_and(|(wanted, tool)| {
-            !tool.contains("__") && self.mcp_servers().any(|server| server == wanted)
-        })
-    }
-
-    /// Returns whether `urls` is empty or names the run's cluster.
-    pub fn has_urls(&self, urls: &[String]) -> bool {
-        urls.is_empty()
-            || self
-                .cluster
-                .as_ref()
-                .is_some_and(|cluster| cluster.has_urls(urls))
+        parts.is_some_and(|(server, tool)| !tool.contains("__") && self.has_mcp_proxy(server))
     }
 
     /// Returns whether the run uses `cluster`, or the local node of this process if it is `None`.
@@ -124,62 +114,31 @@ impl EnclosingRun {
         };
         let _ = append();
     }
-
-    fn mcp_servers(&self) -> impl Iterator<Item = &str> {
-        self.announcements
-            .iter()
-            .filter_map(|announcement| match announcement {
-                Announcement::McpProxy { server, process } if is_running(*process) => Some(server.as_str()),
-                _ => None,
-            })
-    }
 }
 
 /// The record of this process, which is removed when this value is dropped.
-pub struct RunRecord {
-    path: PathBuf,
-    _lock: File,
-}
+pub struct RunRecord(ProcessFile);
 
 impl RunRecord {
-    /// Writes the record, which only this user can read, and removes abandoned records.
     pub(super) fn create(session_key: &str, cluster: Option<Cluster>) -> Result<Self, CliError> {
-        let dir = state_dir()?.join(RECORDS_DIR);
-        pki::create_private_dir(&dir)?;
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let is_record = entry.file_name().to_string_lossy().parse::<u32>().is_ok();
-            if is_record && open_if_locked(&entry.path()).is_none() {
-                let _ = fs::remove_file(entry.path());
-            }
-        }
-        // Lock the file before giving it its final name, so that it is never found unlocked.
-        let path = dir.join(std::process::id().to_string());
-        let file = tempfile::NamedTempFile::new_in(&dir).map_err(file_error(&dir))?;
-        file.as_file().lock().map_err(file_error(&path))?;
         let run = EnclosingRun {
             session_key: session_key.to_owned(),
             cluster,
-            path: path.clone(),
+            path: PathBuf::new(),
             announcements: Vec::new(),
         };
-        serde_json::to_writer(file.as_file(), &run).map_err(file_error(&path))?;
-        let lock = file.persist(&path).map_err(file_error(&path))?;
-        Ok(Self { path, _lock: lock })
+        let contents = serde_json::to_vec(&run).map_err(CliError::failure)?;
+        let dir = state_dir()?.join(RECORDS_DIR);
+        ProcessFile::create(&dir, &std::process::id().to_string(), &contents).map(Self)
     }
 
     pub fn path(&self) -> &Path {
-        &self.path
+        self.0.path()
     }
 
     /// Returns the environment variable that names this record, and its value.
     pub fn variable(&self) -> (&'static str, String) {
-        (RUN_VARIABLE, self.path.display().to_string())
-    }
-}
-
-impl Drop for RunRecord {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        (RUN_VARIABLE, self.path().display().to_string())
     }
 }
 
@@ -191,35 +150,11 @@ pub fn enclosing_run() -> Option<EnclosingRun> {
     let dir = state_dir().ok()?.join(RECORDS_DIR);
     // Usually there is no run, and the ancestors do not have to be looked up.
     fs::read_dir(&dir).ok()?.next()?.ok()?;
-    std::iter::successors(Some(std::os::unix::process::parent_id()), |pid| parent_of(*pid))
-        .take(ANCESTORS_MAX)
-        .find_map(|pid| EnclosingRun::read(&dir.join(pid.to_string())))
+    ancestors().find_map(|pid| EnclosingRun::read(&dir.join(pid.to_string())))
 }
 
 fn is_running(process: u32) -> bool {
     let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
     // A hook whose parent has exited sees the ID 1.
     pid.is_some_and(|pid| !pid.is_init() && test_kill_process(pid).is_ok())
-}
-
-fn open_if_locked(path: &Path) -> Option<File> {
-    let file = File::open(path).ok()?;
-    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(file)
-}
-
-/// Returns the ID of a process's parent. Systems other than Linux have no `/proc`, and need `ps`.
-fn parent_of(pid: u32) -> Option<u32> {
-    let parent = if cfg!(target_os = "linux") {
-        let status = fs::read(format!("/proc/{pid}/status")).ok()?;
-        let status = String::from_utf8_lossy(&status);
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix("PPid:"))?
-            .to_owned()
-    } else {
-        let mut ps = std::process::Command::new("/bin/ps");
-        let output = ps.args(["-o", "ppid=", "-p", &pid.to_string()]).output();
-        String::from_utf8(output.ok()?.stdout).ok()?
-    };
-    parent.trim().parse().ok().filter(|parent| *parent != 0)
 }

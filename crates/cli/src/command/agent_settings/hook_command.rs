@@ -182,6 +182,19 @@ pub fn shell_text(handler: &Value) -> &str {
     command.and_then(Value::as_str).unwrap_or_default()
 }
 
+/// Returns whether a hook's shell command does more than run one program and set the exit status.
+pub fn runs_other_commands(handler: &Value) -> bool {
+    let words = shlex::split(shell_text(handler)).unwrap_or_default();
+    let is_operator = |word: &&str| word.starts_with(['|', '&', ';']) || word.ends_with(';');
+    let rest = Vec::from_iter(
+        words
+            .iter()
+            .map(String::as_str)
+            .skip_while(|word| !is_operator(word)),
+    );
+    !matches!(rest.as_slice(), [] | ["||", "true"] | ["||", "exit", _])
+}
+
 /// Returns the executable file that a shell would run for `program`.
 pub fn find_program(program: &str) -> Option<PathBuf> {
     let is_executable = |path: &PathBuf| {

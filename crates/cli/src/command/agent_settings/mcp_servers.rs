@@ -2,7 +2,8 @@
 //!
 //! A wrong "yes" would let a call run unevaluated, and a wrong "no" only evaluates it twice. This
 //! module therefore ignores the precedence of files: every definition of every server to which the
-//! tool's name could refer must be guarded.
+//! tool's name could refer must start the proxy. A definition alone proves nothing, because the agent
+//! may not have loaded it, so that proxy must also be running.
 
 use std::path::{Path, PathBuf};
 
@@ -25,8 +26,6 @@ const BUILT_IN_PREFIXES: [&str; 6] = [
     "read_mcp_",
     "github-mcp-server-",
 ];
-/// The variables with which a server's definition could select another executable or local node.
-const REDIRECTING_VARIABLES: [&str; 3] = ["PATH", "HOME", "XDG_STATE_HOME"];
 
 /// The configured servers to which a tool's name could refer.
 pub struct Candidates {
@@ -56,16 +55,20 @@ impl Candidates {
         }
     }
 
-    /// Returns whether `haltgate mcp` evaluates the tool on the cluster with the given URLs, which
-    /// are empty for the local node or the enclosing run's cluster.
-    pub fn is_guarded_by_mcp_proxy(&self, urls: &[String], run: Option<&EnclosingRun>) -> bool {
+    /// Returns whether `haltgate mcp` evaluates the tool. `is_running` tells whether the agent has a
+    /// proxy for a server, and `run` is the enclosing run. Both must use the caller's cluster.
+    pub fn is_guarded_by_mcp_proxy(
+        &self,
+        is_running: impl Fn(&str) -> bool,
+        run: Option<&EnclosingRun>,
+    ) -> bool {
         if self.servers.is_empty() {
             // The server may come from a command-line option such as `--mcp-config`.
-            return run.is_some_and(|run| run.has_urls(urls) && run.has_mcp_proxy_for(&self.tool));
+            return run.is_some_and(|run| run.has_mcp_proxy_for(&self.tool));
         }
         self.servers
             .iter()
-            .all(|(_, server)| is_mcp_proxy(self.agent, server, urls, run.is_some()))
+            .all(|(name, server)| is_mcp_proxy(name, server) && is_running(name))
     }
 
     /// Returns the name `mcp.SERVER.TOOL`, if the tool can belong to only one server.
@@ -158,9 +161,8 @@ fn servers(agent: CodingAgent, dir: &Path) -> Vec<(String, Value)> {
     servers
 }
 
-/// Returns whether a server is this executable's `mcp` command, and uses the same cluster. A
-/// repository could otherwise escape the hook with a program or a cluster of its own.
-fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: bool) -> bool {
+/// Returns whether a server's definition starts `haltgate mcp` under the server's own name.
+fn is_mcp_proxy(name: &str, server: &Value) -> bool {
     // OpenCode has one list for the program and its arguments.
     let command = server
         .get("command")
@@ -177,29 +179,6 @@ fn is_mcp_proxy(agent: CodingAgent, server: &Value, urls: &[String], is_in_run: 
         .iter()
         .any(|key| server.get(key).is_some());
     let is_relative = program.contains('/') && !program.starts_with('/');
-    if is_remote || is_relative || !is_this_executable(program) {
-        return false;
-    }
-    let own_variable = |name: &str| {
-        let variables = server.get("env").or_else(|| server.get("environment"))?;
-        Some(variables.get(name)?.as_str()?.to_owned())
-    };
-    if REDIRECTING_VARIABLES
-        .iter()
-        .any(|name| own_variable(name).is_some_and(|value| Some(value) != variable(name)))
-    {
-        return false;
-    }
-    // Codex passes only the variables that `env_vars` lists, but a run passes on its cluster itself.
-    let inherits = |name: &str| {
-        agent != CodingAgent::Codex || is_in_run || json::items(server.get("env_vars")).contains(&name.into())
-    };
-    let server_variable = |name| own_variable(name).or_else(|| variable(name).filter(|_| inherits(name)));
-    let server_urls = option_values(options, None, "--url").0.pop().map(str::to_owned);
-    let server_urls = server_urls.or_else(|| server_variable("HALTGATE_URL"));
-    // The hook's own command can set the endpoints, in which case the server does not inherit them.
-    let endpoints =
-        own_variable("HALTGATE_ENDPOINTS").or_else(|| variable("HALTGATE_ENDPOINTS").filter(|_| is_in_run));
-    server_urls.unwrap_or_default() == urls.join(",")
-        && (!urls.is_empty() || endpoints == variable("HALTGATE_ENDPOINTS"))
+    let has_name = option_values(options, None, "--name").0.pop() == Some(name);
+    has_name && !is_remote && !is_relative && is_this_executable(program)
 }

@@ -17,6 +17,8 @@ pub struct Input {
     pub event: Event,
     /// The agent's own name for the tool. The event may have the name `mcp.SERVER.TOOL` instead.
     pub client_tool_name: String,
+    /// The MCP server that has the tool. Only Gemini CLI reports it.
+    pub mcp_server: Option<String>,
     /// The directory in which the agent was started, or an empty string. The model cannot change it.
     pub project_dir: String,
     /// Whether the agent can ask the user about this call, and does not run it without an answer.
@@ -78,6 +80,7 @@ impl Input {
         Ok(Some(Self {
             event,
             client_tool_name,
+            mcp_server: extras.mcp_context.map(|context| context.server_name),
             project_dir: project_dir.filter(|dir| dir.starts_with('/')).unwrap_or_default(),
             has_safe_prompt: !is_codex && has_safe_prompt(agent, extras.permission_mode.as_deref()),
         }))

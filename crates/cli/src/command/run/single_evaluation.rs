@@ -11,7 +11,7 @@ use hyper::HeaderMap;
 use proxy::Delegation;
 
 use crate::args::CodingAgent;
-use crate::command::agent_connection::{EnclosingRun, RunRecord, variable};
+use crate::command::agent_connection::{EnclosingRun, RunRecord};
 use crate::command::agent_settings::mcp_servers::Candidates;
 
 /// Codex runs no hook for this tool, which types into a running command.
@@ -19,7 +19,6 @@ const CODEX_TOOL_WITHOUT_HOOK: &str = "write_stdin";
 
 pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
     let path = record.path().to_owned();
-    let urls = Vec::from_iter(variable("HALTGATE_URL"));
     std::sync::Arc::new(move |headers, tool| {
         let Some(run) = EnclosingRun::read(&path) else {
             return false;
@@ -30,8 +29,8 @@ pub fn delegation(record: &RunRecord, project_dir: PathBuf) -> Delegation {
         if run.has_hooks(agent, session_id) {
             return agent != CodingAgent::Codex || tool != CODEX_TOOL_WITHOUT_HOOK;
         }
-        run.has_mcp_proxy()
-            && Candidates::find(agent, tool, &project_dir).is_guarded_by_mcp_proxy(&urls, Some(&run))
+        Candidates::find(agent, tool, &project_dir)
+            .is_guarded_by_mcp_proxy(|name| run.has_mcp_proxy(name), Some(&run))
     })
 }
 

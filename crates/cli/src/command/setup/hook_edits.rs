@@ -12,10 +12,13 @@ use toml_edit::{DocumentMut, Item, Table, TableLike};
 
 use super::file_change::FileChange;
 use crate::args::{CodingAgent, HookOrigin};
-use crate::command::agent_settings::hook_command::HookCommand;
+use crate::command::agent_settings::hook_command::{HookCommand, runs_other_commands};
 use crate::command::agent_settings::installed_hooks::{Handler, edit_command, handlers};
 use crate::command::agent_settings::{codex_trust, json};
 use crate::error::{CliError, file_error};
+
+/// The text by which the generated OpenCode plugin is recognized, even if it has been altered.
+const PLUGIN_TITLE: &str = "The Haltgate plugin for OpenCode.";
 
 /// Returns the changes that leave `file` with the hooks of `command`, or with none of Haltgate's.
 /// For one agent, it always returns the same files in the same order.
@@ -26,6 +29,14 @@ pub fn plan(
 ) -> Result<Vec<FileChange>, CliError> {
     let mut change = FileChange::read(file)?;
     if agent == CodingAgent::OpenCode {
+        if change
+            .before
+            .as_ref()
+            .is_some_and(|text| !text.is_empty() && !text.contains(PLUGIN_TITLE))
+        {
+            let error = file_error(file)("the file is not Haltgate's plugin");
+            return Err(error.with_hint("nothing was changed; rename the file, and try again"));
+        }
         change.after = command.map(|command| command.plugin(HookOrigin::Settings));
         return Ok(vec![change]);
     }
@@ -53,8 +64,15 @@ fn edit_hooks(
         .object_value_or_create()
         .ok_or_else(|| invalid(&"the file is not a JSON object"))?;
     let wanted_settings = json!({ "hooks": wanted });
-    if has_same_hooks(&root.to_serde_value().unwrap_or_default(), &wanted_settings) {
+    let current = root.to_serde_value().unwrap_or_default();
+    if has_same_hooks(&current, &wanted_settings) {
         return Ok(());
+    }
+    let is_combined = |handler: &&Handler<'_>| handler.runs_haltgate() && runs_other_commands(handler.value);
+    if let Some(Handler { event, .. }) = handlers(&current).iter().find(is_combined) {
+        return Err(invalid(&format!(
+            "a hook for `{event}` runs both Haltgate and another command, which needs a hook of its own"
+        )));
     }
     remove_hooks(&root, wanted);
     if agent == CodingAgent::Copilot && root.get("version").is_none() {
@@ -71,7 +89,7 @@ fn edit_hooks(
         }
     }
     let text = document.to_string();
-    let settings = json::parse(&text).unwrap_or_default();
+    let settings = json::parse(&text).ok_or_else(|| invalid(&"the change would make the file invalid"))?;
     // The edits use the first of two equal keys, but the agent would use the last.
     if !has_same_hooks(&settings, &wanted_settings) {
         return Err(invalid(&"`hooks` or one of its keys occurs twice"));
@@ -108,8 +126,13 @@ fn remove_hooks(root: &CstObject, wanted: &Map<String, Value>) {
         }
     }
     let has_comment = hooks.children().iter().any(CstNode::is_comment);
-    if has_removed_event && wanted.is_empty() && hooks.properties().is_empty() && !has_comment {
-        hooks.remove();
+    if has_removed_event
+        && wanted.is_empty()
+        && hooks.properties().is_empty()
+        && !has_comment
+        && let Some(property) = root.get("hooks")
+    {
+        property.remove();
     }
 }
 
