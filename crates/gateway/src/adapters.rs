@@ -235,7 +235,8 @@ pub fn error_message(code: &str, detail: &str) -> String {
 
 /// Returns the message for the model, or `None` if the call may run.
 ///
-/// Coding agents and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a denial.
+/// Coding agents and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a
+/// denial.
 pub fn denial_message(response: &Decision) -> Option<String> {
     match (response.verdict, &response.model_message) {
         ("ALLOW", _) if response.replayed => Some(REPLAYED_MESSAGE.to_owned()),

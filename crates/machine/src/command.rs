@@ -296,8 +296,8 @@ decision::stored! {
         17 tokens: Option<u64>,
         /// Whether the parameters contain an error marker such as `401` (SP/1.0 §3.6).
         18 has_error_signal: bool,
-        /// The digest of the call's tags and directories, or `None` if it has none. They never enter
-        /// the log.
+        /// The digest of the call's tags and directories, or `None` if it has none. They never
+        /// enter the log.
         19 tags: Option<Digest>,
         /// The details of a model call. It is `None` for a tool call.
         20 model_call: Option<Box<ModelCall>>,

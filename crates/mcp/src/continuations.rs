@@ -21,12 +21,12 @@ use crate::verdict::Running;
 /// How long the client has to repeat its request. It may have to ask its user first.
 const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// What a call is waiting for.
+/// The state of a call that the client is expected to repeat.
 pub enum Continuation {
     /// The call has been allowed, and the server has asked for input with this state.
     ServerInput(Box<Running>, Json<'static>),
-    /// The call needs approval, and the client has been given a link. This is the text for the
-    /// model if the user does not open the link.
+    /// The call needs approval, and the client has been given a link. The model receives this text
+    /// if the user does not open the link.
     Approval(String),
 }
 

@@ -1,6 +1,6 @@
 //! The streamable HTTP transport, in which the proxy forwards to a server at a URL.
 //!
-//! Each HTTP request of the client becomes one request to the server, and has its own task. The
+//! Each HTTP request from the client is handled by its own task, and is forwarded separately. The
 //! server's session IDs, statuses and event IDs reach the client unchanged.
 
 mod headers;
@@ -36,7 +36,8 @@ use crate::reply::{self, HEADER_MISMATCH, INTERNAL_ERROR, INVALID_REQUEST, Outgo
 use crate::state::{Proxy, Transport as _};
 
 const CONNECTIONS_MAX: usize = 2 * REQUESTS_MAX;
-/// The number of sessions whose support for links is remembered. Older ones get text instead.
+/// The number of sessions for which the proxy remembers that the client supports URL elicitation.
+/// Older sessions get a text message instead of an approval link.
 const SESSIONS_MAX: usize = 1_024;
 /// How long a client has to send the head of a request, and again its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -270,8 +271,8 @@ impl Listener {
         responder.finish(response.unwrap_or_default()).await;
     }
 
-    /// Records a request until the returned value is dropped. Clients without a session cannot be
-    /// told apart, so they may use the same IDs.
+    /// Records a request until the returned value is dropped. The proxy cannot distinguish clients
+    /// that have no session, so they may use the same IDs.
     fn register(
         &self,
         session: Option<HeaderValue>,
@@ -300,7 +301,7 @@ impl Listener {
         })
     }
 
-    /// Cancels the request with this ID, unless there are several.
+    /// Cancels the request with this ID, unless several requests have that ID.
     fn cancel(&self, session: Option<&HeaderValue>, id: &Id) {
         let requests = self.requests.lock();
         let mut matching = requests

@@ -31,7 +31,7 @@ pub const VERSION_KEY: &str = "io.modelcontextprotocol/protocolVersion";
 pub const CAPABILITIES_KEY: &str = "io.modelcontextprotocol/clientCapabilities";
 pub const CLIENT_INFO_KEY: &str = "io.modelcontextprotocol/clientInfo";
 
-/// The members of `params` that say what a request does.
+/// The members of `params` that the proxy evaluates.
 pub const EVALUATED_KEYS: [&str; 3] = ["uri", "name", "arguments"];
 const ENVELOPE_KEYS: [&str; 6] = ["jsonrpc", "id", "method", "params", "result", "error"];
 const CALL_KEYS: [&str; 5] = ["name", "arguments", "uri", "requestState", "inputResponses"];
@@ -168,7 +168,8 @@ impl ClientMessage {
         })
     }
 
-    /// Returns the protocol revision that the request declares, as those of 2026-07-28 and later do.
+    /// Returns the protocol revision that the request declares, as those of 2026-07-28 and later
+    /// do.
     pub fn revision(&self) -> Option<String> {
         self.params()["_meta"][VERSION_KEY].as_string()
     }

@@ -3,7 +3,7 @@
 //! A model follows the descriptions of its tools, so a server that changes one can redirect an
 //! agent that its user already trusts. The pins of each server are a JSON file, which all proxies
 //! with the same server name share. The file also holds the changed definitions, so that an
-//! operator accepts exactly the text that they have reviewed.
+//! operator can review a change and accept it by its digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
@@ -32,7 +32,7 @@ pub(crate) type Definition = (String, Value);
 /// The pins of one server, by tool name.
 pub type Pins = BTreeMap<String, Pin>;
 
-/// What is known about one tool.
+/// The accepted definition of one tool, and any change that awaits review.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Pin {
     /// The definition that was first listed or last accepted.

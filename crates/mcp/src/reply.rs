@@ -66,8 +66,8 @@ pub fn link_error(id: &Id, text: &str, url: &str, approval_id: &str) -> String {
     response(Some(id), "error", &error)
 }
 
-/// Returns the progress notification with this number. Progress must increase, so the value stays
-/// below those that the server may report once the call runs.
+/// Returns the progress notification with this number. MCP requires progress to increase, so the
+/// value is scaled down to stay below any that the server reports once the call runs.
 pub fn progress(token: &Json<'_>, number: u32, text: &str) -> String {
     let params = format!(
         r#"{{"progressToken":{token},"progress":{number}e-6,"message":{}}}"#,

@@ -35,7 +35,7 @@ pub struct Config {
     pub warn: fn(&str),
 }
 
-/// An open session, and how people reach the approvals of its cluster.
+/// An open session, and the console and command with which a user can approve its calls.
 #[derive(Debug)]
 pub struct Connection {
     /// The session in which calls are evaluated.
@@ -111,8 +111,8 @@ pub trait Transport: Clone + Send + Sync + 'static {
     /// Returns whether the client declared in its handshake that it can open a URL for its user.
     fn handshake_allows_links(&self) -> bool;
 
-    /// Returns whether the server rejected the client's request before running it, as it does for an
-    /// unsupported revision or an expired session. That is not a failure of the tool.
+    /// Returns whether the server rejected the client's request before running it, as it does for
+    /// an unsupported revision or an expired session. That is not a failure of the tool.
     fn was_rejected(&self) -> bool {
         false
     }
@@ -123,10 +123,11 @@ pub trait Transport: Clone + Send + Sync + 'static {
         None
     }
 
-    /// Updates those headers after an approver has edited the arguments.
+    /// Updates the headers that repeat arguments, after an approver has edited the arguments.
     fn replace_arguments(&self, _arguments: &proxy::api::Json<'_>, _schema: &serde_json::Value) {}
 
-    /// Returns the distinct client that made the request, if the transport has several.
+    /// Returns the subagent name for the client that made the request, or an empty string if the
+    /// transport has only one client.
     fn subagent(&self) -> String {
         String::new()
     }

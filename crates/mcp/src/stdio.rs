@@ -159,7 +159,8 @@ impl Relay {
                 self.send_request(&id, message.text, recipient).await;
             }
             Action::Cancel(id) => {
-                // The server is told only about a request that it has received and not answered.
+                // Forward the cancellation only for a request that the server has received and not
+                // answered.
                 let was_sent = self.requests.lock().sent.remove(id);
                 if let Some(call) = self.requests.lock().calls.remove(id) {
                     call.cancel();

@@ -21,8 +21,8 @@ const DEFINITION_AGE_MAX: Duration = Duration::from_secs(60);
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 const PAGES_MAX: usize = 256;
 
-/// The definitions that were equal to their pins when they were last listed, and the time of that.
-/// The limit on the number of pins also limits this table.
+/// The definitions that were equal to their pins when they were last listed, each with the time of
+/// that listing. The size limit of the pin file also bounds this table.
 #[derive(Default)]
 pub struct CurrentTools(Mutex<HashMap<String, (Instant, Arc<Value>)>>);
 

@@ -43,7 +43,7 @@ impl Running {
         self.call.start();
     }
 
-    /// Starts to report the outcome. The future tells whether the report was accepted.
+    /// Starts to report the outcome. The future returns whether the report was accepted.
     pub fn finish(
         &mut self,
         error: Option<String>,

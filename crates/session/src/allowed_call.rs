@@ -56,7 +56,7 @@ impl AllowedCall {
     }
 
     /// Starts to report the tool's error, if it failed, and the digest of its result. The returned
-    /// future tells whether the report was accepted. Dropping it does not cancel the delivery.
+    /// future returns whether the report was accepted. Dropping it does not cancel the delivery.
     pub fn finish(
         &mut self,
         error: Option<String>,

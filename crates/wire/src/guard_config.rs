@@ -36,9 +36,9 @@ use crate::proto::DESCRIPTORS;
 use crate::proto::shackle::v1 as proto;
 use crate::validate::{ValidationError, max_items};
 
-/// Parses and validates a guard, and adds the content of the presets that it extends. For optimistic
-/// concurrency control, `version` may name the stored version that this guard replaces. Otherwise it
-/// is 0.
+/// Parses and validates a guard, and adds the content of the presets that it extends. For
+/// optimistic concurrency control, `version` may name the stored version that this guard replaces.
+/// Otherwise it is 0.
 ///
 /// # Errors
 /// Fails if a field is invalid. The error contains the path of that field.

@@ -41,7 +41,8 @@ const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_K
 /// A client for the configured cluster or the local node.
 pub struct AgentConnection {
     pub client: Client,
-    /// The claim that keeps the local node from exiting. `keep_node_running` takes it.
+    /// The handle that keeps the local node from exiting. It is `None` on a cluster, and after
+    /// `keep_node_running`.
     pub local_node: Option<LocalNode>,
     cluster: Option<Cluster>,
     run_session_key: Option<String>,
@@ -145,8 +146,9 @@ impl AgentConnection {
         }
     }
 
-    /// Returns the session key of the enclosing run, or else the one for the coding agent's session.
-    /// If the session ID is neither given nor in the environment, each call returns a new key.
+    /// Returns the session key of the enclosing run, or else the one for the coding agent's
+    /// session. If the session ID is neither given nor in the environment, each call returns a new
+    /// key.
     pub fn session_key(&self, client_session_id: Option<&str>) -> String {
         if let Some(key) = &self.run_session_key {
             return key.clone();

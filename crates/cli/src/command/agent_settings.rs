@@ -1,6 +1,6 @@
 //! Reads the settings of coding agents, for `setup`, `run`, `hook` and `doctor`.
 //!
-//! This file knows where each agent keeps its settings. Nothing in this module changes them.
+//! This file has the locations of each agent's settings. The module never changes those settings.
 
 pub mod codex_trust;
 pub mod hook_command;
@@ -126,7 +126,8 @@ pub fn claude_state_file() -> PathBuf {
     directory("CLAUDE_CONFIG_DIR", "").join(".claude.json")
 }
 
-/// Returns the paths of OpenCode's configuration files for `dir`, in increasing order of precedence.
+/// Returns the paths of OpenCode's configuration files for `dir`, in increasing order of
+/// precedence.
 pub fn opencode_files(dir: &Path) -> Vec<PathBuf> {
     let in_dir = |dir: &Path| ["opencode.json", "opencode.jsonc"].map(|name| dir.join(name));
     let (global, project) = (user_dir(CodingAgent::OpenCode), project_dirs(dir));

@@ -139,7 +139,8 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
     if servers.is_guarded_by_mcp_proxy(is_running, connection.shared_run().as_ref()) {
         return Ok(Reply::Pass);
     }
-    // Codex alters the name of an MCP server, and the other two do not mark it as one.
+    // Codex alters the name of an MCP server, and Copilot CLI and OpenCode do not mark a tool as an
+    // MCP tool.
     if let CodingAgent::Codex | CodingAgent::Copilot | CodingAgent::OpenCode = args.agent
         && let Some(name) = servers.qualified_name()
     {
@@ -161,7 +162,8 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
             attempt: attempt_token(),
             project_dir: input.project_dir.clone(),
             // A call that joins an open request is not evaluated until that request is approved.
-            // The prompt would skip this evaluation, and with it a rule that was added since.
+            // With the agent's prompt, that happens after the tool has run, so a rule that was
+            // added in the meantime would be skipped.
             follow_approval: !uses_prompt,
         },
         input,
@@ -223,7 +225,8 @@ impl HookCall<'_> {
         self.input.event.decide(&self.cluster, &self.context, wait).await
     }
 
-    /// Tells the owner of the local node how to lift a stop.
+    /// Returns a sentence with the command that resumes a stopped session on the local node, or an
+    /// empty string.
     fn resume_hint(&self, decision: &Decision) -> String {
         match (self.connection.is_local(), &decision.blocked_by) {
             (true, _) if decision.reason == "circuit_open" => format!(
@@ -237,7 +240,8 @@ impl HookCall<'_> {
         }
     }
 
-    /// Stores what the event after the tool does not repeat. Returns whether that worked.
+    /// Stores the details that the event after the tool will lack. Returns whether they were
+    /// stored.
     fn remember(&self, approval_id: Option<String>) -> bool {
         let call = RunningCall {
             request_id: self.context.request_id.clone(),

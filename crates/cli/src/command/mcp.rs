@@ -20,7 +20,8 @@ use crate::command::development::local_node;
 use crate::error::{CliError, ExitStatus};
 use crate::{input_file, output};
 
-/// How long the start of the server is delayed so that a configuration error can end the command.
+/// How long to wait for the first connection before starting the server. A configuration error
+/// within this time ends the command.
 const FIRST_CONNECTION_WAIT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: Mcp, output: Output) -> Result<(), CliError> {
@@ -41,7 +42,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         .as_deref()
         .map(input_file::read_text)
         .transpose()?;
-    // A remote server does not work in the proxy's directory.
+    // The proxy's working directory has no meaning for a remote server.
     let project_dir = std::env::current_dir().ok().filter(|_| args.upstream.is_none());
     let config = Config {
         pins: pin_file(&name)?,

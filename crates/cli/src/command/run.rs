@@ -5,8 +5,8 @@
 //! keeps its own provider credentials. It owns the terminal and standard output, so while it runs,
 //! this module prints only a warning for each model that has no price.
 //!
-//! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run through
-//! its record, and use its session.
+//! A coding agent also gets Haltgate's hooks for the run. Hooks and MCP proxies find the run
+//! through its record, and use its session.
 
 mod base_urls;
 mod child;

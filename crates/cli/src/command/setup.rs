@@ -152,7 +152,8 @@ impl Target {
             .map_err(|error| CliError::usage(error).context("invalid --preset"))
     }
 
-    /// Returns the command that the file already has. Fails if the new hook would be a second one.
+    /// Returns the command that the file already has. Fails if another file already has a hook,
+    /// unless the new hook is the user's and the other one is a project's.
     fn previous_command(&self) -> Result<Option<HookCommand>, CliError> {
         let (agent, mut previous) = (self.args.agent, None);
         for hook in installed_hooks::find(agent, &self.dir) {
@@ -173,8 +174,9 @@ impl Target {
         Ok(previous)
     }
 
-    /// Returns the command to install. It keeps the choices of the previous one that were not made
-    /// again, so that a repair in another shell does not move the agent off its cluster.
+    /// Returns the command to install. Options that the user does not specify keep their previous
+    /// values, so that running `setup` in a shell without the cluster's variables does not switch
+    /// the agent to the local node.
     fn command(
         &self,
         cluster: Option<&Cluster>,

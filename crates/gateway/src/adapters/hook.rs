@@ -42,7 +42,8 @@ const INFORMATIONAL_EVENTS: [&str; 8] = [
 /// The beginnings of the reasons with which every further call of the session is denied too.
 const STOP_REASONS: [&str; 3] = ["run_halted", "session_terminated", "circuit_open"];
 
-/// The longest subagent type that is used as a name. The rest of the name's 256 bytes is for the ID.
+/// The longest subagent type that is used as a name. The rest of the name's 256 bytes is for the
+/// ID.
 const AGENT_TYPE_BYTES_MAX: usize = 128;
 
 /// An event about a tool call. Unknown fields are ignored, and results are not decoded, because
@@ -248,8 +249,8 @@ pub fn parse_object<T: DeserializeOwned>(json: &str) -> Result<T, ValidationErro
 /// Checks an event that is not among the `expected` ones.
 ///
 /// # Errors
-/// Fails if the event names a tool or a command. Another client may use such an event to ask whether
-/// the tool may run, and would take an empty response as permission.
+/// Fails if the event names a tool or a command. Another client may use such an event to ask
+/// whether the tool may run, and would take an empty response as permission.
 pub fn reject_unknown_tool_event(name: &str, json: &str, expected: &[&str]) -> Result<(), ValidationError> {
     let fields: BTreeMap<String, IgnoredAny> = parse_object(json)?;
     let names_tool = |field: &str| field.to_ascii_lowercase().contains("tool") || field == "command";
@@ -280,7 +281,8 @@ pub fn permission_decision(decision: &str, message: &str) -> Value {
     }})
 }
 
-/// Adds the fields with which Claude Code and Gemini CLI end the turn and show `reason` to the user.
+/// Adds the fields with which Claude Code and Gemini CLI end the turn and show `reason` to the
+/// user.
 pub fn end_turn(mut response: Value, reason: &str) -> Value {
     if let Some(fields) = response.as_object_mut() {
         fields.insert("continue".to_owned(), false.into());

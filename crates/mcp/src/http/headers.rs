@@ -1,8 +1,8 @@
 //! Checks the headers of a request, and prepares those for the server. This module performs no I/O.
 //!
-//! Revision 2026-07-28 repeats parts of the body in headers, on which a gateway behind the proxy may
-//! route. The proxy evaluates the body, so it rejects a header that says something else. It accepts
-//! a missing header, because clients of earlier revisions send none.
+//! Revision 2026-07-28 repeats parts of the body in headers, on which a gateway behind the proxy
+//! may route. The proxy evaluates the body, so it rejects a header that says something else. It
+//! accepts a missing header, because clients of earlier revisions send none.
 
 use std::net::IpAddr;
 

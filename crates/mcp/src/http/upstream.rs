@@ -69,8 +69,8 @@ impl Upstream {
         }
     }
 
-    /// Sends a request. The client gets the status and the headers if `is_relayed`, or if the server
-    /// does not know the client's session, because the client must then start a new one.
+    /// Sends a request. The client gets the status and the headers if `is_relayed`, or if the
+    /// server does not know the client's session, because the client must then start a new one.
     async fn send(
         &self,
         method: Method,
@@ -286,8 +286,8 @@ impl Transport for Upstream {
         }
     }
 
-    /// The part after `#` separates loop detection, but not approvals, which a client may need
-    /// again after it has reconnected.
+    /// Returns `client#DIGEST`, or `client` without an MCP session. Loop detection counts each MCP
+    /// session separately. Approvals ignore the part after `#`, so they survive a reconnection.
     fn subagent(&self) -> String {
         let instance = self
             .session()
@@ -296,7 +296,7 @@ impl Transport for Upstream {
     }
 }
 
-/// Sends `notifications/cancelled` for a request if it still has its ID.
+/// Sends `notifications/cancelled` for a request when dropped, unless the ID has been taken out.
 struct CancelOnDrop<'a>(&'a Upstream, Option<Id>);
 
 impl Drop for CancelOnDrop<'_> {

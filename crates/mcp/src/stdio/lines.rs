@@ -15,7 +15,7 @@ use crate::message::MESSAGE_BYTES_MAX;
 const QUEUE_LENGTH: usize = 64;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// A line that is not blank, or what is known about a line that was too long to keep.
+/// A line that is not blank, or the scanned ID of a line that was too long to keep.
 pub type Line = Result<Vec<u8>, IdScanner>;
 
 /// Returns the lines of `input`. The channel is closed at the end of the input.

@@ -1,6 +1,6 @@
 //! Starts the server, and makes sure that none of its processes outlives the proxy.
 //!
-//! The server runs in a process group of its own, because launchers such as `npx` start further
+//! The server runs in a separate process group, because launchers such as `npx` start further
 //! processes. The leader of the group is a small shell script that waits for a pipe from the proxy
 //! to be closed, and then kills the group. That also works if the proxy is killed with SIGKILL.
 

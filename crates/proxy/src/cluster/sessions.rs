@@ -48,7 +48,8 @@ pub struct SingleRun {
     pub registration: sp::RegisterRequest,
     /// The absolute path that is reported as the project directory of each tool call, or empty.
     pub project_dir: String,
-    /// Selects the tool calls that need no verdict from the proxy. By default, all of them need one.
+    /// Selects the tool calls that need no verdict from the proxy. By default, all of them need
+    /// one.
     pub delegation: Option<Delegation>,
 }
 

@@ -103,8 +103,8 @@ fn limits_repeats(guard: &GuardConfig) -> bool {
     limits.any(|limit| limit > 0)
 }
 
-/// Returns the content of presets for a user to read and edit. [`BASE`] stays in `extends` unless it
-/// is named, so that its catalog is still combined with the user's own entries.
+/// Returns the content of presets for a user to read and edit. [`BASE`] stays in `extends` unless
+/// it is named, so that its catalog is still combined with the user's own entries.
 ///
 /// # Errors
 /// Fails like [`resolve`].
@@ -181,7 +181,7 @@ fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
 }
 
 /// Returns the rule that replaces `old`. A rule without conditions would match every call, so it
-/// keeps the conditions of `old` and changes only what happens.
+/// keeps the conditions of `old` and replaces only the other fields, such as the effect.
 fn replace_rule(old: &Rule, new: Rule) -> Rule {
     let has_conditions = !(new.tools.is_empty()
         && new.tags.is_empty()
@@ -208,8 +208,9 @@ fn replace_rule(old: &Rule, new: Rule) -> Rule {
 
 /// Combines the inspections of two catalog entries for the same tool.
 ///
-/// If both ran on the same argument, the old one would refute what the new one's allowlist proves.
-/// The new one therefore replaces it, and takes from it what it does not say about the argument.
+/// If both inspected the same argument, the old inspection would report a command as unlisted even
+/// though it is on the new allowlist. The new inspection therefore replaces the old one, and
+/// inherits its unset fields from it.
 fn replace_inspections(old: &mut Vec<Inspect>, new: &mut [Inspect]) {
     for new in new {
         old.retain_mut(|old| {

@@ -1,5 +1,8 @@
+//! Computes the entries with which Codex trusts a hook.
+//!
 //! Codex runs a hook only if the user's `config.toml` has a hash of it, and silently skips it
-//! otherwise. The entry is `hooks.state.KEY.trusted_hash`, and its key contains the hook's position.
+//! otherwise. The entry is `hooks.state.KEY.trusted_hash`, and its key contains the hook's
+//! position.
 
 use std::path::{Path, PathBuf};
 

@@ -99,7 +99,7 @@ impl HookCommand {
         option_values(&self.options, None, name).0.pop()
     }
 
-    /// Returns the time after which the command blocks the tool by itself.
+    /// Returns the time after which the command stops waiting and blocks the tool.
     pub fn deadline(&self) -> Duration {
         let duration = |name| parse_duration(self.option(name)?).ok();
         duration("--deadline").unwrap_or(

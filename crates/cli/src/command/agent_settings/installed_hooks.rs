@@ -151,7 +151,8 @@ impl InstalledHook {
         }
     }
 
-    /// Returns the command that `setup` would use for this file, or that edits any other file.
+    /// Returns the `haltgate setup` command that manages this hook's file, or else a command that
+    /// opens the file in an editor.
     pub fn repair_command(&self, agent: CodingAgent, dir: &Path, setup_options: &str) -> String {
         let is_command_hook = self.command.is_some() || agent == CodingAgent::OpenCode;
         if is_command_hook && self.file == super::user_hook_file(agent) {

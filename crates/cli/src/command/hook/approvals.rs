@@ -1,9 +1,10 @@
-//! What the hook does with a call that needs approval.
+//! Handles a call that needs approval.
 //!
-//! By default, it tells the user how to approve the call, and waits. With `--approvals client`, it
-//! lets the coding agent ask instead. The agent does not report the answer, but it reports the
-//! outcome if the tool ran. Only then does the hook record the approval, so the audit log never
-//! shows an approval that the user did not give. A request that the user declines expires.
+//! By default, the hook shows the user how to approve the call, and waits. With
+//! `--approvals client`, it lets the coding agent ask instead. The agent does not report the
+//! answer, but it reports the outcome if the tool ran. Only then does the hook record the approval,
+//! so the audit log shows no approval for a declined call. A request that the user declines
+//! expires.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -22,14 +23,14 @@ use crate::command::agent_connection::{CLUSTER_TIMEOUT, variable};
 use crate::error::CliError;
 use crate::output;
 
-/// The longest wait between two requests. Each one resumes the session, which would otherwise become
-/// stale after 90 seconds.
+/// The longest wait between two requests. Each request resumes the session, which would otherwise
+/// become stale after 90 seconds.
 const WAIT_STEP: Duration = Duration::from_secs(45);
 /// The pause after a wait that ended without a decision, for example because the node stopped.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl HookCall<'_> {
-    /// Returns the text that tells the user how to approve the call, if it needs approval.
+    /// Returns the user's instructions for approving the call, if it needs approval.
     pub(super) fn approval_notice(&self, decision: &Decision) -> Option<String> {
         let approval = decision.approval.as_ref()?;
         if decision.reason.starts_with("run_halted") {
@@ -50,7 +51,8 @@ impl HookCall<'_> {
         ))
     }
 
-    /// Announces the approval request, and returns the verdict after its decision or at `until`.
+    /// Announces the approval request, and returns the verdict when an approver has decided or when
+    /// `until` is reached.
     pub(super) async fn wait_for_approval(
         &mut self,
         mut decision: Decision,
@@ -61,7 +63,7 @@ impl HookCall<'_> {
             self.announce(&notice);
             self.connection.keep_node_running();
         }
-        // A repeated request has a general reason, so the first response is kept while it applies.
+        // Only the first response names the rule, so keep it while the same approval is pending.
         while let Some(pending) = decision.approval.as_ref().filter(|_| !remaining().is_zero()) {
             let latest = self.decide(remaining().min(WAIT_STEP)).await?;
             if latest
@@ -97,7 +99,8 @@ impl HookCall<'_> {
         if !self.uses_prompt {
             return None;
         }
-        // The prompt must not lift a pause by the kill switch, and a rule's reason can hide one.
+        // The prompt must not override a pause by the kill switch. The verdict's reason may name a
+        // rule even during a pause, so check the session's state.
         let session = self.connection.client.session_state(&decision.session).await;
         let may_ask = session.is_ok_and(|session| session.halted_by.is_empty());
         let approval_id = decision.approval.as_ref()?.id.clone();
@@ -109,7 +112,8 @@ impl HookCall<'_> {
         })
     }
 
-    /// Records that the user approved a call in the coding agent's prompt, and uses the approval up.
+    /// Records that the user approved a call in the coding agent's prompt, and consumes the
+    /// approval.
     pub(super) async fn record_client_approval(&mut self, approval_id: String) -> Result<(), CliError> {
         if self.approve(approval_id).await.is_ok()
             && (self.decide(Duration::ZERO).await).is_ok_and(|decision| decision.verdict == "ALLOW")

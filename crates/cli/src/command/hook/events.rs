@@ -19,7 +19,8 @@ pub struct Input {
     pub client_tool_name: String,
     /// The MCP server that has the tool. Only Gemini CLI reports it.
     pub mcp_server: Option<String>,
-    /// The directory in which the agent was started, or an empty string. The model cannot change it.
+    /// The directory in which the agent was started, or an empty string. It falls back to the
+    /// event's `cwd` if the agent does not report that directory.
     pub project_dir: String,
     /// Whether the agent can ask the user about this call, and does not run it without an answer.
     pub has_safe_prompt: bool,
@@ -87,9 +88,9 @@ impl Input {
     }
 }
 
-/// Returns whether the agent has been observed to hold the tool until the user answers, and to block
-/// it if there is no user. Codex runs the tool without asking, Gemini CLI hangs without a terminal,
-/// and an OpenCode plugin cannot ask.
+/// Returns whether the agent is known to delay the tool until the user answers, and to block it if
+/// there is no user. Codex runs the tool without asking, Gemini CLI hangs without a terminal, and
+/// an OpenCode plugin cannot ask.
 fn has_safe_prompt(agent: CodingAgent, permission_mode: Option<&str>) -> bool {
     match agent {
         CodingAgent::ClaudeCode => matches!(

@@ -12,7 +12,7 @@ const BLOCK_STATUS: i32 = 2;
 /// The answer to an event. A `message` is for the model, and a `notice` is for the user.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Haltgate has no objection. The agent's own permission rules still apply.
+    /// The hook does not block the tool. The agent's own permission rules still apply.
     Pass,
     /// The agent must ask the user.
     Ask(String),
@@ -49,7 +49,7 @@ impl Reply {
         BLOCK_STATUS
     }
 
-    /// Returns the reply as text.
+    /// Returns the text for standard error. `Pass` needs one only if writing the reply failed.
     pub fn summary(&self) -> String {
         match self {
             Self::Pass => "the hook could not write its reply".to_owned(),

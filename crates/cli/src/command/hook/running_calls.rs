@@ -1,9 +1,9 @@
 //! Connects the event after a tool to the event before it, which another process handled.
 //!
 //! Gemini CLI and Copilot CLI give their calls no IDs. The hook therefore chooses a request ID, and
-//! stores it in a file that is named after the session, the tool and the arguments. It does the same
-//! for a call that the user is asked to approve in the agent's prompt. The files only serve to
-//! report outcomes, and cannot allow a call.
+//! stores it in a file that is named after the session, the tool and the arguments. It does the
+//! same for a call that the user is asked to approve in the agent's prompt. The files are read only
+//! after the tool has run, to report its outcome and to record that approval.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ fn newest_first(dir: &Path) -> impl Iterator<Item = PathBuf> {
     paths.into_iter().rev()
 }
 
-/// Returns a digest of what both events of a call have in common.
+/// Returns a digest of the fields that are the same in both events of a call.
 fn key(event: &Event) -> String {
     let call = match (&*event.tool_use_id, &event.tool_input) {
         ("", Some(arguments)) => arguments.get(),

@@ -1,5 +1,5 @@
-//! Tells an enclosing `haltgate run` that a coding agent's hooks are active, so that its model proxy
-//! can leave the agent's tool calls to them.
+//! Notifies an enclosing `haltgate run` that a coding agent's hooks are active, so that its model
+//! proxy can leave the agent's tool calls to them.
 
 use serde_json::Value;
 

@@ -16,8 +16,8 @@ use crate::command::agent_settings::{self, Level, json, settings_files};
 use crate::error::CliError;
 use crate::output;
 
-/// Returns the hook to add to an agent that starts in `dir` with `arguments`. If the agent will have
-/// no working hook, this says so in one line.
+/// Returns the hook to add to an agent that starts in `dir` with `arguments`. If the agent will
+/// have no working hook, this prints a note with the reason.
 pub fn hook_to_add(
     agent: CodingAgent,
     arguments: &[OsString],

@@ -3,7 +3,8 @@
 //! Settings, options and variables can all turn off an agent's hooks, and a script can start an
 //! agent in any way. The proxy therefore does not predict whether hooks are active. It evaluates
 //! every call until a hook has announced itself from the process and the session that made the
-//! request. If an announcement is lost, calls are evaluated twice, but never skipped.
+//! request. If an announcement is lost, calls are evaluated twice. Gemini CLI and Copilot CLI send
+//! no session ID, so one announcement covers all of their instances in the run.
 
 use std::path::PathBuf;
 

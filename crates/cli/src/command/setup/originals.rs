@@ -1,4 +1,4 @@
-//! Remembers what the settings files were before `haltgate setup` changed them.
+//! Stores the contents that the settings files had before `haltgate setup` changed them.
 //!
 //! The hooks alone do not show whether a file, a directory or an empty list existed before. If a
 //! file has not been edited since, `--undo` therefore restores its earlier bytes. Otherwise, it

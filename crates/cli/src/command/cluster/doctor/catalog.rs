@@ -1,7 +1,7 @@
 //! Finds agents whose guards describe none of the tools that they call.
 //!
 //! Rules about commands, paths and queries apply only to the tools in a guard's catalog. If the
-//! catalog has other names than the agent uses, those rules never match, and nothing else shows it.
+//! agent's tools have different names, those rules never match, and no error is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
