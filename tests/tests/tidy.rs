@@ -135,8 +135,10 @@ fn cli_prints_only_through_output_module() {
         let text = fs::read_to_string(&file).unwrap();
         let non_test_code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for (number, line) in non_test_code.lines().enumerate() {
+            // This is the captured output of a child process.
+            let line = strip_comment(line).replace("?.stdout", "");
             for word in ["println", "eprintln", "print!", "eprint!", "stdout", "stderr"] {
-                if mentions(strip_comment(line), word) {
+                if mentions(&line, word) {
                     problems.push(format!("{}:{} uses {word}", relative_path(&file), number + 1));
                 }
             }

@@ -308,7 +308,7 @@ pub enum Command {
     ///
     /// The checks cover the hooks of coding agents, guards that are in observe mode or describe
     /// none of the tools being called, clock skew, expiring certificates and API keys, low disk
-    /// space and quorum. Without a certificate, this checks the local node instead of a cluster.
+    /// space and quorum. If no cluster is configured, this checks the local node.
     /// It prints the problems and exits with status 1 if there are any.
     #[command(after_help = examples!["haltgate doctor"])]
     Doctor(Doctor),

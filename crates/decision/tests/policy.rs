@@ -483,9 +483,9 @@ fn validation_names_the_invalid_field() {
         check_rules(&[valid.clone(), valid.clone()]),
         Err(RuleListError::DuplicateId(valid.id.clone()))
     );
-    let numbered: Vec<_> = (0..65).map(|number| deny(&format!("r{number}"), &[])).collect();
+    let numbered: Vec<_> = (0..257).map(|number| deny(&format!("r{number}"), &[])).collect();
     assert_eq!(check_rules(&numbered), Err(RuleListError::TooMany));
-    assert_eq!(check_rules(&numbered[..64]), Ok(()));
+    assert_eq!(check_rules(&numbered[..256]), Ok(()));
 }
 
 #[test]

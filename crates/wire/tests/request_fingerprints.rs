@@ -257,6 +257,8 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             }),
             ("model", Changed, |message| message.model = text("large")),
             ("subagent", Changed, |message| message.subagent = text("a0")),
+            ("cwd", Changed, |message| message.cwd = text("/a")),
+            ("project_dir", Changed, |message| message.project_dir = text("/a")),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );

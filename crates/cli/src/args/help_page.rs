@@ -189,11 +189,12 @@ pub(super) mod tests {
                     parent.find_subcommand(word).unwrap_or(parent)
                 });
                 for argument in leaf.get_arguments() {
-                    if argument
+                    let is_credential = argument
                         .get_env()
-                        .is_some_and(|name| CREDENTIAL_VARIABLES.iter().any(|known| name == *known))
-                    {
-                        words.push(format!("--{}=placeholder", argument.get_long().unwrap()));
+                        .is_some_and(|name| CREDENTIAL_VARIABLES.iter().any(|known| name == *known));
+                    let option = format!("--{}", argument.get_long().unwrap_or_default());
+                    if is_credential && !words.contains(&option) {
+                        words.push(format!("{option}=placeholder"));
                     }
                 }
                 if let Err(error) = Cli::try_parse_from(words) {

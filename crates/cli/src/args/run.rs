@@ -17,7 +17,7 @@ pub struct Run {
     #[arg(long, value_name = "FILE")]
     pub guard: Option<PathBuf>,
     /// Only meter model calls: add no hooks, and do not check the tool calls in model responses.
-    /// Hooks from `haltgate setup` and `haltgate mcp` still check their calls.
+    /// `haltgate mcp` and any hooks that `haltgate setup` has installed still check their calls.
     #[arg(long)]
     pub no_tool_checks: bool,
     /// Output limit that is added to a request that has none. Lower it if a model rejects it.

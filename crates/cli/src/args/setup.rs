@@ -14,9 +14,10 @@ pub struct Setup {
     /// Change the settings of the current project instead of the user's.
     #[arg(long)]
     pub project: bool,
-    /// Replace the local guard with this preset: `solo`, `team`, `repo` or `prod`. Without this
-    /// option, an existing guard is kept, and a new one uses `solo`.
+    /// Replace the local guard with this preset. Without this option, an existing guard is kept,
+    /// and a new one uses `solo`.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["guard", "undo"])]
+    #[arg(value_parser = ["solo", "team", "repo", "prod"])]
     pub preset: Option<String>,
     /// Replace the local guard with this file.
     #[arg(long, value_name = "FILE", conflicts_with = "undo")]

@@ -15,6 +15,7 @@ use decision::Digest;
 use serde::{Deserialize, Serialize};
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::shackle::v1::GuardConfig;
 
 pub use self::process_files::ProcessFile;
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
@@ -27,8 +28,8 @@ use crate::input_file;
 /// The timeout of each request to the cluster. It is long enough for a leader election or a restart
 /// of the local node, and short compared to a model's response.
 pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The guard that the local agent receives if it has none.
-const DEFAULT_GUARD: &str = "extends = [\"solo\"]\nworkspace = [\".\"]\n";
+/// The preset that the local agent receives if it has no guard.
+const DEFAULT_PRESET: &str = "solo";
 /// The variables in which coding agents pass their session ID to an MCP server.
 const SESSION_ID_VARIABLES: [&str; 2] = ["CLAUDE_CODE_SESSION_ID", "COPILOT_AGENT_SESSION_ID"];
 /// The directory with a file for each running MCP proxy, within the state directory.
@@ -131,7 +132,7 @@ impl AgentConnection {
         let put = admin::GuardsPutRequest {
             request_id: request_id(),
             scope,
-            config: Some(guard::files::parse(DEFAULT_GUARD).map_err(CliError::failure)?),
+            config: Some(preset_guard(DEFAULT_PRESET)?),
             justification: "the default guard for coding agents".to_owned(),
             signature: Vec::new(),
         };
@@ -269,8 +270,8 @@ impl Cluster {
                 cert: path("HALTGATE_CERT")?,
                 key: path("HALTGATE_KEY")?,
             })),
-            (false, None, None) => Err(incomplete("HALTGATE_URL is set, but HALTGATE_API_KEY is not")),
-            (true, Some(_), None) => Err(incomplete("HALTGATE_API_KEY is set, but HALTGATE_URL is not")),
+            (false, None, None) => Err(incomplete("a cluster's URL is set, but HALTGATE_API_KEY is not")),
+            (true, Some(_), None) => Err(incomplete("an API key is set, but HALTGATE_URL is not")),
             (true, None, None) => Ok(None),
         }
     }
@@ -294,14 +295,21 @@ impl Cluster {
                 let credentials = Credentials { ca, cert, key };
                 let (_, name) = credentials.name()?;
                 if !is_agent(&credentials) {
-                    let message =
-                        format!("HALTGATE_CERT identifies {name}, but a run needs an agent's credentials");
+                    let message = format!(
+                        "HALTGATE_CERT identifies {name}, but this command needs an agent's credentials"
+                    );
                     return Err(CliError::usage(message).with_hint(CREDENTIALS_HINT));
                 }
                 Ok(Client::open(&endpoints, &credentials)?)
             }
         }
     }
+}
+
+/// Returns a guard that applies a preset, with each call's project directory as the workspace.
+pub fn preset_guard(preset: &str) -> Result<GuardConfig, CliError> {
+    guard::files::parse(&format!("extends = [\"{preset}\"]\nworkspace = [\".\"]\n"))
+        .map_err(CliError::failure)
 }
 
 /// Returns whether a certificate identifies an agent.

@@ -20,7 +20,7 @@ use self::file_change::FileChange;
 use crate::args::{ApprovalPrompt, CodingAgent, Output, Setup};
 use crate::atomic_file::AtomicFile;
 use crate::command::access::pki;
-use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT, Cluster};
+use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT, Cluster, preset_guard};
 use crate::command::agent_settings::hook_command::{HookCommand, path_text};
 use crate::command::agent_settings::{self, Level, installed_hooks, is_same_file};
 use crate::command::development::local_node::{AGENT_SCOPE, state_dir};
@@ -140,16 +140,10 @@ impl Target {
 
     /// Returns the guard that `--preset` or `--guard` selects.
     fn requested_guard(&self) -> Result<Option<sp::GuardConfig>, CliError> {
-        let Some(preset) = &self.args.preset else {
-            return self.args.guard.as_deref().map(guard::files::read).transpose();
-        };
-        let text = format!(
-            "extends = [{}]\nworkspace = [\".\"]\n",
-            toml::Value::from(preset.as_str())
-        );
-        guard::files::parse(&text)
-            .map(Some)
-            .map_err(|error| CliError::usage(error).context("invalid --preset"))
+        match &self.args.preset {
+            Some(preset) => preset_guard(preset).map(Some),
+            None => self.args.guard.as_deref().map(guard::files::read).transpose(),
+        }
     }
 
     /// Returns the command that the file already has. Fails if another file already has a hook,

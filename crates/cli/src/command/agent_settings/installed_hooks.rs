@@ -180,7 +180,8 @@ impl InstalledHook {
     fn check_handler(&mut self, agent: CodingAgent, handler: &Handler<'_>) {
         const JQ_FILTER: &str = r#"(.hooks.PreToolUse[].hooks[] | select(tostring | test("hooks?[ /]claude-code"))).onFailure = "block""#;
         let has_on_failure = json::text(handler.value, "onFailure") == "block";
-        if agent == CodingAgent::ClaudeCode && !has_on_failure {
+        let is_beyond_setup = self.command.is_none() || self.level == Level::Managed;
+        if agent == CodingAgent::ClaudeCode && !has_on_failure && is_beyond_setup {
             // `setup` cannot repair an HTTP hook or managed settings, but this command can.
             let file = quote(&self.file.to_string_lossy());
             self.faults.push(Fault {
@@ -189,7 +190,9 @@ impl InstalledHook {
                     "make it fail closed with `jq '{JQ_FILTER}' {file} > {file}.new && mv {file}.new {file}`"
                 ),
             });
-        } else if !blocks_on_failure(agent, handler.value) {
+        } else if !blocks_on_failure(agent, handler.value)
+            || agent == CodingAgent::ClaudeCode && !has_on_failure
+        {
             self.add_fault(
                 agent,
                 "the hook fails open, because the tool runs if the command fails",
