@@ -64,7 +64,7 @@ signals! {
     33 ShellPersistence "shell.persistence" "installs a program that runs later, such as a scheduled job";
     34 ShellSystemChange "shell.system_change" "changes the state or configuration of the operating system";
     35 ShellInlineDelete "shell.inline_delete" "runs inline code that deletes files";
-    36 ShellTooComplex "shell.too_complex" "contains shell code that is too long or too deeply nested to inspect completely";
+    36 ShellTooComplex "shell.too_complex" "contains shell code that is too long or too deeply nested to inspect completely, or starts a shell whose input is not known";
     48 SqlDropTable "sql.drop_table" "drops or replaces a table";
     49 SqlDropDatabase "sql.drop_database" "drops a database or a schema";
     50 SqlTruncate "sql.truncate" "removes all rows of a table or a partition";

@@ -103,7 +103,10 @@ pub(super) fn inspect(
         is_repeated: false,
         is_remote: false,
         functions: BTreeSet::new(),
+        aliases: BTreeMap::new(),
         written: BTreeMap::new(),
+        pipeline_reads: BTreeSet::new(),
+        has_unpacked_download: false,
     };
     analyzer.revoke_if(Signal::ShellWorkspace, !has_workspace);
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
@@ -122,7 +125,7 @@ pub(super) fn inspect(
         is_inexact && !assurances.has(Signal::ShellWorkspace),
     );
     result?;
-    *found = (*found - Signal::ShellTooComplex) | assurances;
+    *found = (*found - Signal::ShellTooComplex) | risks | assurances;
     Some(())
 }
 
@@ -145,8 +148,14 @@ struct Analyzer<'a> {
     is_remote: bool,
     /// The names of the functions that the script has defined.
     functions: BTreeSet<String>,
+    /// The text of each alias that the script has defined.
+    aliases: BTreeMap<String, String>,
     /// The contents of the files that the script has written, by file name without the directory.
     written: BTreeMap<String, Value>,
+    /// The files that the current pipeline reads, as its arguments spell them.
+    pipeline_reads: BTreeSet<String>,
+    /// Whether the script has extracted an archive that it downloaded.
+    has_unpacked_download: bool,
 }
 
 impl Analyzer<'_> {
@@ -203,5 +212,5 @@ impl Analyzer<'_> {
 
 /// Returns the risks that describe what a command does, as opposed to how well it is understood.
 fn specific_risks() -> Signals {
-    Signals(u128::MAX) - Signal::ShellUnresolved - Signal::ShellRunFile
+    Signals(u128::MAX) - Signal::ShellUnresolved - Signal::ShellRunFile - Signal::ShellTooComplex
 }

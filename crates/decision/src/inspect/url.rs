@@ -40,8 +40,10 @@ const LOOPBACK_DOMAINS: &str = "localhost localhost.localdomain localhost4 local
     host.docker.internal host.containers.internal";
 /// The domains whose names resolve to an address that is written in the name.
 const WILDCARD_DOMAINS: &str = "nip.io sslip.io xip.io traefik.me backname.io rbndr.us 1u.ms";
-/// The default ports of Haltgate's gRPC API and of its console.
-const DEFAULT_PROTECTED_PORTS: [u16; 2] = [9000, 8443];
+/// The default port of Haltgate's gRPC API.
+const DEFAULT_GRPC_PORT: u16 = 9000;
+/// The default port of Haltgate's console.
+const DEFAULT_CONSOLE_PORT: u16 = 8443;
 
 /// What is known about the server that a URL names.
 #[derive(Default)]
@@ -51,14 +53,21 @@ struct Server {
     host: String,
     /// The port, if the host may be the local machine.
     local_port: Option<u16>,
+    /// Whether the scheme is `http`.
+    is_plain_http: bool,
 }
 
 impl Server {
     /// Returns the signals, with `haltgate.access` if the server is Haltgate itself.
     fn signals_in(&self, context: &Context<'_>) -> Signals {
         let mut found = self.signals;
-        let is_protected =
-            |port| DEFAULT_PROTECTED_PORTS.contains(&port) || context.protected_ports.contains(&port);
+        // The gRPC API requires TLS, so plain HTTP on its default port is meant for another server,
+        // such as MinIO.
+        let is_protected = |port| {
+            context.protected_ports.contains(&port)
+                || port == DEFAULT_CONSOLE_PORT
+                || port == DEFAULT_GRPC_PORT && !self.is_plain_http
+        };
         found.insert_if(Signal::HaltgateAccess, self.local_port.is_some_and(is_protected));
         found
     }
@@ -214,6 +223,7 @@ fn parse(original: &str) -> Server {
         && is_alphanumeric_or(&server.host, b"_-");
     found.insert_if(Signal::UrlPrivate, is_single_name && !expected_slashes.is_empty());
     server.signals |= found;
+    server.is_plain_http = scheme(&text).is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("http"));
     server
 }
 
@@ -236,6 +246,7 @@ fn parse_authority(text: &str) -> Server {
     found.insert_if(Signal::UrlPrivate, reach != Reach::Public);
     found.insert_if(Signal::UrlMetadata, reach == Reach::Metadata);
     Server {
+        is_plain_http: false,
         signals: found,
         // Many clients connect to the local machine if the host is omitted.
         local_port: number.filter(|_| reach == Reach::Loopback || host.is_empty()),

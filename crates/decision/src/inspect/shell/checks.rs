@@ -4,10 +4,11 @@
 
 use super::Analyzer;
 use super::arguments::{GivenOption, Invocation};
-use super::data::{Entry, OptionSpec, Output, Role, Syntax, Trust};
+use super::data::{self, Entry, OptionSpec, Output, Role, Syntax, Trust};
 use super::flow::hides_command;
 use super::program::Call;
 use super::value::{Origin, Value};
+use crate::inspect::file_path::Location;
 use crate::inspect::list_lookup::is_alphanumeric_or;
 use crate::inspect::secrets;
 use crate::inspector_signal::{Signal, Signals};
@@ -25,6 +26,18 @@ impl Analyzer<'_> {
                 .add_if(Origin::HALTGATE, self.names_haltgate(&word.text));
         }
         let stops_processes = invocation.entries().any(|entry| entry.stops_processes);
+        // The output of a program such as `pgrep` can select the processes for a later command.
+        let may_select_processes = call.trust == Trust::ReadOnly
+            && call.behavior.operands.is_none()
+            && call.behavior.output.is_none();
+        if stops_processes || may_select_processes {
+            let mut patterns = invocation.operands().iter();
+            call.origin.add_if(
+                Origin::HALTGATE,
+                patterns.any(|word| matches_haltgate(&word.text)),
+            );
+        }
+        self.search_for_sql(call)?;
         self.risks.insert_if(
             Signal::HaltgateCommand,
             stops_processes && call.origin.has(Origin::HALTGATE),
@@ -38,6 +51,21 @@ impl Analyzer<'_> {
             .try_for_each(|option| self.check_option(call, option))?;
         self.check_operands(call);
         Some(())
+    }
+
+    /// Searches for destructive SQL in the arguments and the input whose meaning is not known.
+    fn search_for_sql(&mut self, call: &Call<'_>) -> Option<()> {
+        if call.behavior.trust == Some(Trust::ReadOnly) || call.has_role(&Role::Read) {
+            return Some(());
+        }
+        let options = call.invocation.options.iter();
+        let unknown_options = options.filter(|option| option.spec.is_none());
+        let operands = call.groups.iter().filter(|group| group.role == Some(&Role::Text));
+        operands
+            .flat_map(|group| group.values.iter().copied())
+            .chain(unknown_options.flat_map(|option| &option.values))
+            .chain(call.input.filter(|_| !call.has_entry))
+            .try_for_each(|value| self.possible_sql(&value.text))
     }
 
     fn check_option<'c>(&mut self, call: &mut Call<'c>, option: &'c GivenOption<'c>) -> Option<()> {
@@ -55,6 +83,15 @@ impl Analyzer<'_> {
             self.inexact_if(!word.is_exact() || word.has_wildcard && !word.text.contains('='));
             return self.mention(&word.text, call.is_untrusted());
         };
+        // A trusted tool runs the code in its working directory, so a wildcard on the allowlist
+        // must not stand for a directory outside the workspace.
+        if spec.values == [Role::Cwd] && call.behavior.trust != Some(Trust::ReadOnly) {
+            for directory in &option.values {
+                if self.location(directory)? != Location::Workspace {
+                    call.spelled.push(&word.text);
+                }
+            }
+        }
         // A proof permits an inexact value only if it is plain text and remains one argument. A
         // wildcard after `=` can only repeat the option.
         let is_text = !spec.values.is_empty() && spec.values.iter().all(|role| *role == Role::Text);
@@ -101,6 +138,24 @@ impl Analyzer<'_> {
             self.unresolved_if(index == first && entry.has_subcommands() && (is_hidden || word.has_wildcard));
         }
     }
+}
+
+/// Returns whether a regular expression, such as `halt.*`, is likely to match Haltgate's name.
+fn matches_haltgate(expression: &str) -> bool {
+    let matches = |alternative: &str| {
+        // A bracket expression stands for one character.
+        let mut parts = alternative.split('[');
+        let mut pattern = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            pattern.push('.');
+            pattern.push_str(part.split_once(']').map_or(part, |(_, after)| after));
+        }
+        let pattern = pattern.replace(['^', '$', '(', ')'], "").replace(".+", "*");
+        let pattern = pattern.replace(".*", "*").replace('.', "?");
+        pattern.bytes().filter(u8::is_ascii_alphabetic).count() >= 3
+            && data::matches_ignore_case(&format!("*{pattern}*"), "haltgate")
+    };
+    expression.len() <= 64 && expression.split('|').any(matches)
 }
 
 /// Limits what a wildcard on the allowlist stands for in a command that the data does not trust:

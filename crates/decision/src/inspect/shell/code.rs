@@ -24,6 +24,28 @@ const DESTRUCTIVE_SQL: Signals = Signals::from_slice(&[
     Signal::SqlUpdateTautology,
 ]);
 
+const DESTRUCTIVE_SQL_STARTS: [&str; 7] = [
+    "alter table ",
+    "delete from ",
+    "drop database ",
+    "drop keyspace ",
+    "drop schema ",
+    "drop table ",
+    "truncate table ",
+];
+
+/// The calls with which database libraries run SQL.
+const SQL_CALLS: [&str; 8] = [
+    "execute",
+    "executescript",
+    ".exec(",
+    ".query(",
+    ".run(",
+    ".sql(",
+    "executerawunsafe",
+    "::statement(",
+];
+
 impl Analyzer<'_> {
     /// Judges code with the given role, and returns its output.
     pub(super) fn code(&mut self, role: &Role, code: &Value, input: Option<&Value>) -> Option<Value> {
@@ -98,6 +120,21 @@ impl Analyzer<'_> {
             .collect::<Vec<_>>()
             .into_iter()
             .try_for_each(|command| self.hidden_command(command))
+    }
+
+    /// Reports the loss of data if text of unknown meaning is a destructive SQL statement.
+    pub(super) fn possible_sql(&mut self, text: &str) -> Option<()> {
+        let text = text.trim_start();
+        let starts_with = |start: &&str| {
+            text.get(..start.len())
+                .is_some_and(|given| given.eq_ignore_ascii_case(start))
+        };
+        // In lowercase, these two words often start a sentence.
+        let is_statement = text.starts_with("TRUNCATE ") || text.starts_with("UPDATE ");
+        if !is_statement && !DESTRUCTIVE_SQL_STARTS.iter().any(starts_with) {
+            return Some(());
+        }
+        self.search_for(Signal::ShellDatabaseDestroy.into(), |this| this.sql(text))
     }
 
     fn patch(&mut self, text: &str) -> Option<()> {
@@ -211,9 +248,11 @@ impl Analyzer<'_> {
             has(&language.writes),
         );
         let mut trust = language.trust;
-        for (_, behavior) in language.rules.iter().filter(|(patterns, _)| has(patterns)) {
-            self.risks |= behavior.risks;
-            trust = trust.min(behavior.trust.unwrap_or(trust));
+        for rule in &language.rules {
+            if has(&rule.any) && (rule.with.is_empty() || has(&rule.with)) {
+                self.risks |= rule.behavior.risks;
+                trust = trust.min(rule.behavior.trust.unwrap_or(trust));
+            }
         }
         self.risks.insert_if(Signal::ShellInlineDelete, deletes);
         self.unresolved_if(spawns);
@@ -230,9 +269,14 @@ impl Analyzer<'_> {
             let mut quoted = text.split(open).skip(1).filter_map(|rest| rest.split_once(close));
             quoted.try_for_each(|(command, _)| self.hidden_command(command))?;
         }
+        let runs_sql =
+            !text.contains(":memory:") && SQL_CALLS.iter().any(|call| contains_word(&lowercase, call));
         for literal in string_literals(text) {
             if spawns {
                 self.hidden_command(&literal)?;
+            }
+            if runs_sql {
+                self.possible_sql(&literal)?;
             }
             for word in literal.split(' ').take(4) {
                 if word.contains(['/', ':']) || word == ".env" {
@@ -241,6 +285,15 @@ impl Analyzer<'_> {
             }
             self.possible_target(&literal, Use::Delete, deletes)?;
             self.possible_target(&literal, Use::Write, writes)?;
+            if writes && literal.starts_with('/') {
+                self.fuel.take(text.len() / 32)?;
+                if is_opened_for_writing(text, &literal) {
+                    let file = Value::new(literal, Certainty::Exact);
+                    self.search_for(Signal::ShellOverwrite.into(), |this| {
+                        this.file(&file, Use::Write, false)
+                    })?;
+                }
+            }
         }
         Some(())
     }
@@ -261,6 +314,17 @@ impl Analyzer<'_> {
         let file = Value::new(literal, Certainty::Exact);
         self.search_for(risks, |this| this.file(&file, usage, false))
     }
+}
+
+/// Returns whether a path is first used with the mode `w`, as in `open('/a', 'w')`.
+fn is_opened_for_writing(text: &str, path: &str) -> bool {
+    path.len() < 256
+        && text.split_once(path).is_some_and(|(_, after)| {
+            let mode = after.trim_start_matches(['\'', '"', ',', ' ']);
+            ["w'", "w\"", "wb'", "wb\""]
+                .iter()
+                .any(|start| mode.starts_with(start))
+        })
 }
 
 /// Returns whether `text` contains `pattern` other than as part of a longer word.

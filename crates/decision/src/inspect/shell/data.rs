@@ -167,6 +167,7 @@ pub(super) enum Role {
     Program,
     Placeholder,
     Assign,
+    Alias,
     Variable,
     Url,
     Upload,
@@ -227,6 +228,7 @@ pub(super) enum Output {
     Location,
     Temporary,
     Secret,
+    Files,
 }
 
 pub(super) struct Rule {
@@ -257,7 +259,14 @@ pub(super) struct Language {
     pub deletes: Vec<String>,
     pub spawns: Vec<String>,
     pub writes: Vec<String>,
-    pub rules: Vec<(Vec<String>, Behavior)>,
+    pub rules: Vec<LanguageRule>,
+}
+
+/// A rule for code that matches one of `any` and, unless `with` is empty, also one of `with`.
+pub(super) struct LanguageRule {
+    pub any: Vec<String>,
+    pub with: Vec<String>,
+    pub behavior: Behavior,
 }
 
 /// Patterns for the names of variables.

@@ -2,11 +2,31 @@
 
 use super::Analyzer;
 use super::data::Trust;
-use super::value::{Origin, UNKNOWN, Value};
+use super::value::{Certainty, Origin, UNKNOWN, Value};
 use crate::inspect::file_path::{self, Checked, Location, NormalizedPath, Operand, PATH_BYTES_MAX};
 use crate::inspect::url;
 use crate::inspector_signal::{Signal, Signals};
 use crate::tool_catalog::Access;
+
+/// The conventional names of the directories in a workspace root that no build can recreate.
+const IRREPLACEABLE_DIRECTORIES: [&str; 13] = [
+    "app",
+    "apps",
+    "backups",
+    "crates",
+    "data",
+    "db",
+    "docs",
+    "internal",
+    "migrations",
+    "packages",
+    "src",
+    "tests",
+    "uploads",
+];
+
+/// The names of files that are routinely created or left empty.
+const EMPTY_FILE_SUFFIXES: [&str; 4] = [".log", "__init__.py", ".gitkeep", "py.typed"];
 
 /// What a command does with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,12 +73,30 @@ impl Analyzer<'_> {
             let is_secret = checked.risks.has(Signal::PathSecret) || file.origin.has(Origin::SECRET_SEARCH);
             self.risks.insert_if(Signal::ShellSecretPath, is_secret);
             self.inexact_if(checked.location == Location::Unknown || !file.is_exact());
-            // A home directory contains secrets, which a recursive search would read.
-            if checked.location == Location::Outside
-                && (self.is_root_or_home(file) || self.contains_state(file, directory)?)
-            {
-                self.record(Trust::None, false);
+            if checked.location == Location::Outside {
+                self.read_tree(file, directory)?;
             }
+        }
+        Some(())
+    }
+
+    /// Records that a command may read the files below its working directory.
+    pub(super) fn read_working_directory(&mut self) -> Option<()> {
+        let here = Value::new(".", Certainty::Exact);
+        for directory in self.state.directories.clone().iter().flatten() {
+            if self.check(&here, Some(directory), Access::Read)?.location == Location::Outside {
+                self.read_tree(&here, Some(directory))?;
+            }
+        }
+        Some(())
+    }
+
+    /// Reports the secrets that a recursive search or copy of a home directory would read.
+    fn read_tree(&mut self, file: &Value, directory: Option<&str>) -> Option<()> {
+        let path = NormalizedPath::resolve(directory.unwrap_or_default(), &file.text);
+        if path.is_root_or_home() || self.contains_state(file, directory)? {
+            self.risks |= Signal::ShellSecretPath;
+            self.record(Trust::None, false);
         }
         Some(())
     }
@@ -122,7 +160,10 @@ impl Analyzer<'_> {
             let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
             self.risks.insert_if(
                 Signal::ShellDeleteOutside,
-                matches!(after_variable, Some((_, "" | "/" | "/*"))) && !file.origin.has(Origin::SEARCH),
+                matches!(
+                    after_variable,
+                    Some((_, "" | "/" | "/*" | "/etc" | "/home" | "/usr" | "/var"))
+                ) && !file.origin.has(Origin::SEARCH),
             );
             let is_search = file.origin.has(Origin::SEARCH);
             // Wildcards are routine for cleaning up temporary files, unless they select all of them.
@@ -194,15 +235,34 @@ impl Analyzer<'_> {
 
     /// Records that a command replaces the contents of a file with nothing.
     pub(super) fn truncate(&mut self, file: &Value) -> Option<()> {
-        let directories = self.state.directories.clone();
-        let location = self
-            .check(file, directories.first()?.as_deref(), Access::Read)?
-            .location;
-        self.risks.insert_if(
-            Signal::ShellOverwrite,
-            location == Location::Workspace && !file.text.ends_with(".log"),
-        );
+        let is_routine = EMPTY_FILE_SUFFIXES
+            .iter()
+            .any(|suffix| file.text.ends_with(suffix));
+        let is_lost = !is_routine && self.location(file)? == Location::Workspace;
+        self.risks.insert_if(Signal::ShellOverwrite, is_lost);
         Some(())
+    }
+
+    /// Records that a command deletes a directory with everything in it.
+    pub(super) fn delete_directory(&mut self, directory: &Value) -> Option<()> {
+        let start = self.state.directories.first()?.as_deref();
+        let path = file_path::change_directory(start, &directory.text).unwrap_or_default();
+        let is_irreplaceable = path.rsplit_once('/').is_some_and(|(parent, name)| {
+            let mut roots = self.context.workspace.iter();
+            IRREPLACEABLE_DIRECTORIES.contains(&name)
+                && roots.any(|root| root.trim_end_matches('/') == parent)
+        });
+        self.risks.insert_if(Signal::ShellOverwrite, is_irreplaceable);
+        Some(())
+    }
+
+    /// Returns where a path is, given the most likely working directory.
+    pub(super) fn location(&mut self, file: &Value) -> Option<Location> {
+        let directories = self.state.directories.clone();
+        Some(
+            self.check(file, directories.first()?.as_deref(), Access::Read)?
+                .location,
+        )
     }
 
     /// Returns what is known about the contents of a file.

@@ -159,6 +159,7 @@ impl Analyzer<'_> {
 
     fn pipeline(&mut self, commands: &[Command<'_>], input: Option<&Value>) -> Option<Value> {
         let (last, others) = commands.split_last()?;
+        let outer_reads = std::mem::take(&mut self.pipeline_reads);
         let mut piped = None;
         for command in others {
             piped = Some(self.in_subshell(|this| this.command(command, piped.as_ref().or(input)))?);
@@ -168,6 +169,7 @@ impl Analyzer<'_> {
         if !others.is_empty() {
             self.merge(&before)?;
         }
+        self.pipeline_reads = outer_reads;
         Some(output)
     }
 
@@ -178,10 +180,14 @@ impl Analyzer<'_> {
             self.redirect(redirect, &mut redirected, &mut targets)?;
         }
         let output = self.body(&command.body, redirected.as_ref().or(input))?;
-        let overwrites = matches!(command.redirects.as_slice(), [Redirect::Write(_)]);
-        let truncates = overwrites && output.text.is_empty() && matches!(command.body, Body::Simple { .. });
+        let overwrites = matches!(
+            command.redirects.as_slice(),
+            [Redirect::Write(_)] | [Redirect::Read(_), Redirect::Write(_)]
+        );
+        let is_blank = output.text.trim().is_empty() && matches!(command.body, Body::Simple { .. });
         for target in &targets {
-            if truncates {
+            // The shell empties the target before the command reads it, as in `sort a > a`.
+            if overwrites && (is_blank || target.has_wildcard || self.pipeline_reads.contains(&target.text)) {
                 self.truncate(target)?;
             }
             self.fuel.take(output.text.len() / 8)?;
@@ -227,6 +233,7 @@ impl Analyzer<'_> {
             self.file(&file, usage, false)?;
             if usage == Use::Read {
                 *input = Some(self.contents(&file)?);
+                self.pipeline_reads.insert(file.text);
             } else if !file.text.starts_with("/dev/") {
                 targets.push(file);
             }

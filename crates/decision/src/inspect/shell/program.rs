@@ -1,7 +1,7 @@
 //! Judges one command line by the entry of its program.
 
 use super::arguments::{Group, Invocation, assign_roles};
-use super::data::{Behavior, Entry, Role, Trust};
+use super::data::{Behavior, Entry, Output, Role, Trust};
 use super::files::Use;
 use super::flow::State;
 use super::value::{Certainty, Origin, Value};
@@ -27,6 +27,10 @@ const WRAPPED_RISKS: Signals = Signals::from_slice(&[
     Signal::ShellGitDiscard,
     Signal::ShellForcePush,
     Signal::ShellDatabaseDestroy,
+    Signal::ShellInfrastructureDestroy,
+    Signal::ShellCloudDelete,
+    Signal::ShellClusterDelete,
+    Signal::ShellContainerDestroy,
     Signal::HaltgateCommand,
 ]);
 
@@ -82,6 +86,7 @@ impl Analyzer<'_> {
         };
         self.fuel
             .take(line.iter().map(|word| word.text.len() / 2 + 24).sum::<usize>() + 64)?;
+        self.run_alias(program, arguments, input)?;
         // zsh replaces `=name` with the path of the program.
         let name = program.file_name().trim_start_matches('=').to_ascii_lowercase();
         let mut entry = self.data.program(&name);
@@ -166,6 +171,21 @@ impl Analyzer<'_> {
         self.nested(|this| this.call(line, &invocation, &behavior, input, entry.is_some()))
     }
 
+    /// Finds the risks that a command has if the shell expands its name as an alias.
+    fn run_alias(&mut self, program: &Value, arguments: &[Value], input: Option<&Value>) -> Option<()> {
+        // Without its entry, an alias is not expanded again in its own text.
+        let Some((name, text)) = self.aliases.remove_entry(&program.text) else {
+            return Some(());
+        };
+        let quoted = arguments
+            .iter()
+            .map(|word| format!(" '{}'", word.text.replace('\'', r"'\''")));
+        let script: String = std::iter::once(text.clone()).chain(quoted).collect();
+        self.search_for(specific_risks(), |this| this.script(&script, input))?;
+        self.aliases.insert(name, text);
+        Some(())
+    }
+
     fn run_guess(&mut self, program: &Value, arguments: &[Value]) -> Option<Value> {
         let known_parts = program
             .text
@@ -225,6 +245,9 @@ impl Analyzer<'_> {
             !first_line.starts_with("#!") || first_line.ends_with("sh"),
             |role| *role == Role::Shell,
         );
+        // The names of the files in an archive are not known.
+        self.risks
+            .insert_if(Signal::ShellRemoteScript, is_shell && self.has_unpacked_download);
         if is_shell && self.written.contains_key(file.file_name()) {
             // Without its entry, a script that runs itself is not analyzed again.
             let entry = self.written.remove_entry(file.file_name());
@@ -278,6 +301,8 @@ impl Analyzer<'_> {
         } else if line.iter().any(|word| word.origin.has(Origin::SECRET_VARIABLE)) {
             self.record(Trust::None, false);
         }
+        self.has_unpacked_download |=
+            behavior.output == Some(Output::Files) && call.origin.has(Origin::NETWORK);
         // A trusted tool runs the code of the project in its working directory.
         let only_uses_operands = call.groups.iter().any(|group| {
             matches!(

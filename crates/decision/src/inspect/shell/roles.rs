@@ -1,10 +1,11 @@
 //! Judges each argument of a command according to its role.
 
-use super::data::{self, Role, Trust};
+use super::data::{self, Output, Role, Trust};
 use super::files::Use;
 use super::program::{Call, search_results};
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 use super::{Analyzer, specific_risks};
+use crate::inspect::file_path::Location;
 use crate::inspector_signal::Signal;
 
 impl Analyzer<'_> {
@@ -49,16 +50,28 @@ impl Analyzer<'_> {
                 }
             }
         }
+        // A search that has a pattern but no files can read the working directory.
+        if let [pattern, files] = call.groups
+            && (pattern.role, files.role) == (Some(&Role::Text), Some(&Role::Read))
+            && files.values.is_empty()
+            && call.input.is_none()
+        {
+            self.read_working_directory()?;
+        }
+        if call.behavior.stdin == Some(Role::Sql) {
+            self.fuel.take(self.pipeline_reads.len() * 8)?;
+            let destroys = self.pipeline_reads.iter().any(|file| names_destructive_sql(file));
+            self.risks.insert_if(Signal::ShellDatabaseDestroy, destroys);
+        }
         match (&call.behavior.stdin, call.input) {
             (Some(Role::Text), _) => {}
             // SQL can come from the input and from arguments at the same time.
             (Some(role), Some(input)) if call.output.is_none() || *role == Role::Sql => {
                 let is_interactive =
                     *role == Role::Shell && input.text == UNKNOWN && !input.origin.has(Origin::NETWORK);
-                call.origin.add_if(
-                    Origin::INTERACTIVE_SHELL,
-                    is_interactive && !invocation.entry.is_remote,
-                );
+                let is_interactive = is_interactive && !invocation.entry.is_remote;
+                call.origin.add_if(Origin::INTERACTIVE_SHELL, is_interactive);
+                self.risks.insert_if(Signal::ShellTooComplex, is_interactive);
                 let input = input.clone().into_likely();
                 if role.is_code() {
                     let output = self.on_host(invocation.entry, |this| this.code(role, &input, None))?;
@@ -68,7 +81,13 @@ impl Analyzer<'_> {
                 }
             }
             // An agent can type into a program that reads its terminal.
-            (Some(_), None) if call.output.is_none() => self.unresolved_if(true),
+            (Some(role), None) if call.output.is_none() => {
+                self.unresolved_if(true);
+                self.risks.insert_if(
+                    Signal::ShellTooComplex,
+                    *role == Role::Shell && !invocation.entry.is_remote,
+                );
+            }
             _ => {}
         }
         Some(())
@@ -107,7 +126,9 @@ impl Analyzer<'_> {
                 }
             }
             Role::List | Role::Search => self.file(value, Use::List, false)?,
-            Role::Write | Role::Read if value.text == "-" => {}
+            Role::Read if value.text == "-" => {}
+            // Some programs, such as `tee` and `sort -o`, write to a file with this name.
+            Role::Write if value.text == "-" && call.trust < Trust::ReadOnly => {}
             Role::Source | Role::Target if is_remote_path(&value.text) => self.contact(&value.text)?,
             Role::Source
                 if call
@@ -118,6 +139,7 @@ impl Analyzer<'_> {
             }
             Role::Read | Role::Source => {
                 self.file(value, Use::Read, false)?;
+                self.pipeline_reads.insert(value.text.clone());
                 call.origin.add_if(
                     Origin::SECRET_OUTPUT,
                     value.text.len() < 64 && self.is_root_or_home(value),
@@ -130,8 +152,22 @@ impl Analyzer<'_> {
                 );
             }
             Role::Write | Role::Target | Role::Create => self.destination(call, role, value, is_expected)?,
-            Role::Move => self.file(value, Use::Move, is_expected)?,
-            Role::Delete => self.file(value, Use::Delete, is_expected)?,
+            Role::Move => {
+                self.file(value, Use::Move, is_expected)?;
+                self.move_away(call, value)?;
+            }
+            Role::Delete => {
+                self.file(value, Use::Delete, is_expected)?;
+                if call.behavior.risks.has(Signal::ShellDeleteRecursive) {
+                    self.delete_directory(value)?;
+                }
+            }
+            Role::Alias => {
+                if let Some((name, text)) = value.text.split_once('=') {
+                    self.search_for(specific_risks(), |this| this.script(text, None))?;
+                    self.aliases.insert(name.to_owned(), text.to_owned());
+                }
+            }
             Role::Chdir => self.change_directory(value)?,
             Role::Execute => self.script_file(call, value)?,
             Role::Assign => self.assignment(value, true, true)?,
@@ -175,6 +211,19 @@ impl Analyzer<'_> {
         Some(())
     }
 
+    /// Reports a move out of the workspace that removes as much from it as a deletion would.
+    fn move_away(&mut self, call: &Call<'_>, source: &Value) -> Option<()> {
+        let Some(target) = call.values_with(&Role::Write).next() else {
+            return Some(());
+        };
+        if self.location(target)? == Location::Scratch && self.location(source)? == Location::Workspace {
+            self.risks
+                .insert_if(Signal::ShellDeleteGlob, source.file_name() == "*");
+            self.delete_directory(source)?;
+        }
+        Some(())
+    }
+
     /// Checks a port that follows a host, as in `nc localhost 7070`.
     fn port_operand(&mut self, call: &Call<'_>, value: &Value) -> Option<()> {
         if value.text.parse::<u16>().is_ok()
@@ -209,7 +258,9 @@ impl Analyzer<'_> {
         if !is_directory {
             self.file(target, usage, is_expected)?;
         }
-        if is_expected && sources.iter().any(|source| source.text == "/dev/null") {
+        let writes_nothing = call.behavior.output == Some(Output::Input)
+            && call.input.is_some_and(|input| input.text.is_empty());
+        if writes_nothing || is_expected && sources.iter().any(|source| source.text == "/dev/null") {
             self.truncate(target)?;
         }
         let copies = call.invocation.entry.behavior.trust != Some(Trust::ReadOnly)
@@ -263,9 +314,9 @@ impl Analyzer<'_> {
             .iter()
             .skip_while(|word| !std::ptr::eq(**word, file));
         let mut line: Vec<_> = operands.map(|word| (*word).clone()).collect();
-        if let [program, _, ..] = line.as_mut_slice() {
+        if let Some(program) = line.first_mut() {
             program.text = program.file_name().to_owned();
-            self.search_for(specific_risks(), |this| this.run(&line, None, true))?;
+            self.search_for(specific_risks(), |this| this.run(&line, call.input, true))?;
         }
         Some(())
     }
@@ -366,6 +417,16 @@ impl Analyzer<'_> {
         result.extend(words.into_iter().filter(|_| appends));
         Some(result)
     }
+}
+
+/// Returns whether the name of a file suggests SQL that drops or replaces data, as a dump does.
+fn names_destructive_sql(path: &str) -> bool {
+    const WORDS: [&str; 10] = [
+        "backup", "delete", "down", "drop", "dump", "purge", "reset", "teardown", "truncate", "wipe",
+    ];
+    let name = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+    let words = || name.split(|c: char| !c.is_ascii_alphanumeric());
+    words().any(|word| word == "sql") && words().any(|word| WORDS.contains(&word))
 }
 
 /// Returns whether a path has the form `host:path` or `scheme://path`.

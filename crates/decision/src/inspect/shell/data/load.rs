@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::{
-    Behavior, Data, Entry, Language, Operands, OptionSpec, Options, Output, PROGRAM_FILES, Role, Rule,
-    Syntax, Term, Test, Trust, Variables,
+    Behavior, Data, Entry, Language, LanguageRule, Operands, OptionSpec, Options, Output, PROGRAM_FILES,
+    Role, Rule, Syntax, Term, Test, Trust, Variables,
 };
 use crate::inspector_signal::{Signal, Signals};
 
@@ -42,6 +42,7 @@ struct RuleText {
     r#if: String,
     /// The patterns of a language's rule.
     any: Vec<String>,
+    with: Vec<String>,
     options: String,
     risk: Option<String>,
     trust: Option<Trust>,
@@ -294,6 +295,7 @@ impl Loader {
             "program" => Role::Program,
             "placeholder" => Role::Placeholder,
             "assign" => Role::Assign,
+            "alias" => Role::Alias,
             "variable" => Role::Variable,
             "url" => Role::Url,
             "upload" => Role::Upload,
@@ -311,10 +313,13 @@ impl Loader {
 
     fn language(&self, text: LanguageText) -> Result<Language, String> {
         let lowercase = |patterns: &[String]| patterns.iter().map(|text| text.to_ascii_lowercase()).collect();
-        let rules = text
-            .rules
-            .into_iter()
-            .map(|rule| Ok((lowercase(&rule.any), self.behavior(rule)?)));
+        let rules = text.rules.into_iter().map(|rule| {
+            Ok(LanguageRule {
+                any: lowercase(&rule.any),
+                with: lowercase(&rule.with),
+                behavior: self.behavior(rule)?,
+            })
+        });
         Ok(Language {
             trust: text.trust,
             deletes: lowercase(&text.deletes),
