@@ -136,8 +136,8 @@ export class Call<P extends object = Record<string, unknown>> {
       const fields = {
         ...attempt.fields,
         cwd: options.cwd || undefined,
-    project_dir: options.projectDir || undefined,
-    secret_params: secretPaths(successor.params, options),
+        project_dir: options.projectDir || undefined,
+        secret_params: secretPaths(successor.params, options),
         nonce: successor.nonce,
         // The cluster finds the approval by its ID, or else by the tool and parameters.
         ...(approval && !options.followApproval
