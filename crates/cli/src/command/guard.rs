@@ -8,7 +8,7 @@
 mod bundle;
 pub mod files;
 mod import_tools;
-mod preview;
+pub mod preview;
 
 use client::request_id;
 use machine::GuardScope;

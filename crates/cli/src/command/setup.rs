@@ -91,7 +91,14 @@ impl Target {
 
         // Connect first, because hooks that cannot reach Haltgate would block every tool.
         let guard_text = if is_local {
-            prepare_local_node(guard).await?
+            let description = prepare_local_node(guard).await?;
+            match &self.args.guard {
+                Some(file) => format!(
+                    "a copy of {}; run this command again after you edit it",
+                    file.display()
+                ),
+                None => description,
+            }
         } else {
             if let Some(cluster) = &cluster {
                 self.prepare_cluster(cluster).await?;
@@ -385,6 +392,18 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
     let presets = match (guard, &connection.local_node) {
         (Some(config), Some(node)) => {
             let presets = config.extends.join(", ");
+            let pool = node.admin_pool()?;
+            let current = admin::GuardsGetRequest {
+                scope: AGENT_SCOPE.to_owned(),
+                ..admin::GuardsGetRequest::default()
+            };
+            let is_replacement = pool.call(&current, CLUSTER_TIMEOUT).await.is_ok();
+            let preview = admin::GuardsPreviewRequest {
+                scope: AGENT_SCOPE.to_owned(),
+                config: Some(config.clone()),
+                guards: Vec::new(),
+            };
+            let preview = pool.call(&preview, CLUSTER_TIMEOUT).await;
             let put = admin::GuardsPutRequest {
                 request_id: request_id(),
                 scope: AGENT_SCOPE.to_owned(),
@@ -392,7 +411,10 @@ async fn prepare_local_node(guard: Option<sp::GuardConfig>) -> Result<String, Cl
                 justification: "haltgate setup".to_owned(),
                 ..admin::GuardsPutRequest::default()
             };
-            node.admin_pool()?.call(&put, CLUSTER_TIMEOUT).await?;
+            pool.call(&put, CLUSTER_TIMEOUT).await?;
+            if is_replacement {
+                guard::preview::warn_if_less_strict(preview.map_err(CliError::from));
+            }
             presets
         }
         _ if connection.ensure_guard().await? => "solo".to_owned(),

@@ -7,6 +7,8 @@ use crate::args::Output;
 use crate::error::CliError;
 use crate::output;
 
+const MAX_WARNING_CHARS: usize = 140;
+
 pub fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
     print_lint_warnings(&preview.lint_warnings);
     if preview.truncated {
@@ -43,7 +45,12 @@ pub fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliErro
         return output::warning("could not determine whether the change is less strict");
     };
     for change in preview.changes.iter().filter(|change| change.less_strict) {
-        output::warning(&format!("less strict: {}", describe(change)));
+        // The description of a rule contains its whole definition, which only a dry run prints.
+        let mut text = describe(change);
+        if let Some((end, _)) = text.char_indices().nth(MAX_WARNING_CHARS) {
+            text.replace_range(end.., "...");
+        }
+        output::warning(&format!("less strict: {text}"));
     }
 }
 
