@@ -163,7 +163,15 @@ fn matches_haltgate(expression: &str) -> bool {
 fn require_spelling(call: &mut Call<'_>) {
     let (invocation, entry) = (call.invocation, call.invocation.entry);
     let trust_depends_on_arguments = entry.rules.iter().any(|rule| rule.behavior.trust.is_some());
-    let groups = call.groups.iter().filter(|group| group.role != Some(&Role::Url));
+    // Unless an option names the output file, a download takes the name from its address.
+    let names_output =
+        |option: &GivenOption<'_>| option.spec.is_some_and(|spec| spec.values == [Role::Write]);
+    let address_names_file =
+        call.behavior.risks.has(Signal::ShellDownload) && !invocation.options.iter().any(names_output);
+    let groups = call
+        .groups
+        .iter()
+        .filter(|group| address_names_file || group.role != Some(&Role::Url));
     let operands = groups
         .flat_map(|group| group.values)
         .enumerate()
@@ -171,7 +179,7 @@ fn require_spelling(call: &mut Call<'_>) {
             let is_plain = is_alphanumeric_or(&word.text, b"._-/");
             let is_outside = word.text.starts_with('/') || word.text.contains("..");
             let may_be_subcommand = *index == 0 && entry.has_subcommands();
-            trust_depends_on_arguments || may_be_subcommand || !is_plain || is_outside
+            address_names_file || trust_depends_on_arguments || may_be_subcommand || !is_plain || is_outside
         });
     let options = invocation
         .options
