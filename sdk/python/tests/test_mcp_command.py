@@ -190,7 +190,7 @@ def test_link_depends_on_the_last_handshake(start: Start) -> None:
     proxy = start("--wait", "0s")
     proxy.request("server/discover", _meta=META)
     assert is_error(proxy.call("pay"))
-    capabilities = {"elicitation": {"url": {}}}
+    capabilities: dict[str, object] = {"elicitation": {"url": {}}}
     proxy.request("initialize", protocolVersion="2025-11-25", capabilities=capabilities)
     error = proxy.call("pay")["error"]
     assert (error["code"], error["data"]["elicitations"][0]["mode"]) == (-32042, "url")
