@@ -407,8 +407,8 @@ def test_workspace_does_not_follow_the_model(tmp_path: Path, agent: str) -> None
     with new_user(tmp_path) as user:
         chat = Conversation(user, agent)
         chat.env["CLAUDE_PROJECT_DIR"] = str(user.project)
-        assert chat.call("Bash", {"command": "rm -rf data"}).decision == "pass"
-        assert chat.call("Bash", {"command": "rm -rf data"}, cwd="/srv/other").decision == "deny"
+        assert chat.call("Bash", {"command": "rm -rf build"}).decision == "pass"
+        assert chat.call("Bash", {"command": "rm -rf build"}, cwd="/srv/other").decision == "deny"
 
 
 def test_cluster_is_used_with_a_key_file_and_never_with_the_agents_prompt(tmp_path: Path) -> None:

@@ -107,8 +107,18 @@ async fn check_local_node(timeout: Duration) -> Result<Vec<Problem>, CliError> {
         key: admin.key,
         timeout,
     };
+    // A node that has just started serves calls before its periodic readiness check has passed. If
+    // the node does not become ready, the checks below report the reason.
+    let _ = tokio::time::timeout(timeout, wait_until_ready(&remote.connect()?)).await;
     let problems = check_cluster(&remote, None).await;
     Ok(problems.into_iter().map(Problem::for_local_node).collect())
+}
+
+async fn wait_until_ready(remote: &Remote) -> Result<(), CliError> {
+    while !remote.call(admin::ClusterStatusRequest::default()).await?.ready {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
 }
 
 /// Says which hooks were checked, because finding no problem does not show that there are any.
