@@ -152,7 +152,7 @@ struct Analyzer<'a> {
     aliases: BTreeMap<String, String>,
     /// The contents of the files that the script has written, by file name without the directory.
     written: BTreeMap<String, Value>,
-    /// The files that the current pipeline reads, as its arguments spell them.
+    /// The files that the current pipeline reads, with the paths given in its arguments.
     pipeline_reads: BTreeSet<String>,
     /// Whether the script has extracted an archive that it downloaded.
     has_unpacked_download: bool,

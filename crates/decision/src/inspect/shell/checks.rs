@@ -53,7 +53,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Searches for destructive SQL in the arguments and the input whose meaning is not known.
+    /// Searches for destructive SQL in arguments and input that the program data does not describe.
     fn search_for_sql(&mut self, call: &Call<'_>) -> Option<()> {
         if call.behavior.trust == Some(Trust::ReadOnly) || call.has_role(&Role::Read) {
             return Some(());
@@ -84,7 +84,7 @@ impl Analyzer<'_> {
             return self.mention(&word.text, call.is_untrusted());
         };
         // A trusted tool runs the code in its working directory, so a wildcard on the allowlist
-        // must not stand for a directory outside the workspace.
+        // must not match a directory outside the workspace.
         if spec.values == [Role::Cwd] && call.behavior.trust != Some(Trust::ReadOnly) {
             for directory in &option.values {
                 if self.location(directory)? != Location::Workspace {
@@ -143,7 +143,7 @@ impl Analyzer<'_> {
 /// Returns whether a regular expression, such as `halt.*`, is likely to match Haltgate's name.
 fn matches_haltgate(expression: &str) -> bool {
     let matches = |alternative: &str| {
-        // A bracket expression stands for one character.
+        // A bracket expression matches one character.
         let mut parts = alternative.split('[');
         let mut pattern = parts.next().unwrap_or_default().to_owned();
         for part in parts {

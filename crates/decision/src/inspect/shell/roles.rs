@@ -211,7 +211,7 @@ impl Analyzer<'_> {
         Some(())
     }
 
-    /// Reports a move out of the workspace that removes as much from it as a deletion would.
+    /// Reports a move out of the workspace if deleting the same files would be a risk.
     fn move_away(&mut self, call: &Call<'_>, source: &Value) -> Option<()> {
         let Some(target) = call.values_with(&Role::Write).next() else {
             return Some(());
