@@ -92,8 +92,13 @@ pub enum Command {
     /// The demonstration stops an agent at its LLM budget, cuts a stream with the kill switch,
     /// stops a loop of tool calls, kills the leader and verifies the audit log. It needs no
     /// provider key, and removes the cluster when it finishes.
-    #[command(after_help = examples!["haltgate demo"])]
-    Demo,
+    #[command(after_help = examples!["haltgate demo", "haltgate demo --console"])]
+    Demo {
+        /// Instead, open the web console of a temporary node that has a week of simulated history.
+        /// The simulated agents keep working until you press Ctrl+C.
+        #[arg(long)]
+        console: bool,
+    },
     /// Guard a coding agent by adding Haltgate's hooks to its settings.
     ///
     /// This shows the change, applies it without touching other settings, and can undo it. The hooks

@@ -31,7 +31,8 @@ use crate::output::outln;
 pub async fn run(cli: Cli) -> Result<(), CliError> {
     let output = cli.output;
     match cli.command {
-        Command::Demo => until_signal(Box::pin(development::demo::run())).await,
+        Command::Demo { console: true } => Box::pin(development::demo::console_demo::run(output)).await,
+        Command::Demo { console: false } => until_signal(Box::pin(development::demo::run())).await,
         Command::Setup(args) => Box::pin(setup::run(args, output)).await,
         Command::Run(args) => Box::pin(run::run(args)).await,
         Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,

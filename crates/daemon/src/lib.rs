@@ -36,6 +36,7 @@ mod telemetry;
 mod tls;
 mod verdict_pipeline;
 
+pub use cluster::{Clock, SystemClock};
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;

@@ -221,13 +221,14 @@ impl Running {
             // Links to the console must contain the port that the operating system assigned.
             config.listen.https = addresses.https;
         }
+        let clock = private.as_ref().and_then(|private| private.clock.clone());
         let node = Node::start(Setup {
             member: config.member(),
             configured_members: config.members(),
             store,
             options: config.raft_options(),
             connector: Arc::new(TlsConnector(Arc::clone(&tls))),
-            clock: Arc::new(SystemClock::default()),
+            clock: clock.unwrap_or_else(|| Arc::new(SystemClock::default())),
             entropy: Arc::new(SystemEntropy),
             signer,
         })

@@ -4,8 +4,12 @@
 //! has no peer port and no port for probes. Agents share the main runtime, because there are no
 //! other tenants to protect. Its owner decides when it stops, and not a signal.
 
+use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+use cluster::Clock;
 
 use crate::config::Config;
 use crate::server::{RunError, Running};
@@ -14,13 +18,24 @@ use crate::server::{RunError, Running};
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The settings that only a private node has.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct PrivateOptions {
     /// The Unix socket that replaces `listen.grpc`. Clients still authenticate with mutual TLS.
     pub admin_socket: PathBuf,
     /// If this is set, the node keeps its data in memory, and refuses calls when the estimated
     /// size of the data exceeds this number of bytes.
     pub memory_bytes_max: Option<u64>,
+    /// A replacement for the system clock, with which `haltgate demo --console` creates a history.
+    /// No configuration key, option or RPC leads to this field.
+    pub clock: Option<Arc<dyn Clock>>,
+}
+
+impl fmt::Debug for PrivateOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PrivateOptions")
+            .field("admin_socket", &self.admin_socket)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A running private node.

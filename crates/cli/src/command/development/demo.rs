@@ -1,7 +1,9 @@
 //! `haltgate demo`: demonstrates the main features on three real node processes, and fails if any
 //! of them does not behave as described.
 
+pub mod console_demo;
 mod model;
+mod simulation;
 
 use std::time::Instant;
 
@@ -33,7 +35,9 @@ pub async fn run() -> Result<(), CliError> {
 fn print_next_steps() {
     let binary =
         std::env::current_exe().map_or_else(|_| "haltgate".to_owned(), |path| path.display().to_string());
-    section("Next: try it with your own agent");
+    section("Next: look at the web console, or try it with your own agent");
+    step(&format!("{binary} demo --console"));
+    step("This opens the console with a week of simulated history.");
     step(&format!("{binary} run --budget 5 -- python agent.py"));
     step("This gives the command a budget of $5 for OpenAI, Anthropic and Gemini models.");
     step(&format!("{binary} dev /tmp/haltgate"));

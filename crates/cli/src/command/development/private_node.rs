@@ -125,6 +125,7 @@ async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Opt
     let options = PrivateOptions {
         admin_socket: dir.join("admin.sock"),
         memory_bytes_max: args.data_dir.is_none().then(|| u64::from(args.memory_mib) << 20),
+        clock: None,
     };
     let node = PrivateNode::start(config, options)
         .await
@@ -239,7 +240,7 @@ async fn lock_data_dir(dir: &Path) -> Result<File, CliError> {
 
 /// Returns `TMPDIR` if the path of a socket in it is short enough and needs no escaping in a URL
 /// or in a list of endpoints. Otherwise, it returns `/tmp`.
-fn temp_dir() -> PathBuf {
+pub fn temp_dir() -> PathBuf {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte);
     let is_suitable = |path: &str| path.len() <= TEMP_DIR_BYTES_MAX && path.bytes().all(is_plain);
     let configured = std::env::temp_dir();

@@ -1,0 +1,171 @@
+//! `haltgate demo --console`: runs a node with a week of simulated history until the user stops it.
+//!
+//! The node is a private node inside this process that keeps its data in memory, so the history
+//! needs no disk writes. It is a single node, because peers would regard a clock that skips ahead
+//! as faulty.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use client::{Client, Credentials};
+use daemon::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
+use rustix::fs::Mode;
+use rustix::process::umask;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::Output;
+use crate::command::access::console;
+use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
+use crate::command::development::demo::simulation::clock::DemoClock;
+use crate::command::development::demo::simulation::schedule::Calendar;
+use crate::command::development::demo::simulation::{Simulation, USERS};
+use crate::command::development::dev_node::STARTUP_TIMEOUT;
+use crate::command::development::runtime_dir::RuntimeDir;
+use crate::command::development::{local_cluster, private_node};
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
+use crate::error::CliError;
+use crate::output::{self, outln};
+
+/// The identities of the person who runs the demo. An admin may not decide approvals.
+const VISITOR_ADMIN: &str = "cluster/admin/you";
+const VISITOR_APPROVER: &str = "org/acme/approver/you";
+/// The size of the node's data above which it denies calls. The history needs a few megabytes.
+const MEMORY_BYTES_MAX: u64 = 512 << 20;
+
+/// The configuration, with paths that are relative to the temporary directory. The rate limits use
+/// real time, so they would slow down the creation of the history.
+const SETTINGS: &str = r#"
+node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
+listen.socket = "agent.sock"
+tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
+cluster = { bootstrap = true, members = [{ id = 1, grpc = "127.0.0.1:0", peer = "127.0.0.1:0" }] }
+log.level = "error,openraft=off"
+
+[limits]
+calls_per_second_per_identity = 0
+calls_per_second_per_session = 0
+registers_per_second_per_address = 0
+overload_wait_ms = 0
+cache_mib = 64
+"#;
+
+pub async fn run(output: Output) -> Result<(), CliError> {
+    umask(Mode::RWXG | Mode::RWXO);
+    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let dir = RuntimeDir::new(&private_node::temp_dir(), "haltgate-demo-")?;
+    let files = Files {
+        authority: CertificateAuthority::create(dir.path())?,
+        dir: dir.path().to_owned(),
+    };
+    let now = SystemClock::default().now();
+    let calendar = Calendar::ending_at(now);
+    let clock = Arc::new(DemoClock::starting_at(calendar.start_of(0)));
+    let node = Box::pin(start_node(&files, Arc::clone(&clock))).await?;
+    let demo = async {
+        let mut users = BTreeMap::new();
+        for identity in USERS {
+            users.insert(identity, files.connect(&files.issue(identity)?)?);
+        }
+        let agents = Client::connect(&[files.url("agent.sock")], &files.authority.cert_path())?;
+        let mut simulation = Simulation::new(clock, calendar, users);
+        output::note("simulating a week of work by five agents");
+        simulation.set_up(&agents.timeout(STARTUP_TIMEOUT)).await?;
+        simulation.create_history(calendar.slot_at(now)).await?;
+        announce(&files, output).await?;
+        simulation.keep_working().await;
+        Ok(())
+    };
+    let result = tokio::select! {
+        result = Box::pin(demo) => result,
+        error = node.failed() => return Err(CliError::failure(error)),
+        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(()),
+    };
+    node.stop().await;
+    result
+}
+
+async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode, CliError> {
+    let mut config = Config::parse(SETTINGS, Path::new("demo"), &files.dir, std::iter::empty())?;
+    config.listen.https = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+    files.issue_as("node/1", "node", &local_cluster::hosts())?;
+    let options = PrivateOptions {
+        admin_socket: files.dir.join("admin.sock"),
+        memory_bytes_max: Some(MEMORY_BYTES_MAX),
+        clock: Some(clock),
+    };
+    PrivateNode::start(config, options)
+        .await
+        .map_err(CliError::failure)
+}
+
+/// Writes the file with the visitor's connection variables, and prints a sign-in link.
+async fn announce(files: &Files, output: Output) -> Result<(), CliError> {
+    let (admin, approver) = (files.issue(VISITOR_ADMIN)?, files.issue(VISITOR_APPROVER)?);
+    let text = |path: &Path| path.display().to_string();
+    let variables = BTreeMap::from([
+        ("HALTGATE_ENDPOINTS", files.url("admin.sock")),
+        ("HALTGATE_CA", text(&admin.ca)),
+        ("HALTGATE_CERT", text(&admin.cert)),
+        ("HALTGATE_KEY", text(&admin.key)),
+        (APPROVER_CERT_VARIABLE, text(&approver.cert)),
+        (APPROVER_KEY_VARIABLE, text(&approver.key)),
+    ]);
+    let script = variables
+        .iter()
+        .map(|(name, value)| format!("export {name}='{value}'\n"));
+    let env_file = files.dir.join("env");
+    pki::write_private_file(&env_file, &String::from_iter(script))?;
+    let url = console::open(&files.connect(&admin)?).await?.url;
+    if output == Output::Json {
+        output::announce(&json!({ "console_url": url, "env": variables, "env_file": env_file }).to_string());
+        return Ok(());
+    }
+    outln!("The demo is running. Press Ctrl+C to stop it and discard its data.\n");
+    outln!("Sign in to the console with this link, which works once and expires in a minute:");
+    outln!("  {url}\n");
+    outln!("To use the CLI or get a new link, run these commands in another terminal:");
+    outln!("  . {}", env_file.display());
+    outln!("  haltgate console");
+    Ok(())
+}
+
+/// The temporary directory with the node's sockets and all certificates.
+struct Files {
+    dir: PathBuf,
+    authority: CertificateAuthority,
+}
+
+impl Files {
+    fn issue(&self, identity: &str) -> Result<Credentials, CliError> {
+        self.issue_as(identity, &identity.replace(['/', '.'], "-"), &[])
+    }
+
+    fn issue_as(&self, identity: &str, name: &str, hosts: &[String]) -> Result<Credentials, CliError> {
+        let spec = CertificateSpec {
+            identity,
+            agents: &[],
+            hosts,
+            lifetime: local_cluster::CERTIFICATE_LIFETIME,
+            replace: false,
+        };
+        let issued = self.authority.issue(&spec, &self.dir.join(name))?;
+        Ok(Credentials {
+            ca: self.authority.cert_path(),
+            cert: issued.cert,
+            key: issued.key,
+        })
+    }
+
+    fn connect(&self, user: &Credentials) -> Result<Remote, CliError> {
+        Remote::new(&[self.url("admin.sock")], user, STARTUP_TIMEOUT)
+    }
+
+    fn url(&self, socket: &str) -> String {
+        format!("unix://{}", self.dir.join(socket).display())
+    }
+}

@@ -1,0 +1,289 @@
+//! The simulated company of `haltgate demo --console`: five agents, and the users who manage them.
+//!
+//! Agents and users send ordinary requests to the node, which computes every verdict and cost. Only
+//! the node's clock is special: it starts a week ago and skips the time between the requests. The
+//! history is therefore a real audit log that can be verified.
+
+pub mod clock;
+pub mod schedule;
+mod session;
+mod tasks;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client::{Client, request_id};
+use daemon::Clock as _;
+use decision::DurationNs;
+use tokio::task::JoinSet;
+use wire::proto::haltgate::admin::v1::{self as admin, ApprovalDecision, budgets_set_request::Limit};
+
+use self::clock::DemoClock;
+use self::schedule::{Calendar, Event};
+use self::session::Session;
+use self::tasks::{Agent, CENT, GPT_MINI, Generator, MARIA, Review, TOM, Task};
+use crate::command::guard::files;
+use crate::connection::Remote;
+use crate::error::CliError;
+use crate::output;
+
+const ORGANIZATION: &str = "org/acme";
+/// The organization's total budget and its daily limit, in nano-USD.
+const ORGANIZATION_LIMITS: (i64, i64) = (50_000 * CENT, 10_000 * CENT);
+/// The user who sets the budgets and guards, and uses the kill switch.
+const ADMIN: &str = "cluster/admin/priya.nair";
+/// The identities of the simulated users.
+pub const USERS: [&str; 3] = [ADMIN, MARIA, TOM];
+const API_KEY_LIFETIME_SECONDS: u32 = 90 * 86_400;
+/// The analyst's spend after its expensive query, in percent of its daily limit.
+const OVERDRAWN_PERCENT: i64 = 132;
+/// The most tasks in one [`Event::ResearchUntil`], which needs about five.
+const RESEARCH_TASKS_MAX: u64 = 20;
+/// The time between the starts of two tasks after the end of the history.
+const LIVE_INTERVAL_MILLIS: u64 = 60_000;
+/// The agents that take turns after the end of the history. The research agent rests, so that its
+/// daily limit stays nearly used up.
+const LIVE_AGENTS: [Agent; 6] = [
+    Agent::Support,
+    Agent::Coding,
+    Agent::Support,
+    Agent::Support,
+    Agent::Analyst,
+    Agent::Support,
+];
+
+pub struct Simulation {
+    clock: Arc<DemoClock>,
+    calendar: Calendar,
+    generator: Generator,
+    users: BTreeMap<&'static str, Remote>,
+    agents: BTreeMap<Agent, Client>,
+    /// The sessions that wait for the user of the console, with the IDs of their approval requests.
+    waiting: Vec<(Session, String)>,
+}
+
+impl Simulation {
+    /// `users` must have a connection for each of [`USERS`].
+    pub fn new(clock: Arc<DemoClock>, calendar: Calendar, users: BTreeMap<&'static str, Remote>) -> Self {
+        Self {
+            clock,
+            calendar,
+            generator: Generator::new(1),
+            users,
+            agents: BTreeMap::new(),
+            waiting: Vec::new(),
+        }
+    }
+
+    /// Creates the budgets, guards and API keys. The agents use `client` with their own keys.
+    pub async fn set_up(&mut self, client: &Client) -> Result<(), CliError> {
+        let guard = include_str!("simulation/guards/organization.toml");
+        self.configure(ORGANIZATION, guard, ORGANIZATION_LIMITS).await?;
+        for agent in Agent::ALL {
+            self.configure(agent.scope(), agent.guard(), agent.limits())
+                .await?;
+            let issue = admin::CredentialsIssueRequest {
+                request_id: request_id(),
+                identity: agent.scope().to_owned(),
+                ttl_seconds: API_KEY_LIFETIME_SECONDS,
+                ..admin::CredentialsIssueRequest::default()
+            };
+            let key = self.user(ADMIN)?.call(issue).await?.key;
+            self.agents.insert(agent, client.with_api_key(&key));
+        }
+        Ok(())
+    }
+
+    /// Plays all events before the slot `now`, and then moves the clock to the present.
+    pub async fn create_history(&mut self, now: u64) -> Result<(), CliError> {
+        for (slot, event) in schedule::events(now, &mut self.generator) {
+            let delay = DurationNs::from_millis(self.generator.number(0, 180_000));
+            self.clock.skip_to(self.calendar.start_of(slot).plus(delay));
+            Box::pin(self.play(slot, event)).await?;
+        }
+        self.clock.go_live();
+        Ok(())
+    }
+
+    /// Starts a task every minute, and continues the tasks whose calls the user decides. This never
+    /// returns. The number of open tasks is bounded, because approval requests expire.
+    pub async fn keep_working(mut self) {
+        let mut running = JoinSet::new();
+        for (session, approval) in self.waiting.drain(..) {
+            running.spawn(finish(Arc::clone(&self.clock), session, Some(approval)));
+        }
+        let serials = schedule::serial(self.calendar.slot_at(self.clock.now()))..;
+        for (serial, agent) in serials.zip(LIVE_AGENTS.into_iter().cycle()) {
+            let task = self.generator.routine(agent, serial);
+            // A request can fail because of a change that the user made, such as revoking a key.
+            let report = |error: CliError| output::note(&format!("a simulated task failed: {error}"));
+            match self.open(task).await {
+                Ok(session) => drop(running.spawn(finish(Arc::clone(&self.clock), session, None))),
+                Err(error) => report(error),
+            }
+            self.clock.wait(LIVE_INTERVAL_MILLIS).await;
+            while let Some(result) = running.try_join_next() {
+                result.map_err(CliError::failure).flatten().unwrap_or_else(report);
+            }
+        }
+    }
+
+    async fn configure(&self, scope: &str, guard: &str, (total, daily): (i64, i64)) -> Result<(), CliError> {
+        let remote = self.user(ADMIN)?;
+        remote.set_budget(scope, total, "Initial budget").await?;
+        let meter = admin::Meter {
+            name: "daily".to_owned(),
+            unit: admin::MeterUnit::Usd.into(),
+            period: admin::MeterPeriod::Day.into(),
+            offset_minutes: self.calendar.offset_minutes(),
+            amount: daily,
+            alerts: vec![80],
+            ..admin::Meter::default()
+        };
+        let set_meter = admin::BudgetsSetRequest {
+            request_id: request_id(),
+            scope: scope.to_owned(),
+            limit: Some(Limit::Meter(meter)),
+            justification: "Initial daily limit".to_owned(),
+        };
+        remote.call(set_meter).await?;
+        let put = admin::GuardsPutRequest {
+            request_id: request_id(),
+            scope: scope.to_owned(),
+            config: Some(files::parse(guard).map_err(CliError::failure)?),
+            justification: "Initial guard".to_owned(),
+            ..admin::GuardsPutRequest::default()
+        };
+        remote.call(put).await.map(drop)
+    }
+
+    async fn play(&mut self, slot: u64, event: Event) -> Result<(), CliError> {
+        match event {
+            Event::Run(task) => self.run(task).await,
+            Event::ResearchUntil(percent) => {
+                for serial in (0..RESEARCH_TASKS_MAX).map(|step| schedule::serial(slot + step)) {
+                    if self.remaining_until(Agent::Research, percent).await? <= 0 {
+                        break;
+                    }
+                    let task = self.generator.routine(Agent::Research, serial);
+                    self.run(task).await?;
+                }
+                Ok(())
+            }
+            Event::ExpensiveQuery => {
+                let cost = self.remaining_until(Agent::Analyst, OVERDRAWN_PERCENT).await?;
+                let query = "SELECT * FROM page_views JOIN orders USING (customer_id)";
+                let steps = vec![
+                    self.generator.sql(query).costing(25 * CENT, cost),
+                    self.generator.model(GPT_MINI, 70_000),
+                ];
+                self.run(schedule::task(Agent::Analyst, "attribution-backfill", steps))
+                    .await
+            }
+            Event::Halt(agent, reason) => {
+                let request = admin::HaltsEngageRequest {
+                    request_id: request_id(),
+                    scope: agent.scope().to_owned(),
+                    reason: reason.to_owned(),
+                    ..admin::HaltsEngageRequest::default()
+                };
+                self.user(ADMIN)?.call(request).await.map(drop)
+            }
+            Event::Release(agent, justification) => {
+                let request = admin::HaltsReleaseRequest {
+                    request_id: request_id(),
+                    scope: agent.scope().to_owned(),
+                    justification: justification.to_owned(),
+                    ..admin::HaltsReleaseRequest::default()
+                };
+                self.user(ADMIN)?.call(request).await.map(drop)
+            }
+            Event::Grant(agent, amount_nanos, justification) => {
+                let request = admin::BudgetsGrantRequest {
+                    request_id: request_id(),
+                    scope: agent.scope().to_owned(),
+                    amount_nanos,
+                    justification: justification.to_owned(),
+                };
+                self.user(ADMIN)?.call(request).await.map(drop)
+            }
+        }
+    }
+
+    /// Runs a task of the history until it ends, or until it needs a decision that is not scripted.
+    async fn run(&mut self, task: Task) -> Result<(), CliError> {
+        let mut session = self.open(task).await?;
+        while let Some(approval) = session.advance(&self.clock).await? {
+            let Some(review) = session.review() else {
+                self.waiting.push((session, approval));
+                break;
+            };
+            self.clock.wait(self.generator.number(30_000, 80_000)).await;
+            self.decide(approval, review).await?;
+        }
+        Ok(())
+    }
+
+    async fn open(&self, task: Task) -> Result<Session, CliError> {
+        let missing = || CliError::failure(format!("{} has no API key", task.agent.scope()));
+        let client = self.agents.get(&task.agent).ok_or_else(missing)?;
+        Session::open(client, task).await
+    }
+
+    async fn decide(&self, approval_id: String, review: Review) -> Result<(), CliError> {
+        let approver = self.user(review.approver)?;
+        let get = admin::ApprovalsGetRequest {
+            approval_id: approval_id.clone(),
+            ..admin::ApprovalsGetRequest::default()
+        };
+        let shown = approver.call(get).await?.approval.unwrap_or_default();
+        let decision = match review.is_approved {
+            true => ApprovalDecision::Approve,
+            false => ApprovalDecision::Reject,
+        };
+        let request = admin::ApprovalsDecideRequest {
+            request_id: request_id(),
+            approval_id,
+            decision: decision.into(),
+            info_digest: shown.info_digest,
+            note: review.note.to_owned(),
+            ..admin::ApprovalsDecideRequest::default()
+        };
+        approver.call(request).await.map(drop)
+    }
+
+    /// Returns how many nano-USD an agent must still spend to reach a percentage of its daily limit.
+    async fn remaining_until(&self, agent: Agent, percent: i64) -> Result<i64, CliError> {
+        let scope = agent.scope().to_owned();
+        let account = self
+            .user(ADMIN)?
+            .call(admin::BudgetsGetRequest { scope })
+            .await?
+            .account;
+        let spent = account.and_then(|account| Some(account.meters.first()?.spent));
+        let (_, daily) = agent.limits();
+        Ok(daily / 100 * percent - spent.unwrap_or_default())
+    }
+
+    fn user(&self, identity: &str) -> Result<&Remote, CliError> {
+        let missing = || CliError::failure(format!("{identity} has no connection"));
+        self.users.get(identity).ok_or_else(missing)
+    }
+}
+
+/// Runs a session to its end in real time. `approval` is the request that it is waiting for.
+async fn finish(
+    clock: Arc<DemoClock>,
+    mut session: Session,
+    mut approval: Option<String>,
+) -> Result<(), CliError> {
+    loop {
+        if let Some(id) = approval {
+            session.wait_for_decision(id).await?;
+        }
+        approval = session.advance(&clock).await?;
+        if approval.is_none() {
+            return Ok(());
+        }
+    }
+}
