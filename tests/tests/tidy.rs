@@ -68,6 +68,7 @@ const LAYERS: [(&str, &[&str]); 22] = [
             "workload",
             "outbound",
             "daemon",
+            "console",
             "gateway",
             "cluster",
             "store",

@@ -142,7 +142,7 @@ pub enum Command {
     ///
     /// On the first start, this creates certificates, a configuration, a budget of $5.00 for the
     /// organization `acme` and an API key for the agent `bot-1`. It then prints instructions for
-    /// connecting, and runs in the foreground.
+    /// connecting, and runs in the foreground. In a terminal, it also opens the web console.
     #[command(after_help = examples!["haltgate dev", "haltgate dev /tmp/haltgate --base-port 0 --memory"])]
     Dev(Dev),
 
@@ -162,11 +162,16 @@ pub enum Command {
     /// Review and decide calls that are waiting for approval.
     #[command(subcommand, after_help = examples!["haltgate approvals list", "haltgate approvals approve APPROVAL"])]
     Approvals(Approvals),
-    /// Print a sign-in link for the web console.
+    /// Open the web console in your browser.
     ///
-    /// The link signs a browser in with the identity of your certificate. It can be used once and
-    /// expires after one minute.
-    #[command(after_help = examples!["haltgate console"])]
+    /// This serves the console on a loopback port until you press Ctrl+C, and signs one browser in
+    /// with the identity of your certificate. It needs only the cluster's gRPC port, so it also works
+    /// through `kubectl port-forward`.
+    #[command(after_help = examples![
+        "haltgate console",
+        "haltgate console --no-browser --port 7000",
+        "haltgate console --link",
+    ])]
     Console(Console),
     /// Check a coding agent's tool call from its hook.
     ///

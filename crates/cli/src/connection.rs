@@ -31,9 +31,14 @@ impl RemoteArgs {
         Remote::new(&self.endpoints, &self.credentials(), self.timeout)
     }
 
-    /// Like [`Self::connect`], but an approver's certificate in the environment replaces the one in
-    /// `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
+    /// Like [`Self::connect`], but with [`Self::approver_credentials`].
     pub fn connect_as_approver(&self) -> Result<Remote, CliError> {
+        Remote::new(&self.endpoints, &self.approver_credentials(), self.timeout)
+    }
+
+    /// Like [`Self::credentials`], but an approver's certificate in the environment replaces the one
+    /// in `HALTGATE_CERT`. It does not replace another certificate that was given with `--cert`.
+    pub fn approver_credentials(&self) -> Credentials {
         let path = |name| std::env::var_os(name).map(PathBuf::from);
         let mut credentials = self.credentials();
         if path("HALTGATE_CERT").as_ref() == Some(&self.cert)
@@ -41,7 +46,7 @@ impl RemoteArgs {
         {
             (credentials.cert, credentials.key) = (cert, key);
         }
-        Remote::new(&self.endpoints, &credentials, self.timeout)
+        credentials
     }
 
     /// Creates a connection pool for a single node.

@@ -10,6 +10,7 @@ mod command;
 mod connection;
 mod error;
 mod input_file;
+mod loopback_console;
 mod output;
 mod trust_anchors;
 

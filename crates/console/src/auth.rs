@@ -22,7 +22,7 @@ use wire::{Code, RpcError};
 
 /// The session cookie. The `__Host-` prefix makes browsers accept it only from this exact host,
 /// over TLS, and for the path `/`.
-const SESSION_COOKIE: &str = "__Host-haltgate";
+pub const SESSION_COOKIE: &str = "__Host-haltgate";
 /// The cookie from which the CSRF token is derived for users with a client certificate. It does not
 /// authenticate the user.
 const CSRF_COOKIE: &str = "__Host-haltgate-forms";

@@ -22,7 +22,7 @@ mod params_view;
 mod refresh_events;
 mod widgets;
 
-pub use auth::{AuthenticatedUser, Login, login_cookie, session_cookie, set_login_cookie};
+pub use auth::{AuthenticatedUser, Login, SESSION_COOKIE, login_cookie, session_cookie, set_login_cookie};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;

@@ -197,10 +197,16 @@ pub struct SetCommandSigning {
 pub struct Console {
     #[command(flatten)]
     pub remote: Option<RemoteArgs>,
-    /// Sign in to the local node as its approver instead of its admin, in order to decide approval
-    /// requests.
+    /// Print the sign-in link without opening a browser.
     #[arg(long)]
-    pub approver: bool,
+    pub no_browser: bool,
+    /// Loopback port on which to serve the console. 0 selects a free port.
+    #[arg(long, default_value_t = 0)]
+    pub port: u16,
+    /// Print a sign-in link for the console on the cluster's HTTPS port, and exit. Use this for
+    /// another device, such as a phone. `--output json` implies this option.
+    #[arg(long, conflicts_with_all = ["no_browser", "port"])]
+    pub link: bool,
     #[command(subcommand)]
     pub command: Option<ConsoleCommand>,
 }

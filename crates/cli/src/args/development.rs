@@ -19,6 +19,9 @@ pub struct Dev {
     /// Keep the node's data in memory and discard it on exit.
     #[arg(long)]
     pub memory: bool,
+    /// Print the console's sign-in link without opening a browser.
+    #[arg(long)]
+    pub no_browser: bool,
 }
 
 #[derive(Debug, Args)]

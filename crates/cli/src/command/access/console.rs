@@ -1,40 +1,40 @@
-//! `haltgate console`: creates sign-in links for the web console, and signs users out.
+//! `haltgate console`: opens the web console, creates sign-in links, and signs users out.
 
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{Console, ConsoleCommand, Output};
-use crate::command::development::local_node;
+use crate::args::{Console, ConsoleCommand, Output, RemoteArgs};
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
+use crate::loopback_console::{ConsoleUser, LoopbackConsole};
+use crate::output::{self, outln};
 
 pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
     match (console.command, console.remote) {
         (Some(ConsoleCommand::Revoke { remote, name, reason }), _) => {
             sign_out(&remote.connect()?, name, reason, output).await
         }
-        (None, Some(remote)) => {
-            let is_local = local_node::is_admin_certificate(&remote.cert);
-            let user = match is_local && !console.approver {
-                true => remote.connect()?,
-                false => remote.connect_as_approver()?,
-            };
-            create_link(&user, output).await?;
-            if output == Output::Table && is_local {
-                output::note(
-                    "your browser will warn about the certificate, because the local node created its own",
-                );
-            }
-            Ok(())
+        (None, Some(remote)) if console.link || output == Output::Json => {
+            create_link(&remote.connect_as_approver()?, output).await
         }
+        (None, Some(remote)) => serve(&remote, console.port, !console.no_browser).await,
         (None, None) => {
             Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key"))
         }
     }
 }
 
-/// Creates a single-use sign-in link for the current user.
+/// Serves the console on a loopback port until the user presses Ctrl+C.
+async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), CliError> {
+    let connect = |credentials| ConsoleUser::new(&args.endpoints, &credentials, args.timeout);
+    let (user, approver) = (connect(args.credentials())?, connect(args.approver_credentials())?);
+    let console = LoopbackConsole::start(user, Some(approver), port).await?;
+    console.announce(open_browser);
+    outln!("Press Ctrl+C to close the console.");
+    tokio::signal::ctrl_c().await.map_err(CliError::failure)
+}
+
+/// Creates a single-use link with which the current user signs in to a node's console.
 pub async fn open(remote: &Remote) -> Result<admin::CredentialsOpenConsoleResponse, CliError> {
     let secret = daemon::ConsoleToken::generate().secret().to_owned();
     remote.call(admin::CredentialsOpenConsoleRequest { secret }).await

@@ -12,10 +12,12 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Dev, Output};
 use crate::command::access::pki;
+use crate::command::agent_connection::CLUSTER_TIMEOUT;
 use crate::command::development::local_cluster::{self, Ports};
 use crate::command::development::runtime_dir::RuntimeDir;
 use crate::connection::{Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
+use crate::loopback_console::{ConsoleUser, LoopbackConsole};
 use crate::output::{self, outln};
 
 const ORGANIZATION: &str = "acme";
@@ -84,14 +86,15 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         http: config.member().http,
         socket: config.listen.socket.clone(),
         is_persistent: memory.is_none(),
+        open_browser: !args.no_browser,
     };
     // The node runs only while its future is polled, so poll it during the setup too.
     let node = daemon::run(config, || {});
     tokio::pin!(node);
-    tokio::select! {
+    let _console = tokio::select! {
         result = &mut node => return result.map_err(node_error),
-        result = dev_node.set_up(output) => result?,
-    }
+        result = Box::pin(dev_node.set_up(output)) => result?,
+    };
     node.await.map_err(node_error)
 }
 
@@ -123,28 +126,34 @@ struct DevNode {
     socket: Option<PathBuf>,
     /// Whether the node's data survives a restart.
     is_persistent: bool,
+    open_browser: bool,
 }
 
 impl DevNode {
-    /// Creates the budget and the API key, and prints instructions for connecting.
-    async fn set_up(&self, output: Output) -> Result<(), CliError> {
-        let admin = |extension| self.dir.join(format!("clients/admin.{extension}"));
-        let credentials = Credentials {
-            ca: self.dir.join("ca.crt"),
-            cert: admin("crt"),
-            key: admin("key"),
-        };
-        let remote = Remote::new(std::slice::from_ref(&self.grpc), &credentials, STARTUP_TIMEOUT)?;
+    /// Creates the budget and the API key, and prints instructions for connecting. In a terminal,
+    /// this also starts the console.
+    async fn set_up(&self, output: Output) -> Result<Option<LoopbackConsole>, CliError> {
+        let (endpoints, credentials) = (std::slice::from_ref(&self.grpc), client_credentials(&self.dir, "admin"));
+        let remote = Remote::new(endpoints, &credentials, STARTUP_TIMEOUT)?;
         let key = self.api_key(&remote).await?;
         let value = json!({
             "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
             "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
         });
-        match output {
-            Output::Json => output::announce(&value.to_string()),
-            Output::Table => self.print(),
+        if output == Output::Json {
+            output::announce(&value.to_string());
+            return Ok(None);
         }
-        Ok(())
+        self.print();
+        // A sign-in link must not be written to a log file, where an agent could read it.
+        if !output::is_interactive() {
+            return Ok(None);
+        }
+        let connect = |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), CLUSTER_TIMEOUT);
+        let console = LoopbackConsole::start(connect("admin")?, Some(connect("approver")?), 0).await?;
+        outln!("");
+        console.announce(self.open_browser);
+        Ok(Some(console))
     }
 
     /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
@@ -203,6 +212,15 @@ impl DevNode {
         outln!("To run `haltgate` commands and open the web console, load the admin's credentials:");
         outln!("  . {dir}/env");
         outln!("  haltgate console");
+    }
+}
+
+/// Returns the credentials of the client called `name` in a development node's directory.
+pub fn client_credentials(dir: &Path, name: &str) -> Credentials {
+    Credentials {
+        ca: dir.join("ca.crt"),
+        cert: dir.join(format!("clients/{name}.crt")),
+        key: dir.join(format!("clients/{name}.key")),
     }
 }
 
