@@ -44,6 +44,9 @@ const WILDCARD_DOMAINS: &str = "nip.io sslip.io xip.io traefik.me backname.io rb
 const DEFAULT_GRPC_PORT: u16 = 9000;
 /// The default port of Haltgate's console.
 const DEFAULT_CONSOLE_PORT: u16 = 8443;
+/// The start of the names under `.localhost` at which `haltgate console` serves the console. Its
+/// port varies, but it rejects requests for any other host name.
+const CONSOLE_HOST_PREFIX: &str = "haltgate-console";
 
 /// What is known about the server that a URL names.
 #[derive(Default)]
@@ -245,6 +248,8 @@ fn parse_authority(text: &str) -> Server {
     });
     found.insert_if(Signal::UrlPrivate, reach != Reach::Public);
     found.insert_if(Signal::UrlMetadata, reach == Reach::Metadata);
+    let is_console = host.starts_with(CONSOLE_HOST_PREFIX) && host.ends_with(".localhost");
+    found.insert_if(Signal::HaltgateAccess, is_console);
     Server {
         is_plain_http: false,
         signals: found,
