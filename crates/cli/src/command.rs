@@ -1,14 +1,14 @@
 //! The implementations of the commands, grouped by topic.
 
 mod access;
-mod agent_connection;
+pub mod agent_connection;
 mod agent_settings;
 mod approvals;
 mod audit;
 mod budget;
 mod call;
 mod cluster;
-mod development;
+pub mod development;
 mod emergency_stop;
 mod guard;
 mod hook;

@@ -48,8 +48,10 @@ impl ConsoleUser {
     pub fn new(endpoints: &[String], credentials: &Credentials, timeout: Duration) -> Result<Self, CliError> {
         let (_, name) = credentials.name()?;
         let identity = Identity::parse_user(&name).map_err(|_| {
-            CliError::usage(format!("the certificate identifies {name}, but only users can open the console"))
-                .with_hint("pass the certificate of an admin, operator, approver or auditor in --cert")
+            CliError::usage(format!(
+                "the certificate identifies {name}, but only users can open the console"
+            ))
+            .with_hint("pass the certificate of an admin, operator, approver or auditor in --cert")
         })?;
         let remote = Remote::new(endpoints, credentials, timeout)?;
         Ok(Self { identity, remote })
@@ -74,7 +76,11 @@ impl LoopbackConsole {
     ///
     /// # Errors
     /// Fails if the cluster is unreachable or rejects the user, or if the port is in use.
-    pub async fn start(user: ConsoleUser, approver: Option<ConsoleUser>, port: u16) -> Result<Self, CliError> {
+    pub async fn start(
+        user: ConsoleUser,
+        approver: Option<ConsoleUser>,
+        port: u16,
+    ) -> Result<Self, CliError> {
         // Every role may send this request. It reports connection problems in the terminal, before
         // the browser opens.
         let probe = wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest {};
@@ -131,7 +137,9 @@ impl LoopbackConsole {
         let minutes = LINK_LIFETIME.as_secs() / 60;
         outln!("In the web console, you act as {}.", self.identities);
         if open_browser && output::is_interactive() && launch_browser(self.link()) {
-            outln!("If your browser does not open it, use this link. It works once, within {minutes} minutes:");
+            outln!(
+                "If your browser does not open it, use this link. It works once, within {minutes} minutes:"
+            );
         } else {
             outln!("Open this link in a browser on this machine. It works once, within {minutes} minutes:");
         }
@@ -160,7 +168,9 @@ async fn bind(requested: u16) -> io::Result<(u16, Vec<TcpListener>)> {
 fn launch_browser(url: &str) -> bool {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     // Without a display, `xdg-open` would start a text browser, which would consume the link.
-    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().any(|name| variable(name).is_some());
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
+        .into_iter()
+        .any(|name| variable(name).is_some());
     let program = match variable("BROWSER") {
         Some(program) => program,
         None if cfg!(target_os = "macos") => "open".into(),

@@ -8,6 +8,7 @@ mod args;
 mod atomic_file;
 mod command;
 mod connection;
+mod discovery;
 mod error;
 mod input_file;
 mod loopback_console;
@@ -16,10 +17,9 @@ mod trust_anchors;
 
 use std::process::ExitCode;
 
-use clap::FromArgMatches as _;
 use clap::error::ErrorKind;
 
-use crate::args::{Cli, Command};
+use crate::args::Command;
 use crate::error::CliError;
 
 /// The process uses jemalloc, because a node makes thousands of small allocations per verdict on
@@ -28,10 +28,13 @@ use crate::error::CliError;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let matches = args::help_page::command().try_get_matches();
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
-        Err(error) => return report_usage(&error),
+    let cli = match discovery::parse_and_discover(&Vec::from_iter(std::env::args_os())) {
+        Ok(Ok(cli)) => cli,
+        Ok(Err(error)) => return report_usage(&error),
+        Err(error) => {
+            output::error(&error);
+            return error.exit_code();
+        }
     };
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if matches!(
@@ -62,8 +65,8 @@ fn report_usage(error: &clap::Error) -> ExitCode {
     // mentions `--ca` even if it was given.
     if error.kind() == ErrorKind::MissingRequiredArgument && error.to_string().contains("\n  --ca <") {
         output::hint(
-            "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; for a cluster created by \
-             `haltgate dev` or `haltgate local-cluster`, run `. DIR/env`",
+            "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; if no cluster is \
+             configured, this command uses a running `haltgate dev` or the local node",
         );
         if error.to_string().contains(" kill engage ") {
             output::hint("to stop a `haltgate run`, use `haltgate local kill engage global --reason TEXT`");

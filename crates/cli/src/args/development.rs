@@ -4,10 +4,13 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+/// The default directory of a development node.
+pub const DEV_DIR: &str = "haltgate-dev";
+
 #[derive(Debug, Args)]
 pub struct Dev {
     /// Directory for the node's data and certificates. It is created if necessary.
-    #[arg(default_value = "haltgate-dev")]
+    #[arg(default_value = DEV_DIR)]
     pub dir: PathBuf,
     /// gRPC port. The next three ports are used for peers, metrics and HTTPS, and 0 selects free
     /// ports. Without this option, the ports are 9000, 9001, 9002 and 8443.

@@ -32,8 +32,8 @@ const CONNECTION_INTRODUCTION: &str = "
 ## Connection options
 
 Commands that talk to a cluster authenticate with a client certificate and accept the options below.
-The examples assume that you have set the environment variables. `haltgate dev` and
-`haltgate local-cluster` write them to a file named `env`, which you can load with `. DIR/env`.
+If no option, variable or context names a cluster, they use a running `haltgate dev` or the local
+node. See [Use a node on your machine](../how-to/use-a-node-on-your-machine.md).
 ";
 
 #[test]

@@ -17,7 +17,7 @@ use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::GuardConfig;
 
-pub use self::process_files::ProcessFile;
+pub use self::process_files::{ProcessFile, open_if_locked};
 pub use self::run_record::{Announcement, EnclosingRun, RunRecord, enclosing_run};
 use crate::args::AgentConnectionArgs;
 use crate::command::development::local_node::{self, AGENT_SCOPE, LocalNode};

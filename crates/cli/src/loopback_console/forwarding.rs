@@ -45,9 +45,13 @@ impl Forwarder {
             Some(Rpc::CredentialsLeaveConsole) => {
                 self.sign_in.end_session();
                 let reply = |_: tonic::Request<admin::CredentialsLeaveConsoleRequest>| async {
-                    Ok(tonic::Response::new(admin::CredentialsLeaveConsoleResponse::default()))
+                    Ok(tonic::Response::new(
+                        admin::CredentialsLeaveConsoleResponse::default(),
+                    ))
                 };
-                Grpc::new(ProstCodec::default()).unary(service_fn(reply), request).await
+                Grpc::new(ProstCodec::default())
+                    .unary(service_fn(reply), request)
+                    .await
             }
             // Every role may read an approval request, but only an approver may see its secrets.
             Some(Rpc::ApprovalsGet) => {
@@ -71,7 +75,11 @@ impl Forwarder {
     }
 
     /// Forwards a unary request. `required` returns the RPC whose permission the message needs.
-    async fn unary<M: Unary>(self: Arc<Self>, request: Request<Body>, required: fn(&M) -> Rpc) -> Response<Body> {
+    async fn unary<M: Unary>(
+        self: Arc<Self>,
+        request: Request<Body>,
+        required: fn(&M) -> Rpc,
+    ) -> Response<Body> {
         let call = move |request: tonic::Request<M>| {
             let (forwarder, message) = (Arc::clone(&self), request.into_inner());
             async move {
@@ -79,7 +87,9 @@ impl Forwarder {
                 pool.call(&message, *timeout).await.map(tonic::Response::new)
             }
         };
-        Grpc::new(ProstCodec::default()).unary(service_fn(call), request).await
+        Grpc::new(ProstCodec::default())
+            .unary(service_fn(call), request)
+            .await
     }
 
     async fn server_streaming<M: ServerStreaming>(self: Arc<Self>, request: Request<Body>) -> Response<Body> {

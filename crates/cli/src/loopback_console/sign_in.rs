@@ -100,7 +100,8 @@ impl SignIn {
         let host = request.headers.get(HOST);
         let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
         // The port is not checked, because it differs if the user forwards it.
-        let Some(host) = host.filter(|host| host.host() == self.link_host || host.host() == self.session_host)
+        let Some(host) =
+            host.filter(|host| host.host() == self.link_host || host.host() == self.session_host)
         else {
             let message = "invalid Host header: open the link that `haltgate console` prints\n";
             return Some((StatusCode::MISDIRECTED_REQUEST, message).into_response());
@@ -126,7 +127,9 @@ impl SignIn {
         request.headers.remove(ORIGIN);
         let cookie = format!("{}={}", console::SESSION_COOKIE, self.cookie.secret());
         request.headers.remove(COOKIE);
-        request.headers.extend(cookie.try_into().ok().map(|cookie| (COOKIE, cookie)));
+        request
+            .headers
+            .extend(cookie.try_into().ok().map(|cookie| (COOKIE, cookie)));
         request.extensions.insert(Arc::clone(&self.user));
         None
     }
@@ -161,7 +164,10 @@ impl SignIn {
     }
 
     fn has_session(&self, headers: &HeaderMap) -> bool {
-        let lines = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
+        let lines = headers
+            .get_all(COOKIE)
+            .iter()
+            .filter_map(|line| line.to_str().ok());
         let pairs = lines.flat_map(|line| line.split(';'));
         let mut values = pairs.filter_map(|pair| pair.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
         *self.stage() == Stage::SignedIn && values.any(|value| is_secret_of(&self.cookie, value))

@@ -18,16 +18,19 @@ pub async fn run(console: Console, output: Output) -> Result<(), CliError> {
             create_link(&remote.connect_as_approver()?, output).await
         }
         (None, Some(remote)) => serve(&remote, console.port, !console.no_browser).await,
-        (None, None) => {
-            Err(CliError::usage("no client certificate was given").with_hint("pass --ca, --cert and --key"))
-        }
+        (None, None) => Err(CliError::usage("no client certificate was given").with_hint(
+            "pass --ca, --cert and --key, start a node with `haltgate dev`, or use `haltgate local console`",
+        )),
     }
 }
 
 /// Serves the console on a loopback port until the user presses Ctrl+C.
 async fn serve(args: &RemoteArgs, port: u16, open_browser: bool) -> Result<(), CliError> {
     let connect = |credentials| ConsoleUser::new(&args.endpoints, &credentials, args.timeout);
-    let (user, approver) = (connect(args.credentials())?, connect(args.approver_credentials())?);
+    let (user, approver) = (
+        connect(args.credentials())?,
+        connect(args.approver_credentials())?,
+    );
     let console = LoopbackConsole::start(user, Some(approver), port).await?;
     console.announce(open_browser);
     outln!("Press Ctrl+C to close the console.");

@@ -21,7 +21,7 @@ pub struct ProcessFile {
 
 impl ProcessFile {
     /// Writes a file that only this user can read, and removes the abandoned files in `dir`.
-    pub(super) fn create(dir: &Path, name: &str, contents: &[u8]) -> Result<Self, CliError> {
+    pub fn create(dir: &Path, name: &str, contents: &[u8]) -> Result<Self, CliError> {
         pki::create_private_dir(dir)?;
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let is_temporary = entry.file_name().to_string_lossy().starts_with('.');
@@ -50,7 +50,7 @@ impl Drop for ProcessFile {
 }
 
 /// Opens a file if the process that created it is still running.
-pub(super) fn open_if_locked(path: &Path) -> Option<File> {
+pub fn open_if_locked(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
     matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(file)
 }

@@ -1,21 +1,23 @@
 //! `haltgate dev`: runs a single node from a self-contained directory, with a funded organization
 //! and an API key so that an agent can connect immediately.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use client::{Credentials, request_id};
 use daemon::{Config, RunError};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Dev, Output};
 use crate::command::access::pki;
-use crate::command::agent_connection::CLUSTER_TIMEOUT;
+use crate::command::agent_connection::{CLUSTER_TIMEOUT, ProcessFile, open_if_locked};
 use crate::command::development::local_cluster::{self, Ports};
+use crate::command::development::local_node::state_dir;
 use crate::command::development::runtime_dir::RuntimeDir;
-use crate::connection::{Remote, dollars_to_nanos};
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote, dollars_to_nanos};
 use crate::error::{CliError, file_error};
 use crate::loopback_console::{ConsoleUser, LoopbackConsole};
 use crate::output::{self, outln};
@@ -46,6 +48,8 @@ level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
 bootstrap = true
 "#;
 const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
+/// The directory with a file for each running development node, within the state directory.
+const REGISTRY_DIR: &str = "dev-nodes";
 
 pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     let file = args.dir.join("node-1.toml");
@@ -55,6 +59,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
             Some(base) => local_cluster::ports(base, 1)?,
         };
         local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
+        add_approver_variables(&args.dir).map_err(file_error(&args.dir))?;
     }
     let mut config = Config::load(&file)?;
     let credentials = ["clients", "ca.key"].map(|name| args.dir.join(name));
@@ -91,11 +96,54 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
     // The node runs only while its future is polled, so poll it during the setup too.
     let node = daemon::run(config, || {});
     tokio::pin!(node);
-    let _console = tokio::select! {
+    let _registration_and_console = tokio::select! {
         result = &mut node => return result.map_err(node_error),
         result = Box::pin(dev_node.set_up(output)) => result?,
     };
     node.await.map_err(node_error)
+}
+
+/// Adds the approver's certificate to the admin's environment file.
+fn add_approver_variables(dir: &Path) -> std::io::Result<()> {
+    let approver = client_credentials(&dir.canonicalize()?, "approver");
+    let (cert, key) = (approver.cert.display(), approver.key.display());
+    let mut file = std::fs::File::options().append(true).open(dir.join("env"))?;
+    writeln!(
+        file,
+        "export {APPROVER_CERT_VARIABLE}='{cert}'\nexport {APPROVER_KEY_VARIABLE}='{key}'"
+    )
+}
+
+/// The record by which other commands find a running development node.
+#[derive(Serialize, Deserialize)]
+pub struct RunningDevNode {
+    /// The canonical path of the node's directory.
+    pub dir: PathBuf,
+    /// The gRPC address.
+    pub endpoint: String,
+    /// The base URL of the HTTP API.
+    pub url: String,
+}
+
+impl RunningDevNode {
+    /// Returns this user's running development nodes.
+    pub fn list() -> Vec<Self> {
+        let entries = state_dir()
+            .ok()
+            .and_then(|dir| dir.join(REGISTRY_DIR).read_dir().ok());
+        let read = |entry: std::fs::DirEntry| serde_json::from_reader(open_if_locked(&entry.path())?).ok();
+        entries.into_iter().flatten().flatten().filter_map(read).collect()
+    }
+
+    /// Adds the node to the list, for as long as the returned file exists.
+    fn register(&self) -> Result<ProcessFile, CliError> {
+        let record = serde_json::to_vec(self).map_err(CliError::failure)?;
+        ProcessFile::create(
+            &state_dir()?.join(REGISTRY_DIR),
+            &std::process::id().to_string(),
+            &record,
+        )
+    }
 }
 
 /// Converts the node's error, and adds a hint if one of its ports is already in use.
@@ -130,10 +178,16 @@ struct DevNode {
 }
 
 impl DevNode {
-    /// Creates the budget and the API key, and prints instructions for connecting. In a terminal,
-    /// this also starts the console.
-    async fn set_up(&self, output: Output) -> Result<Option<LoopbackConsole>, CliError> {
-        let (endpoints, credentials) = (std::slice::from_ref(&self.grpc), client_credentials(&self.dir, "admin"));
+    /// Creates the budget and the API key, and prints instructions for connecting. Unless the output is
+    /// for a program, this also registers the node and, in a terminal, starts the console.
+    async fn set_up(
+        &self,
+        output: Output,
+    ) -> Result<(Option<ProcessFile>, Option<LoopbackConsole>), CliError> {
+        let (endpoints, credentials) = (
+            std::slice::from_ref(&self.grpc),
+            client_credentials(&self.dir, "admin"),
+        );
         let remote = Remote::new(endpoints, &credentials, STARTUP_TIMEOUT)?;
         let key = self.api_key(&remote).await?;
         let value = json!({
@@ -142,18 +196,29 @@ impl DevNode {
         });
         if output == Output::Json {
             output::announce(&value.to_string());
-            return Ok(None);
+            return Ok((None, None));
+        }
+        let record = RunningDevNode {
+            dir: self.dir.clone(),
+            endpoint: self.grpc.clone(),
+            url: format!("https://{}", self.https),
+        };
+        let registration = record.register();
+        if let Err(error) = &registration {
+            output::warning(&format!("other commands will not find this node: {error}"));
+            output::hint(&format!("run `. {}/env` before them", self.dir.display()));
         }
         self.print();
         // A sign-in link must not be written to a log file, where an agent could read it.
         if !output::is_interactive() {
-            return Ok(None);
+            return Ok((registration.ok(), None));
         }
-        let connect = |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), CLUSTER_TIMEOUT);
+        let connect =
+            |name| ConsoleUser::new(endpoints, &client_credentials(&self.dir, name), CLUSTER_TIMEOUT);
         let console = LoopbackConsole::start(connect("admin")?, Some(connect("approver")?), 0).await?;
         outln!("");
         console.announce(self.open_browser);
-        Ok(Some(console))
+        Ok((registration.ok(), Some(console)))
     }
 
     /// Returns the API key from an earlier start if it is still valid, and otherwise issues a new
@@ -209,9 +274,8 @@ impl DevNode {
         outln!("To connect as the agent {AGENT}, load its API key and request a verdict:");
         outln!("  . {dir}/{AGENT_ENV_FILE}");
         outln!("{CURL}\n");
-        outln!("To run `haltgate` commands and open the web console, load the admin's credentials:");
-        outln!("  . {dir}/env");
-        outln!("  haltgate console");
+        outln!("Other commands, including `haltgate console`, find this node automatically:");
+        outln!("  haltgate budget show org/{ORGANIZATION}");
     }
 }
 

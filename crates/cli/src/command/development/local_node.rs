@@ -30,6 +30,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{Local, Output};
 use crate::atomic_file::AtomicFile;
 use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
+use crate::command::agent_connection::open_if_locked;
 use crate::command::development::dev_node::{DEV_SETTINGS, STARTUP_TIMEOUT};
 use crate::command::development::local_cluster::{self, CERTIFICATE_LIFETIME, Node};
 use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
@@ -156,6 +157,16 @@ impl LocalNode {
     /// Returns whether the node has been created. It may not be running.
     pub fn exists() -> bool {
         state_dir().is_ok_and(|dir| dir.join(CONFIG_FILE).exists())
+    }
+
+    /// Returns whether the node is running.
+    pub fn is_running() -> bool {
+        state_dir().is_ok_and(|dir| {
+            // The test briefly locks `node.pid`, which `terminate` must not mistake for a node.
+            let users =
+                File::open(dir.join(USERS_LOCK)).and_then(|users| users.lock_shared().map(|()| users));
+            users.is_ok() && open_if_locked(&dir.join(NODE_LOCK)).is_some()
+        })
     }
 
     /// Creates and starts the node if necessary, and waits until it answers.
@@ -457,7 +468,7 @@ fn open(dir: &Path, name: &str) -> Result<File, CliError> {
         .map_err(file_error(&path))
 }
 
-fn executable() -> Result<PathBuf, CliError> {
+pub fn executable() -> Result<PathBuf, CliError> {
     std::env::current_exe()
         .map_err(|error| CliError::failure(error).context("cannot find the haltgate executable"))
 }
