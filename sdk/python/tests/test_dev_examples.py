@@ -15,8 +15,9 @@ pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HA
 
 
 @pytest.fixture
-def printed(tmp_path: Path) -> Iterator[list[str]]:
+def printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Starts a node and yields the indented commands in each paragraph of its startup output."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     command = [
         "setpriv",
         "--pdeathsig",
@@ -33,7 +34,7 @@ def printed(tmp_path: Path) -> Iterator[list[str]]:
         output = ""
         for line in dev.stdout:
             output += line
-            if line.strip() == "haltgate console":
+            if line.strip().startswith("haltgate "):
                 break
         yield [part.partition(":\n")[2] for part in output.split("\n\n")]
         dev.terminate()
@@ -47,9 +48,9 @@ def paste(commands: str) -> str:
     ).stdout
 
 
-def test_printed_commands_request_verdicts_and_open_the_console(printed: list[str]) -> None:
+def test_printed_commands_request_verdicts_and_find_the_node(printed: list[str]) -> None:
     _, agent, admin = printed
-    assert "/console/" in paste(admin)
+    assert "5.00" in paste(admin)
     # The call costs $3, so the budget of $5 covers it only once.
     first, second = (json.loads(paste(agent)) for _ in range(2))
     assert (first["verdict"], second["verdict"], second["reason"]) == (

@@ -64,6 +64,8 @@ ID = re.compile(r"\b(?:apr|ses)_\w+|\S+\+[0-9a-f]+\+\S+|http://127\.0\.0\.1:\d+|
 VARIABLE = re.compile(r"[\w+/=-]*\d[\w+/=-]*|[\w+/=]{40,}|\b[a-f]{8,}\b|\b[^\W_]{22}\b")
 # Amounts such as 0.25, but not parts of times, addresses or durations.
 MONEY = re.compile(r"(?<![\d:.])\d+\.\d\d+(?![\d.]| ?m?s\b)")
+# The pages omit this note, which every command prints when it finds the node by itself.
+DISCOVERY_NOTE = re.compile(r"^note: using the development node in .*\n", re.MULTILINE)
 
 # Another node on this machine may be using the default ports.
 FREE_PORTS = """
@@ -87,7 +89,7 @@ def test_page_shows_the_real_output(page: Path, shell: Shell) -> None:
     text = page.read_text()
     if not re.search(r"^\$ haltgate (dev|local-cluster)", text, re.MULTILINE):
         shell.start("haltgate dev", "...\nHaltgate is running\n...\n")
-        shell.run(". haltgate-dev/env; . haltgate-dev/agent-env", "")
+        shell.run(". haltgate-dev/agent-env", "")
         # The node registers its signing key in the background, which affects sequence numbers.
         shell.run("until haltgate audit key list | grep '[0-9]' >/dev/null; do sleep 0.1; done", "")
 
@@ -198,7 +200,7 @@ class Shell:
         return int(self.process.stdout.readline())
 
     def read(self, output_file: str) -> str:
-        output = (self.scratch / output_file).read_text()
+        output = DISCOVERY_NOTE.sub("", (self.scratch / output_file).read_text())
         return re.sub(r" +\n", "\n", output.replace(str(self.directory), SHOWN_DIRECTORY))
 
     def with_real_ids(self, text: str) -> str:

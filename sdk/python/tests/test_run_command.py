@@ -237,7 +237,7 @@ response.read()
 
 def test_hints_lead_to_the_local_node(user: User) -> None:
     assert "haltgate local kill engage" in user.haltgate("kill", "engage", "global").stderr
-    assert "browser will warn" in user.haltgate("local", "console").stderr
+    assert "/console/enter?link=" in user.haltgate("local", "console", "--link").stdout
     (user.home / "prices.toml").write_text(
         'model_prices = [{model = "my-model", price = {input_usd = 0.1, output_usd = 0.4}}]'
     )
