@@ -81,6 +81,8 @@ pub enum Detail {
         guard: String,
         /// Whether several agent runs share the session.
         shared_session: bool,
+        /// The name that the agent chose for its run, or empty.
+        session_key: String,
     },
     /// The limit of an account after a budget change.
     AccountLimit {
@@ -161,13 +163,14 @@ impl fmt::Display for Detail {
             Self::SessionOpened {
                 guard,
                 shared_session,
+                session_key,
             } => {
-                let suffix = if *shared_session { "shared_session" } else { "" };
-                match guard.as_str() {
-                    "" => f.write_str(suffix),
-                    guard if *shared_session => write!(f, "guard {guard} {suffix}"),
-                    guard => write!(f, "guard {guard}"),
-                }
+                let parts = [
+                    (!guard.is_empty()).then(|| format!("guard {guard}")),
+                    shared_session.then(|| "shared_session".to_owned()),
+                    (!session_key.is_empty()).then(|| format!("session_key {session_key}")),
+                ];
+                f.write_str(&Vec::from_iter(parts.into_iter().flatten()).join(" "))
             }
             Self::AccountLimit { account, limit } => write!(f, "{account} {limit}"),
             Self::GuardVersion { guard, version } => write!(f, "{guard} version {version}"),
@@ -304,6 +307,7 @@ impl Detail {
             Kind::SessionRegistered if !text.is_empty() => Self::SessionOpened {
                 guard: words.value_or("guard", String::new())?,
                 shared_session: words.consume("shared_session").is_some(),
+                session_key: words.value_or("session_key", String::new())?,
             },
             Kind::Genesis if !text.is_empty() => Self::Restored {
                 head: ChainHead {
@@ -445,8 +449,9 @@ mod tests {
                 Detail::SessionOpened {
                     guard: "research".to_owned(),
                     shared_session: false,
+                    session_key: "shared_session".to_owned(),
                 },
-                "guard research",
+                "guard research session_key shared_session",
             ),
             (Kind::SessionRegistered, Detail::Empty, ""),
             (

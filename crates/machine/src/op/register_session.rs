@@ -180,6 +180,7 @@ fn open(
     let opened = Detail::SessionOpened {
         guard: register.guard.as_ref().map_or(String::new(), ToString::to_string),
         shared_session: path.is_shared(),
+        session_key: session.key.as_ref().map_or(String::new(), ToString::to_string),
     };
     let sequence = ctx.record(Entry {
         policy_digest: path.digest().as_bytes().to_vec(),
