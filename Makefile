@@ -189,6 +189,10 @@ bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rus
 bench-inspection: setup-build ## Measure the time to inspect a shell command.
 	@$(CARGO) bench --locked --package haltgate-decision --bench inspection
 
+.PHONY: bench-search
+bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the default of 5 million.
+	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
+
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench

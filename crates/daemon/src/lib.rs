@@ -21,6 +21,7 @@
 
 #![deny(missing_docs)]
 
+mod audit_index;
 pub mod auth;
 pub mod config;
 mod grpc;
@@ -36,6 +37,8 @@ mod telemetry;
 mod tls;
 mod verdict_pipeline;
 
+#[cfg(feature = "testing")]
+pub use audit_index::{AuditIndex, SampleLog};
 pub use cluster::{Clock, SystemClock};
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;

@@ -30,6 +30,7 @@ use tonic::service::{InterceptorLayer, Routes, RoutesBuilder};
 use tonic::{Request, Status};
 use tower::Layer as _;
 
+use crate::audit_index::{self, AuditIndex};
 use crate::config::{Config, ConfigError, LimitsSection};
 use crate::grpc::service::cluster::bootstrap_config;
 use crate::grpc::{dispatch, middleware};
@@ -212,6 +213,8 @@ impl Running {
             Some(bytes_max) => Store::volatile(&config.node.data_dir, bytes_max, options)?,
             None => Store::open(&config.node.data_dir, options)?,
         };
+        let index_dir = config.node.data_dir.join(audit_index::DIRECTORY);
+        let audit_index = AuditIndex::new((!store.disk_monitor.is_memory()).then_some(index_dir));
         let signer = audit_signing_key::load_or_renew(&config.signing_key(), &store.reader.keys()?)?;
         // Bind before Raft starts, so that a node that cannot listen never announces itself to its
         // peers.
@@ -241,6 +244,7 @@ impl Running {
             draining_rx,
             tls,
             prices,
+            audit_index,
         ));
         let mut running = Self {
             node,
@@ -313,6 +317,12 @@ impl Running {
             tracing::debug!("some peer connections were still open when the shutdown timeout expired");
         }
         self.tasks.shutdown().await;
+        if timeout(TRANSFER_TIMEOUT, self.state.indexer.stopped())
+            .await
+            .is_err()
+        {
+            tracing::warn!("the search index was still being written when the shutdown timeout expired");
+        }
         self.agent_runtime.shutdown(DRAIN_TIMEOUT).await;
         if let Some(traces) = self.traces.take() {
             let sent =
@@ -435,6 +445,9 @@ impl Running {
         self.spawn_task("the signing key renewal task", async move {
             audit_signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;
         });
+        // The node does not require the search index, so this task is not supervised.
+        self.tasks
+            .spawn(Arc::clone(&state.indexer).run(self.node.clone()));
         for channel in &state.channels {
             self.tasks.spawn(Arc::clone(channel).run(self.node.clone()));
         }

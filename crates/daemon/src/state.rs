@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use wire::RpcError;
 use wire::rpc::Rpc;
 
+use crate::audit_index::{AuditIndex, Indexer};
 use crate::auth::admission::{Admission, RequestContext};
 use crate::auth::failure_audit::AuthFailureLog;
 use crate::auth::rbac;
@@ -60,6 +61,8 @@ pub struct ServerState {
     pub limits: RateLimits,
     pub audit_quota: AuditQuota,
     pub cluster: ClusterAccess,
+    /// The search index of the audit log.
+    pub indexer: Arc<Indexer>,
     pub health: Health,
     pub emergency: Arc<EmergencyStop>,
     /// The notification channels. Only the leader sends to them.
@@ -80,6 +83,7 @@ impl ServerState {
         draining: watch::Receiver<bool>,
         tls: Arc<Tls>,
         prices: PriceTable,
+        audit_index: AuditIndex,
     ) -> Self {
         Self {
             admission: Admission {
@@ -98,6 +102,7 @@ impl ServerState {
                 metrics: Arc::clone(&metrics),
                 election_min_ms: config.timing.election_min_ms,
             },
+            indexer: Arc::new(Indexer::new(audit_index)),
             health: Health::new(draining),
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
             channels: config

@@ -22,6 +22,15 @@ pub(crate) enum Executor {
 /// The `nice` increment for background work, which lets request threads take precedence.
 const BACKGROUND_NICE: i32 = 10;
 
+/// Lowers the priority of the current thread for the rest of its life. Only Linux has a priority
+/// for each thread. Elsewhere, or if the change fails, the thread keeps the normal priority.
+pub fn lower_thread_priority() {
+    if cfg!(target_os = "linux") {
+        let _ = getpriority_process(None)
+            .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
+    }
+}
+
 impl Executor {
     /// Runs `job` on Tokio's blocking thread pool. If the job panics, the error names `operation`,
     /// such as "reading the state".
@@ -51,12 +60,7 @@ impl Executor {
         let thread = std::thread::Builder::new()
             .name("background".to_owned())
             .spawn(|| {
-                // Only Linux has a priority for each thread. If this fails, the job runs at the
-                // normal priority.
-                if cfg!(target_os = "linux") {
-                    let _ = getpriority_process(None)
-                        .and_then(|nice| setpriority_process(None, nice.saturating_add(BACKGROUND_NICE)));
-                }
+                lower_thread_priority();
                 job()
             })?;
         let joined = spawn_blocking(|| thread.join()).await.map_err(io::Error::other)?;

@@ -46,6 +46,7 @@ mod store;
 
 pub use crate::audit::archive::{Archive, Gap, RECENT_ENTRIES};
 pub use crate::backup::{Backup, RestoreTarget};
+pub use crate::blocking_executor::lower_thread_priority;
 pub use crate::data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
 #[cfg(feature = "testing")]
 pub use crate::data_dir::memory::MemoryNode;

@@ -225,7 +225,7 @@ pub fn checkpoint_message(checkpoint: &Checkpoint, key_ids: Vec<String>) -> prot
     }
 }
 
-fn parse_verdict(value: i32) -> Result<Option<Verdict>, ValidationError> {
+pub(crate) fn parse_verdict(value: i32) -> Result<Option<Verdict>, ValidationError> {
     Ok(match parse_enum("verdict", value)? {
         shackle::Verdict::Unspecified => None,
         shackle::Verdict::Allow => Some(Verdict::Allow),

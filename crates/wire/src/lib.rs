@@ -31,6 +31,7 @@ pub mod admin;
 pub mod agent;
 pub mod audit;
 pub mod audit_export;
+pub mod audit_search;
 pub mod cert_chain_limit;
 pub mod enum_map;
 pub mod error;

@@ -117,6 +117,9 @@ macro_rules! rpcs {
                 AuditGetEntry         GetEntry            get_entry(AuditGetEntryRequest)                  AuditGetEntryResponse         AUDIT           one
                 AuditGetCheckpoint    GetCheckpoint       get_checkpoint(AuditGetCheckpointRequest)        AuditGetCheckpointResponse    AUDIT           one
                 AuditListKeys         ListKeys            list_keys(AuditListKeysRequest)                  AuditListKeysResponse         AUDIT           one
+                AuditSearch           Search              search(AuditSearchRequest)                       AuditSearchResponse           READ            one
+                AuditCountDenials     CountDenials        count_denials(AuditCountDenialsRequest)          AuditCountDenialsResponse     READ            one
+                AuditFindSessions     FindSessions        find_sessions(AuditFindSessionsRequest)          AuditFindSessionsResponse     READ            one
             }
         }
     };

@@ -79,6 +79,16 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics.audit_missing_entries.set(gauge(node.missing_entries()));
+    let index = &state.indexer.index;
+    let indexed = index.status().sequence;
+    let lag_entries = progress.head_sequence.saturating_sub(indexed);
+    metrics.audit_index_lag_entries.set(gauge(lag_entries));
+    // The age is unknown while this node is still fetching that entry from a peer.
+    let lag_seconds = node.reader().entry(indexed + 1).map_or(f64::NAN, |oldest| {
+        oldest.map_or(0.0, |oldest| seconds(progress.log_time.since(oldest.timestamp)))
+    });
+    metrics.audit_index_lag_seconds.set(lag_seconds);
+    metrics.audit_index_rebuilds_total.inc_by(index.take_rebuilds());
     let log_time = DurationNs::from_nanos(progress.log_time.nanos());
     metrics.log_time_seconds.set(gauge(log_time.secs()));
     let skew = node.clock_skew().map_or(f64::NAN, signed_seconds);

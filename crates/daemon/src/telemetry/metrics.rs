@@ -130,6 +130,12 @@ families! {
     audit_sealed_sequence: IntGauge "haltgate_audit_sealed_sequence" "Sequence number of the newest audit entry that is covered by a seal.";
     audit_missing_entries: IntGauge "haltgate_audit_missing_entries"
         "Number of older audit entries that this node has yet to fetch from its peers.";
+    audit_index_lag_entries: IntGauge "haltgate_audit_index_lag_entries"
+        "Number of audit entries that this node has yet to add to its search index.";
+    audit_index_lag_seconds: Gauge "haltgate_audit_index_lag_seconds"
+        "Age of the oldest audit entry that is missing from this node's search index, in seconds.";
+    audit_index_rebuilds_total: IntCounter "haltgate_audit_index_rebuilds_total"
+        "Number of times that this node has discarded an invalid or deleted search index.";
     audit_quota_used_ratio: GaugeVec "haltgate_audit_quota_used_ratio"
         "Largest fraction of a daily audit log quota that any organization has used today." ["quota"];
     log_time_seconds: IntGauge "haltgate_log_time_seconds" "The cluster's log time, in seconds since the Unix epoch.";

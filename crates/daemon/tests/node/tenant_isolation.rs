@@ -143,7 +143,7 @@ const LOOKUPS: [&str; 45] = [
 
 /// The RPCs that need no lookup test. They refer to no tenant resource, require a cluster-wide
 /// role, take a ticket (which any bearer may use), or are covered by the `lists` module.
-const EXEMPT: [&str; 29] = [
+const EXEMPT: [&str; 32] = [
     "PreExecStream",
     "Redeem",
     "VerifyAuthorization",
@@ -173,6 +173,10 @@ const EXEMPT: [&str; 29] = [
     "Audit.Stream",
     "Audit.GetCheckpoint",
     "Audit.ListKeys",
+    // The module `audit_search` tests the isolation of these RPCs.
+    "Audit.Search",
+    "Audit.CountDenials",
+    "Audit.FindSessions",
 ];
 
 #[test]

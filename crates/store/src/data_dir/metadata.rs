@@ -8,6 +8,7 @@
 //!   log/        the Raft log database
 //!   state-N/    the state database; installing a snapshot creates state-(N+1)
 //!   archive/    the database of old audit entries
+//!   search/     the search index of the audit log, which the server manages
 //!   snapshot/   the current snapshot
 //!   held/       the parameters of calls that wait for approval, one file each
 //!   reserve     reserved disk space, which is released when the disk is almost full

@@ -5,6 +5,8 @@
 //! after the entries, so the newest entries may not be sealed yet. A checkpoint is a signed
 //! statement of the log's size and Merkle root.
 
+mod search;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +21,7 @@ use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::{Code, RpcError};
 
+pub use self::search::{count_denials, find_sessions, search};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
