@@ -38,6 +38,7 @@ mod reference_page;
 mod run;
 mod session;
 mod setup;
+mod time;
 
 use std::path::PathBuf;
 use std::time::Duration;

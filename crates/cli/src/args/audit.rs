@@ -10,12 +10,23 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use audit::WitnessKey;
-use clap::{Arg, Args, Subcommand};
+use clap::{Arg, Args, Subcommand, ValueEnum};
 
 use super::RemoteArgs;
+use super::time::parse_time;
 
 #[derive(Debug, Subcommand)]
 pub enum Audit {
+    /// Search the audit log by time, agent, session, tool, model, verdict or reason.
+    ///
+    /// This prints the newest entries that match all filters, in chronological order. An auditor
+    /// can search all entries. The other roles can search the entries about sessions.
+    #[command(after_help = examples![
+        "haltgate audit search --session ticket-4707",
+        "haltgate audit search --verdict deny --since 24h",
+        "haltgate audit search --tool refund --kind approval_decided --output json",
+    ])]
+    Search(Box<SearchAudit>),
     /// Print recent audit entries and follow new ones.
     #[command(after_help = examples!["haltgate audit tail", "haltgate audit tail org/acme --from 1 --no-follow"])]
     Tail(TailAudit),
@@ -62,6 +73,59 @@ pub enum Audit {
     /// Manage the keys that sign the audit log.
     #[command(subcommand, after_help = examples!["haltgate audit key list"])]
     Key(AuditKey),
+}
+
+#[derive(Debug, Args)]
+pub struct SearchAudit {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Start of the time range: an age such as `2h`, `today`, `yesterday`, a date, or an RFC 3339
+    /// time. Dates and times are in UTC.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub since: Option<i64>,
+    /// End of the time range, which is not included. It has the same forms as `--since`.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub until: Option<i64>,
+    /// Organization. The default is every organization that you may read.
+    #[arg(long, visible_alias = "org", value_name = "ORG")]
+    pub organization: Option<String>,
+    /// Agent.
+    #[arg(long)]
+    pub agent: Option<String>,
+    /// Name or ID of a session, which may have ended.
+    #[arg(long)]
+    pub session: Option<String>,
+    /// Tool.
+    #[arg(long)]
+    pub tool: Option<String>,
+    /// Model that a call requested or reported.
+    #[arg(long)]
+    pub model: Option<String>,
+    /// Verdict.
+    #[arg(long, ignore_case = true)]
+    pub verdict: Option<VerdictFilter>,
+    /// Reason, such as `budget_exhausted` or `policy:no-refunds`. `policy` matches every rule.
+    #[arg(long)]
+    pub reason: Option<String>,
+    /// Kind of entry, such as `verdict`, `approval_decided` or `halt_engaged`.
+    #[arg(long)]
+    pub kind: Option<String>,
+    /// ID of an approval request.
+    #[arg(long, value_name = "ID")]
+    pub approval: Option<String>,
+    /// Maximum number of entries.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub limit: u32,
+    /// Print the oldest matching entries instead of the newest.
+    #[arg(long)]
+    pub oldest: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum VerdictFilter {
+    Allow,
+    Deny,
+    Hitl,
 }
 
 #[derive(Debug, Args)]

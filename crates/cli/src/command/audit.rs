@@ -27,6 +27,7 @@ use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 mod checkpoint;
 pub mod explain;
 mod inclusion_proof;
+mod search;
 pub mod signing_keys;
 pub mod verify;
 pub mod witness;
@@ -38,6 +39,7 @@ const TAIL_SEARCH_ENTRIES: u64 = 10_000;
 
 pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
+        Audit::Search(args) => search::run(*args, output).await,
         Audit::Tail(args) => tail(args, output).await,
         Audit::Verify(args) => verify::run(&args, output),
         Audit::Export { remote, to } => {

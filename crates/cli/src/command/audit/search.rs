@@ -1,0 +1,172 @@
+//! `haltgate audit search`: prints the audit entries that match a set of filters.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use audit::{Entry, Kind};
+use decision::{NanoUsd, Verdict};
+use serde_json::{Value, json};
+use wire::audit_export::EntryLine;
+use wire::pagination::PAGE_MAX;
+use wire::proto::haltgate::audit::v1 as proto;
+use wire::proto::shackle::v1 as shackle;
+
+use crate::args::{Output, SearchAudit, VerdictFilter};
+use crate::error::CliError;
+use crate::output;
+
+/// The columns of the table. A column that is empty in every row is left out.
+const COLUMNS: &str = "sequence time agent session event tool reason cost_usd duration user detail";
+
+/// An entry, and the information about it that the search has added.
+type Hit = (Entry, proto::AuditSearchHit);
+
+pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
+    let mut request = request(&args)?;
+    let remote = args.remote.connect()?;
+    let (mut hits, mut remaining) = (Vec::new(), args.limit);
+    let last = loop {
+        request.page_size = remaining.min(PAGE_MAX);
+        let mut page = remote.call(request.clone()).await?;
+        for mut hit in std::mem::take(&mut page.hits) {
+            let entry = wire::audit::entry(&hit.entry.take().unwrap_or_default());
+            hits.push((entry.map_err(CliError::failure)?, hit));
+            remaining = remaining.saturating_sub(1);
+        }
+        if page.next_page_token.is_empty() || remaining == 0 {
+            break page;
+        }
+        request.page_token = page.next_page_token;
+    };
+    // The search goes back in time, but a timeline is easier to read in its original order.
+    hits.sort_by_key(|(entry, _)| entry.sequence);
+    match output {
+        Output::Json => output.list(&Vec::from_iter(hits.iter().map(to_json)), ""),
+        Output::Table => print_table(&hits),
+    }
+    if !last.next_page_token.is_empty() {
+        let end = if args.oldest { "oldest" } else { "newest" };
+        output::note(&format!(
+            "only the {end} {} entries are shown; raise --limit or add a filter to see others",
+            args.limit
+        ));
+    }
+    if last.sessions_only && request.session.is_empty() && (hits.is_empty() || args.kind.is_some()) {
+        output::note(
+            "your role can search only the entries about sessions; an auditor can search all entries",
+        );
+    }
+    if last.indexed_sequence < last.head_sequence {
+        output::warning(&format!(
+            "the search index is behind: it has {} of {} entries, so newer entries are missing",
+            last.indexed_sequence, last.head_sequence
+        ));
+        output::hint(match last.index_problem.as_str() {
+            "" => "the node is indexing them; search again in a moment",
+            problem => problem,
+        });
+    }
+    Ok(())
+}
+
+/// Builds the request and validates it, so that an error can name the option instead of the field.
+fn request(args: &SearchAudit) -> Result<proto::AuditSearchRequest, CliError> {
+    if args.until.is_some() && args.until <= args.since {
+        return Err(CliError::usage("--until must be later than --since"));
+    }
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let verdict = match args.verdict {
+        None => shackle::Verdict::Unspecified,
+        Some(VerdictFilter::Allow) => shackle::Verdict::Allow,
+        Some(VerdictFilter::Deny) => shackle::Verdict::Deny,
+        Some(VerdictFilter::Hitl) => shackle::Verdict::Hitl,
+    };
+    let request = proto::AuditSearchRequest {
+        since_ns: args.since.unwrap_or(0),
+        until_ns: args.until.unwrap_or(0),
+        organization_id: text(&args.organization),
+        agent_id: text(&args.agent),
+        session: text(&args.session),
+        tool: text(&args.tool),
+        model: text(&args.model),
+        verdict: verdict.into(),
+        reason: text(&args.reason),
+        kind: text(&args.kind),
+        approval_id: text(&args.approval),
+        oldest_first: args.oldest,
+        ..Default::default()
+    };
+    wire::audit_search::search(&request).map_err(|error| {
+        let option = error.field.trim_end_matches("_id").trim_end_matches("_ns");
+        CliError::usage(format!("--{option} {}", error.reason))
+    })?;
+    Ok(request)
+}
+
+/// Returns the fields that an exported entry has, and those of the hit.
+fn to_json((entry, hit): &Hit) -> Value {
+    let mut value = json!(EntryLine::from(entry));
+    let extra = json!({
+        "session_name": hit.session_name,
+        "model": hit.model,
+        "model_call": hit.model_call,
+        "cost_nanos": hit.cost_nanos,
+        "input_tokens": hit.input_tokens,
+        "output_tokens": hit.output_tokens,
+        "duration_ms": hit.duration_ms,
+        "success": hit.success,
+        "approver": hit.approver,
+        "approval_decision": hit.approval_decision,
+    });
+    output::add_fields(&mut value, extra);
+    value
+}
+
+/// Prints one row for each hit. A settlement is left out if the table has its ALLOW verdict, whose
+/// row shows the same cost.
+fn print_table(hits: &[Hit]) {
+    let mut allowed = BTreeSet::new();
+    let mut rows = Vec::new();
+    for (entry, hit) in hits {
+        let call = (&entry.session_id, entry.call_number);
+        if entry.verdict == Some(Verdict::Allow) {
+            allowed.insert(call);
+        }
+        if entry.kind != Kind::Settlement || !allowed.contains(&call) {
+            rows.push(row(entry, hit));
+        }
+    }
+    let has_value = |row: &Value, column: &str| row.get(column).is_some_and(|value| value != "");
+    let columns = COLUMNS
+        .split(' ')
+        .filter(|column| rows.iter().any(|row| has_value(row, column)));
+    output::table(&rows, &Vec::from_iter(columns).join(" "));
+}
+
+fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
+    let first_set = |first: &String, second: &String| if first.is_empty() { second } else { first }.clone();
+    let duration = hit
+        .duration_ms
+        .map(Duration::from_millis)
+        .map(humantime::format_duration);
+    let agent = match entry.agent_id.as_str() {
+        "" => entry.organization_id.clone(),
+        agent => format!("{}/{agent}", entry.organization_id),
+    };
+    // The details of these entries only repeat other columns.
+    let is_repeated =
+        entry.kind == Kind::Settlement || entry.detail == format!("session_key {}", hit.session_name);
+    json!({
+        "sequence": entry.sequence,
+        "time": output::utc(entry.timestamp.nanos()),
+        "agent": agent,
+        "session": first_set(&hit.session_name, &entry.session_id),
+        "event": entry.verdict.map_or(entry.kind.as_str(), Verdict::as_str),
+        "tool": entry.tool_name,
+        "reason": entry.reason,
+        "cost_usd": hit.cost_nanos.map_or(String::new(), |nanos| NanoUsd::new(nanos).to_string()),
+        "duration": duration.map_or(String::new(), |duration| duration.to_string()),
+        "user": first_set(&entry.operator_id, &hit.approver),
+        "detail": if is_repeated { "" } else { entry.detail.as_str() },
+    })
+}
