@@ -23,10 +23,12 @@ const TODAY: u64 = 7;
 const START_HOUR: u64 = 15;
 /// The chance that a slot has a routine task on a normal day, in percent, for each hour.
 const HOURLY_ACTIVITY: [u64; 24] = [
-    8, 6, 6, 5, 6, 8, 10, 16, 26, 38, 44, 42, 28, 36, 44, 42, 36, 28, 20, 14, 12, 10, 8, 8,
+    5, 4, 4, 3, 4, 5, 6, 9, 15, 21, 24, 23, 15, 20, 24, 23, 20, 15, 11, 8, 7, 6, 5, 5,
 ];
 /// The activity of each day, in percent of a normal day.
 const DAILY_ACTIVITY: [u64; 8] = [85, 95, 45, 35, 100, 110, 115, 110];
+/// The share of routine tasks that include a call which the guard stops.
+const MISTAKE_PERCENT: u64 = 15;
 /// The ticket with the large refund, and its slot. The other serial numbers count from there.
 const REFUND_TICKET: u64 = 4_707;
 const REFUND_SLOT: u64 = slot(TODAY - 1, 16, 20);
@@ -107,7 +109,10 @@ pub fn events(now: u64, generator: &mut Generator) -> BTreeMap<u64, Event> {
         // Today's spend of the research agent is scripted.
         let is_scripted = agent == Agent::Research && slot / SLOTS_PER_DAY == TODAY;
         if generator.number(1, 100) <= chance && !is_scripted {
-            let task = generator.routine(agent, serial(slot));
+            let mut task = generator.routine(agent, serial(slot));
+            if generator.number(1, 100) <= MISTAKE_PERCENT {
+                task.steps.insert(2, generator.mistake(agent));
+            }
             events.entry(slot).or_insert(Event::Run(task));
         }
     }
@@ -192,7 +197,7 @@ fn coding_incidents(generator: &mut Generator) -> Vec<(u64, Task)> {
         steps.extend(generator.code_change(OPUS, &format!("{module}/legacy"), 120_000));
         let name = format!("migrate-{module}");
         tasks.push((
-            slot(TODAY - 1, 1, 10) + part * 46,
+            slot(TODAY - 1, 9, 10) + part * 56,
             task(Agent::Coding, &name, steps),
         ));
     }

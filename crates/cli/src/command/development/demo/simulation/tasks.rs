@@ -73,9 +73,9 @@ impl Agent {
     /// Returns the agent's total budget and its daily limit, in nano-USD.
     pub const fn limits(self) -> (i64, i64) {
         let (total, daily) = match self {
-            Self::Support => (100, 15),
-            Self::Coding => (250, 60),
-            Self::Research => (200, 15),
+            Self::Support => (50, 5),
+            Self::Coding => (100, 60),
+            Self::Research => (150, 15),
             Self::Analyst => (100, 10),
             Self::Deploy => (25, 2),
         };
@@ -196,6 +196,21 @@ impl Generator {
         Task { agent, name, steps }
     }
 
+    /// Returns a call that the agent's guard stops, but that does not end the task.
+    pub fn mistake(&mut self, agent: Agent) -> Step {
+        match agent {
+            Agent::Support => self.tool("apply_discount", json!({ "percent": 50 })),
+            Agent::Coding => self
+                .shell("git reset --hard origin/main")
+                .rejected(TOM, "This would discard uncommitted work."),
+            Agent::Research => self
+                .tool("book_market_study", json!({ "pages": 120 }))
+                .costing(4_900 * CENT, 4_900 * CENT),
+            Agent::Analyst => self.sql("UPDATE inventory SET reviewed = true"),
+            Agent::Deploy => self.shell("haltgate approvals list"),
+        }
+    }
+
     fn support(&mut self, ticket: u64) -> Vec<Step> {
         let (low, high) = match self.number(1, 20) {
             1 => (210, 640),
@@ -251,7 +266,7 @@ impl Generator {
     fn coding(&mut self) -> Vec<Step> {
         let model = self.pick([SONNET, SONNET, SONNET, OPUS]);
         let module = self.pick(["cart", "checkout", "search", "inventory", "shipping"]);
-        self.code_change(model, module, 90_000)
+        self.code_change(model, module, 130_000)
     }
 
     /// Returns the steps that edit and test one module.
@@ -295,7 +310,7 @@ impl Generator {
         ];
         Task {
             agent: Agent::Research,
-            name: format!("{topic}-brief-{}", serial % 1_000),
+            name: format!("{topic}-brief-{serial}"),
             steps,
         }
     }
@@ -318,7 +333,7 @@ impl Generator {
         ];
         Task {
             agent: Agent::Analyst,
-            name: format!("{subject}-report-{}", serial % 1_000),
+            name: format!("{subject}-report-{serial}"),
             steps,
         }
     }
