@@ -34,6 +34,7 @@ mod overload;
 mod params_erasure;
 mod policy_updates;
 mod quorum_loss;
+mod recorded_arguments;
 mod resource_bounds;
 mod restore;
 mod rolling_upgrade;

@@ -1,5 +1,5 @@
 //! Tests that the parameters of a pending call are erased from every node's files after the
-//! approver's decision, even if nodes crash in the meantime.
+//! approver's decision, even if nodes crash in the meantime. The guard records no arguments.
 //!
 //! A pending call is a tool call that waits for a person's approval. Its parameters can be
 //! sensitive. The test puts a unique marker into them and searches the nodes' files for it.
@@ -23,7 +23,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a unique random string. It uses unusual characters, so that RocksDB's compression stores
 /// it literally and `grep` can find it.
-fn unique_marker() -> String {
+pub fn unique_marker() -> String {
     let marker = request_id()
         .into_bytes()
         .into_iter()
@@ -32,7 +32,7 @@ fn unique_marker() -> String {
 }
 
 /// Returns the files in the nodes' data directories and process logs that contain `marker`.
-fn files_with(cluster: &Cluster, marker: &str) -> Vec<String> {
+pub fn files_with(cluster: &Cluster, marker: &str) -> Vec<String> {
     let found = Command::new("grep")
         .args(["-rlaF", marker])
         .args((1..=cluster.len()).map(|node| cluster.dir().join(format!("data-{node}"))))
@@ -52,7 +52,7 @@ fn registration() -> Registration {
     }
 }
 
-async fn snapshot(cluster: &Cluster, node: usize) {
+pub async fn snapshot(cluster: &Cluster, node: usize) {
     let request = admin::ClusterSnapshotRequest {
         request_id: request_id(),
     };
@@ -68,6 +68,7 @@ async fn pending_params_are_erased_after_decision() {
     cluster.set_budget("org/acme", "1000.00");
     let require_approval = sp::GuardConfig {
         hitl_mode: Some(sp::HitlMode::HitlAlways.into()),
+        record_arguments: Some(sp::RecordArguments::None.into()),
         ..sp::GuardConfig::default()
     };
     put_guard(&cluster, "org/acme", require_approval).await;

@@ -301,6 +301,10 @@ decision::string_enum! {
         /// A registration set or tightened the limits of its run. `facts` contains them as the body
         /// of a guard.
         77 LimitsSet "limits_set",
+        /// A user viewed recorded arguments. `detail` lists the sessions and call numbers.
+        80 ArgumentsViewed "arguments_viewed",
+        /// Recorded arguments were erased. `detail` contains the scope and the minimum age.
+        81 ArgumentsErased "arguments_erased",
     }
 }
 

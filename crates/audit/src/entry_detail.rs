@@ -237,6 +237,8 @@ impl Detail {
             | Kind::ConsoleSignedIn
             | Kind::AuthoritiesSet
             | Kind::LabelsCleared
+            | Kind::ArgumentsViewed
+            | Kind::ArgumentsErased
             | Kind::ConsoleEnded
             | Kind::BudgetAlert
             | Kind::PeriodClosed

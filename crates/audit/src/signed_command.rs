@@ -80,6 +80,8 @@ decision::string_enum! {
         21 OpenConsole "open_console",
         /// Deletes an account.
         22 DeleteBudget "delete_budget",
+        /// Erases recorded arguments.
+        23 EraseArguments "erase_arguments",
     }
 }
 
@@ -94,7 +96,7 @@ impl CommandKind {
         match self {
             Self::OpenConsole => true,
             Self::Decide => role == "approver",
-            Self::Release | Self::ReinstateIdentity => role == "admin",
+            Self::Release | Self::ReinstateIdentity | Self::EraseArguments => role == "admin",
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
             Self::SetBudget

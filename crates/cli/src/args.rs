@@ -20,6 +20,7 @@ macro_rules! examples {
 
 mod access;
 mod approvals;
+mod arguments;
 mod audit;
 mod budget;
 mod call;
@@ -45,6 +46,7 @@ use std::time::Duration;
 
 pub use access::*;
 pub use approvals::*;
+pub use arguments::*;
 pub use audit::*;
 pub use budget::*;
 pub use call::*;
@@ -163,6 +165,11 @@ pub enum Command {
     /// Review and decide calls that are waiting for approval.
     #[command(subcommand, after_help = examples!["haltgate approvals list", "haltgate approvals approve APPROVAL"])]
     Approvals(Approvals),
+    /// Show or erase the recorded arguments of past tool calls.
+    ///
+    /// The guard setting `record_arguments` selects the calls whose arguments are recorded.
+    #[command(subcommand, after_help = examples!["haltgate arguments show SESSION", "haltgate arguments show --approval APPROVAL"])]
+    Arguments(Arguments),
     /// Open the web console in your browser.
     ///
     /// This serves the console on a loopback port until you press Ctrl+C, and signs one browser in

@@ -4,6 +4,7 @@ mod access;
 pub mod agent_connection;
 mod agent_settings;
 mod approvals;
+mod arguments;
 mod audit;
 mod budget;
 mod call;
@@ -40,6 +41,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Call(args) => call::run(args, output).await,
         Command::Session(command) => session::run(command, output).await,
         Command::Approvals(command) => approvals::run(command, output).await,
+        Command::Arguments(command) => arguments::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
         Command::Hook(args) => Box::pin(hook::run(args)).await,
         Command::Mcp(args) => Box::pin(mcp::run(args, output)).await,

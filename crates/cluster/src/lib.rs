@@ -25,7 +25,7 @@
 //! | `proposal`, `linearizable_read` | The write path and the read path |
 //! | `audit_signing_key` | The key that signs the audit log |
 //! | `membership` | Bootstrap, rejoin and membership changes |
-//! | `tasks`, `pending_call_params`, `drill_probe` | Background work and data that bypasses the log |
+//! | `tasks`, `pending_call_params`, `recorded_arguments`, `drill_probe` | Background work and data that bypasses the log |
 //! | `peer_auth` | Authorizes requests from other nodes |
 //! | `node`, `start` | The facade and its construction |
 //! | `peer_service` | The gRPC service that other nodes call |
@@ -51,6 +51,7 @@ mod pending_call_params;
 mod proposal;
 mod quota;
 mod raft_config;
+mod recorded_arguments;
 mod replica;
 mod start;
 mod status;
@@ -72,6 +73,7 @@ pub use pending_call_params::ParamsReplicator;
 pub use proposal::batcher::Priority;
 pub use quota::{Permit, QuotaKey, QuotaPool};
 pub use raft_config::Options;
+pub use recorded_arguments::{ArgumentRecorder, FoundCalls, NewRecord};
 pub use replica::health::NodeHealth;
 pub use start::Setup;
 pub use status::{MemberReport, MemberStatus, Role, Status};

@@ -22,6 +22,7 @@ use crate::peer_auth::PeerAuthorizer;
 use crate::pending_call_params::ParamsReplicator;
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
+use crate::recorded_arguments::ArgumentRecorder;
 use crate::replica::Replica;
 use crate::replica::health::NodeHealth;
 use crate::status::Status;
@@ -51,6 +52,7 @@ pub(crate) struct Components {
     pub snapshots: Arc<SnapshotScheduler>,
     pub archive: Archive,
     pub pending_params: Arc<ParamsReplicator>,
+    pub arguments: Arc<ArgumentRecorder>,
     pub auth: PeerAuthorizer,
 }
 
@@ -180,6 +182,11 @@ impl Node {
         &self.0.pending_params
     }
 
+    /// Returns the interface for recording, finding and erasing the arguments of past calls.
+    pub fn arguments(&self) -> &Arc<ArgumentRecorder> {
+        &self.0.arguments
+    }
+
     /// Returns the interface for adding, promoting, removing and polling members.
     pub fn membership(&self) -> &Membership {
         &self.0.membership
@@ -254,6 +261,7 @@ impl Node {
     pub async fn shutdown(&self) {
         // Writes that are waiting for free disk space would otherwise block the shutdown.
         self.0.disk.local.close();
+        self.0.arguments.close().await;
         if let Err(error) = self.0.replica.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }

@@ -4,8 +4,8 @@
 //! the responsible component.
 //!
 //! The RPCs carry Raft's own messages, the commands and reads that followers forward to the leader,
-//! status polls, and two kinds of data that bypass the Raft log: old audit entries and the
-//! parameters of calls that await approval.
+//! status polls, and the data that bypasses the Raft log: old audit entries, the parameters of
+//! calls that await approval, and recorded arguments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -335,6 +335,40 @@ impl Peer for PeerService {
             held: params.is_some(),
             params: params.unwrap_or_default().into(),
         }))
+    }
+
+    async fn copy_arguments(
+        &self,
+        request: Request<peer::CopyArgumentsRequest>,
+    ) -> RpcResult<peer::CopyArgumentsResponse> {
+        let (identity, message) = split(request);
+        self.0.auth.check_member(&identity, &message.sender)?;
+        let response = self.0.arguments.serve_copy(message.after).await;
+        // The sender may have been removed or revoked while the request was waiting.
+        self.0.auth.check_member(&identity, &message.sender)?;
+        response.map(Response::new).map_err(storage_failed)
+    }
+
+    async fn find_arguments(
+        &self,
+        request: Request<peer::FindArgumentsRequest>,
+    ) -> RpcResult<peer::FindArgumentsResponse> {
+        let (identity, message) = split(request);
+        self.0.auth.check_member(&identity, &message.sender)?;
+        let query = minicbor::decode(&message.query).map_err(malformed)?;
+        let response = self.0.arguments.serve_find(query).await;
+        response.map(Response::new).map_err(storage_failed)
+    }
+
+    async fn confirm_erasure(
+        &self,
+        request: Request<peer::ConfirmErasureRequest>,
+    ) -> RpcResult<peer::ConfirmErasureResponse> {
+        let (identity, message) = split(request);
+        self.0.auth.check_member(&identity, &message.sender)?;
+        let erased = self.0.arguments.erase_through(message.log_index).await;
+        erased.map_err(storage_failed)?;
+        Ok(Response::new(peer::ConfirmErasureResponse {}))
     }
 
     type ReadArchiveStream = ResponseStream<peer::ReadArchiveResponse>;

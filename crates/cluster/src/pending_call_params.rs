@@ -6,6 +6,9 @@
 //!
 //! An approver can also edit the parameters. The edited call is called a successor, and its
 //! parameters are replicated in the same way.
+//!
+//! These copies contain secrets. The redacted copies that outlive a decision are in
+//! `recorded_arguments`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,8 +102,13 @@ impl ParamsReplicator {
         kind: ParamsKind,
         digest: Digest,
     ) -> Option<MarkedParams> {
-        let params = MarkedParams::from_bytes(&self.get_stored(organization, approval, kind).await?)?;
-        (decision::params::inspect(&params.json).digest == Some(digest)).then_some(params)
+        verified(&self.get_stored(organization, approval, kind).await?, digest)
+    }
+
+    /// Returns the parameters of the original call if this node has them. Unlike [`Self::get`], this
+    /// never waits for a peer.
+    pub fn get_from_this_node(&self, approval: &ApprovalId, digest: Digest) -> Option<MarkedParams> {
+        verified(&self.store.get(approval, ParamsKind::Call)?, digest)
     }
 
     /// Returns the stored form of the parameters from this node or from the first peer that has it.
@@ -246,6 +254,12 @@ impl ParamsReplicator {
     fn approval(&self, id: &ApprovalId) -> Option<Approval> {
         self.replica.reader.at(|view| view.approval(id)).ok()?.ok()?
     }
+}
+
+/// Decodes stored parameters. Returns `None` unless they have the expected digest.
+fn verified(stored: &[u8], digest: Digest) -> Option<MarkedParams> {
+    let params = MarkedParams::from_bytes(stored)?;
+    (decision::params::inspect(&params.json).digest == Some(digest)).then_some(params)
 }
 
 /// Sends parameters to a peer and returns whether the peer has stored them.

@@ -23,6 +23,7 @@ use crate::proposal::batcher::Batcher;
 use crate::proposal::forward_stream;
 use crate::proposal::submit::Submitter;
 use crate::raft_config::Options;
+use crate::recorded_arguments::ArgumentRecorder;
 use crate::replica::Replica;
 use crate::supervisor::Supervisor;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
@@ -97,6 +98,7 @@ impl Node {
         let session_heartbeats = Arc::new(HeartbeatBuffer::default());
         let snapshots = SnapshotScheduler::new(&replica, store.snapshots);
         let pending_params = ParamsReplicator::new(&replica, store.pending_params);
+        let arguments = ArgumentRecorder::start(&replica, &clock, store.recorded_arguments, &tasks);
         let auth = PeerAuthorizer::new(&replica, &configured);
         let monitor = Arc::new(Monitor {
             replica: replica.clone(),
@@ -162,6 +164,7 @@ impl Node {
             snapshots,
             archive: store.archive,
             pending_params,
+            arguments,
             auth,
         })))
     }

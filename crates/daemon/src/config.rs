@@ -260,6 +260,9 @@ section! { "limits" LimitsSection
     /// The memory in MiB for caches: recent log entries, state rows, and RocksDB's blocks and
     /// buffers. The caches fill over time and do not shrink.
     cache_mib: usize = 1_024;
+    /// The disk space in MiB for recorded arguments. A tenth of the disk is a further limit. Zero
+    /// makes this node store none.
+    recorded_arguments_mib: u32 = 512;
     /// The deadline in milliseconds of a request whose client sets none. The default is longer than
     /// a leader election.
     deadline_ms: u64 = 2_000;

@@ -207,6 +207,7 @@ impl Running {
         // by its contents.
         let options = store::Options {
             min_free_bytes: config.node.min_free_disk_mib.map(|mib| u64::from(mib) << 20),
+            recorded_arguments_bytes: u64::from(config.limits.recorded_arguments_mib) << 20,
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
         let store = match private.as_ref().and_then(|private| private.memory_bytes_max) {

@@ -27,7 +27,7 @@ mod file_path;
 mod list_lookup;
 mod mail;
 mod proofs;
-mod secrets;
+pub(crate) mod secrets;
 mod shell;
 mod sql;
 mod url;

@@ -11,6 +11,7 @@
 
 pub(crate) mod float;
 pub mod json;
+pub mod redact;
 pub mod secret;
 
 use std::borrow::Cow;

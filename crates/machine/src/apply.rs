@@ -143,6 +143,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::Redeem(redeem) => op::redeem_ticket::apply(ctx, redeem),
         Command::Decide(decide) => op::decide_approval::apply(ctx, decide),
         Command::RevealSecrets(reveal) => op::decide_approval::reveal_secrets(ctx, reveal),
+        Command::ViewArguments(view) => op::recorded_arguments::view(ctx, view),
+        Command::EraseArguments(erase) => op::recorded_arguments::erase(ctx, erase),
         Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
         Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),

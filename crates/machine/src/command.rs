@@ -37,6 +37,7 @@ use minicbor::bytes::ByteArray;
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 use crate::row::Guard;
 pub use crate::row::Successor;
+use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
 use crate::row::price::{Quote, Tokens};
 use crate::scope::{AccountId, GuardScope, Scope};
@@ -147,6 +148,10 @@ decision::stored! {
         50 RevealSecrets(RevealSecrets),
         /// Extends the budget holds for calls that are still running.
         51 RenewHolds(RenewHolds),
+        /// Records that a user requested recorded arguments.
+        60 ViewArguments(ViewArguments),
+        /// Erases recorded arguments.
+        61 EraseArguments(EraseArguments),
     }
 }
 
@@ -178,7 +183,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
-    EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds;
+    EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
 }
@@ -975,6 +980,43 @@ decision::stored! {
         1 approval: ApprovalId,
     }
 
+    /// Records that a user requested the recorded arguments of calls. The node returns them only
+    /// after this command has been committed.
+    pub struct ViewArguments {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The calls whose arguments the node returns.
+        1 sessions: Vec<ViewedCalls>,
+    }
+
+    /// Some calls of one session. The session's own row may no longer exist.
+    pub struct ViewedCalls {
+        /// The session's organization.
+        0 organization: OrganizationId,
+        /// The session's agent.
+        1 agent: AgentId,
+        /// The session that made the calls.
+        2 session: SessionId,
+        /// The numbers of the calls.
+        3 call_numbers: Vec<u64>,
+    }
+
+    /// Erases recorded arguments from every node.
+    pub struct EraseArguments {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The session, agent or organization whose arguments are erased, or the global scope.
+        1 scope: Scope,
+        /// If the scope is a session, its organization. The session's own row may no longer exist.
+        2 session_organization: Option<OrganizationId>,
+        /// The minimum age of the calls.
+        3 older_than: DurationNs,
+        /// The caller's reason, for the audit log.
+        4 reason: String,
+        /// The idempotency key.
+        5 request: Request,
+    }
+
     /// Ends a user's console sessions.
     pub struct EndConsole {
         /// The authenticated caller.
@@ -995,6 +1037,19 @@ decision::stored! {
         1 rpc: String,
         /// The reason for the failure.
         2 reason: String,
+    }
+}
+
+impl EraseArguments {
+    /// Returns the scope of the erasure, or `None` if arguments cannot be erased in `scope`.
+    pub fn erasure_scope(&self) -> Option<ErasureScope> {
+        Some(match self.scope.clone() {
+            Scope::Global => ErasureScope::Global,
+            Scope::Organization(id) => ErasureScope::Organization(id),
+            Scope::Agent(id, agent) => ErasureScope::Agent(id, agent),
+            Scope::Session(id) => ErasureScope::Session(self.session_organization.clone()?, id),
+            Scope::Guard(..) | Scope::Run(_) => return None,
+        })
     }
 }
 

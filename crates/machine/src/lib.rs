@@ -45,6 +45,7 @@ pub mod invariants;
 mod op;
 mod principal;
 pub mod query;
+pub mod recorded_call;
 pub mod refusal;
 pub mod restore;
 pub mod row;

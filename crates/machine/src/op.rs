@@ -13,6 +13,7 @@ pub(crate) mod kill_switch;
 pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
 pub(crate) mod put_guard;
+pub(crate) mod recorded_arguments;
 pub(crate) mod redeem_ticket;
 pub(crate) mod register_session;
 pub(crate) mod session;

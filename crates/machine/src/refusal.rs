@@ -275,6 +275,8 @@ decision::stored! {
         60 ForbiddenLimit,
         #[error("limits require a session key, because they belong to a run")]
         61 LimitsWithoutSessionKey,
+        #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
+        100 ArgumentRetention(u32),
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -414,6 +416,8 @@ decision::stored! {
         60 TooManyLimitLayers(RunId, u8),
         #[error("cannot delete account {0}, because it enforces the budget of a run; change its limit with `haltgate budget set`")]
         61 AccountOfRun(AccountId),
+        #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
+        70 TooManyErasures(usize),
     }
 }
 

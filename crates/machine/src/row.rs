@@ -20,6 +20,7 @@ mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
+pub mod erasure;
 pub mod guard;
 pub mod halt;
 pub mod idempotency;
@@ -54,8 +55,10 @@ pub use credential::{
 };
 use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId};
 pub use decision::{HaltMode, Limit};
+pub use erasure::Erasure;
 pub use guard::{
-    BudgetScope, Guard, LatchScope, PauseScope, SharedGuard, ToolLimit, TripPolicy, Unsettled, Window,
+    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, SharedGuard, ToolLimit, TripPolicy,
+    Unsettled, Window,
 };
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
@@ -125,6 +128,8 @@ decision::stored! {
         23 AuditUsage(AuditUsage),
         /// An API key that was revoked before it expired.
         24 RevokedApiKey(RevokedApiKey),
+        /// The tombstone of erased arguments.
+        40 Erasure(Erasure),
     }
 }
 
@@ -293,6 +298,7 @@ tables! {
     TrustStore() by (): |()| Key::Authorities;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedApiKey() by CredentialId: |id| Key::RevokedApiKey(id.clone());
+    Erasure() by String: |scope| Key::Erasure(scope.clone());
 }
 
 /// Typed accessors for [`Rows`]. Each returns `None` if the row does not exist, and a [`Fault`] if

@@ -100,6 +100,11 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 .with("session", &command.session)
                 .with_each("label", command.labels.iter().map(|label| label.as_str()))
         }
+        Command::EraseArguments(command) => {
+            with_request(CommandKind::EraseArguments, &command.request, &command.reason)
+                .with("scope", &command.scope)
+                .with("older_than_seconds", command.older_than.secs())
+        }
         Command::IssueCredential(command) => {
             // An API key for a single agent can always act as that agent, so the signed text does
             // not list it.
@@ -156,6 +161,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::RevealSecrets(_)
+        | Command::ViewArguments(_)
         | Command::RenewHolds(_)
         | Command::AdvanceChannelCursor(_) => return None,
     })

@@ -2,9 +2,9 @@
 
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem,
-    Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential,
-    SetAuthorities, SetBudget, SetMeter, SetRevocation,
+    Engage, EraseArguments, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle,
+    PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets,
+    RevokeCredential, SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -92,6 +92,8 @@ proposals! {
     OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued;
     EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition;
     RevealSecrets => RevealSecrets { Reply::Done(value) => value } -> CommitPosition;
+    ViewArguments => ViewArguments { Reply::Done(value) => value } -> CommitPosition;
+    EraseArguments => EraseArguments { Reply::Done(value) => value } -> CommitPosition;
     PutGuard    => PutGuard    { Reply::Guard(value, at) => (*value, at) } -> (Guard, CommitPosition);
 }
 

@@ -50,6 +50,7 @@ pub(crate) mod table {
     pub const AUDIT_USAGE: u8 = 100;
     pub const REVOKED_API_KEY: u8 = 101;
     pub const PENDING_ACTION_INDEX: u8 = 102;
+    pub const ERASURE: u8 = 120;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -148,6 +149,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedApiKey(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
+        Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
     };
     writer.0
 }
@@ -185,6 +187,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::AUTHORITIES => Key::Authorities,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_API_KEY => Key::RevokedApiKey(reader.credential()?),
+        table::ERASURE => Key::Erasure(reader.text()?),
         _ => return Err(KeyError::Malformed),
     };
     if reader.0.is_empty() {

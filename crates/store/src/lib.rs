@@ -10,6 +10,7 @@
 //! | [`Snapshots`] | Snapshot files, which also serve as backups. |
 //! | [`Archive`] | Old audit entries, in the `archive` database. |
 //! | [`PendingParams`] | The parameters of calls that wait for approval, one file each. |
+//! | [`RecordedArguments`] | The redacted arguments of past calls, in an SQLite database. |
 //! | [`DiskMonitor`] | Free disk space and the thresholds at which writes are refused. |
 //!
 //! # Durability
@@ -40,6 +41,7 @@ mod fault_injection;
 mod kv;
 mod pending_call_params;
 mod raft;
+mod recorded_arguments;
 mod snapshot;
 mod state;
 mod store;
@@ -63,6 +65,7 @@ pub use crate::raft::state_machine::StateMachine;
 pub use crate::raft::type_config::{
     ApplyResponse, Entry, LogId, Member, Membership, Payload, Raft, SnapshotMeta, StoredMembership, Vote,
 };
+pub use crate::recorded_arguments::{Cursor, RECORDS_PER_BATCH, RecordedArguments};
 #[cfg(feature = "testing")]
 pub use crate::snapshot::InstallStage;
 pub use crate::snapshot::{

@@ -1,6 +1,6 @@
 //! Opens a data directory and assembles the parts of the store.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::audit::archive::{Archive, RECENT_ENTRIES};
@@ -16,6 +16,7 @@ use crate::pending_call_params::PendingParams;
 use crate::raft::log_store::LogStore;
 use crate::raft::log_writer::Writer;
 use crate::raft::state_machine::StateMachine;
+use crate::recorded_arguments::{self, RecordedArguments};
 use crate::snapshot::Snapshots;
 use crate::state::active_database::{CurrentState, Progress, read_meta};
 use crate::state::reader::StateReader;
@@ -39,6 +40,8 @@ pub struct Store {
     pub archive: Archive,
     /// The parameters of calls that wait for approval.
     pub pending_params: PendingParams,
+    /// The redacted arguments of past calls.
+    pub recorded_arguments: RecordedArguments,
     /// Monitors the free disk space.
     pub disk_monitor: DiskMonitor,
     /// The node's Raft ID and cluster ID.
@@ -61,6 +64,8 @@ pub struct Options {
     /// The free disk space in bytes below which agent calls are refused. `None` derives the
     /// threshold from the size of the disk.
     pub min_free_bytes: Option<u64>,
+    /// The size limit of the recorded arguments, in bytes. A tenth of the disk is a further limit.
+    pub recorded_arguments_bytes: u64,
     /// Aborts every snapshot installation at this stage, to simulate a crash.
     #[cfg(feature = "testing")]
     pub stop_install_at: Option<crate::snapshot::InstallStage>,
@@ -75,6 +80,7 @@ impl Options {
             recent_entries: RECENT_ENTRIES,
             cache_bytes: bytes,
             min_free_bytes: None,
+            recorded_arguments_bytes: 512 << 20,
             #[cfg(feature = "testing")]
             stop_install_at: None,
         }
@@ -120,7 +126,15 @@ impl Store {
         let state = data_dir.open_state()?;
         let writer =
             Writer::on_thread(Arc::clone(&log)).map_err(StoreError::io("starting the log writer thread"))?;
-        Self::assemble(data_dir, [log, state], writer, Executor::Threads, options)
+        let arguments_dir = Some(dir.join(recorded_arguments::DIRECTORY));
+        Self::assemble(
+            data_dir,
+            [log, state],
+            arguments_dir,
+            writer,
+            Executor::Threads,
+            options,
+        )
     }
 
     /// Creates an empty store that keeps all of its data in memory, for a cluster with one member.
@@ -134,7 +148,7 @@ impl Store {
         let log = data_dir.create_db("log", Kind::Log)?;
         let state = data_dir.create_db("state", Kind::State)?;
         let writer = Writer::Immediate(Arc::clone(&log));
-        Self::assemble(data_dir, [log, state], writer, Executor::Threads, options)
+        Self::assemble(data_dir, [log, state], None, writer, Executor::Threads, options)
     }
 
     /// Opens a simulated node, which uses no threads and no separate runtime.
@@ -149,13 +163,21 @@ impl Store {
         let log = node.log().attach();
         let writer = Writer::Inline(log.clone());
         let disks: [Arc<dyn KvStore>; 2] = [Arc::new(log), Arc::new(node.state().attach())];
-        Self::assemble(Arc::new(node.clone()), disks, writer, Executor::Inline, options)
+        Self::assemble(
+            Arc::new(node.clone()),
+            disks,
+            None,
+            writer,
+            Executor::Inline,
+            options,
+        )
     }
 
     /// Builds the handles from an open data directory and its log and state databases.
     fn assemble(
         data_dir: Arc<dyn DataDir>,
         [log, state]: [Arc<dyn KvStore>; 2],
+        arguments_dir: Option<PathBuf>,
         writer: Writer,
         executor: Executor,
         options: Options,
@@ -188,6 +210,11 @@ impl Store {
             archive,
             reader,
             pending_params: data_dir.pending_params(),
+            recorded_arguments: RecordedArguments::new(
+                arguments_dir,
+                options.recorded_arguments_bytes,
+                data_dir.disk_monitor(),
+            ),
             disk_monitor: data_dir.disk_monitor(),
             identity: IdentityHandle(data_dir),
         })

@@ -20,6 +20,7 @@ pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
+pub mod recorded_arguments;
 pub mod run;
 #[cfg(feature = "grpc")]
 pub mod signed_command;

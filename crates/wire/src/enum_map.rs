@@ -5,7 +5,7 @@
 
 use decision::DenyReason;
 use decision::facts::Mode;
-use machine::row::SessionStatus;
+use machine::row::{RecordArguments, SessionStatus};
 use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
 
 use crate::guard_config::setting::Setting;
@@ -58,5 +58,8 @@ map_enums! {
     trip_policy read_trip_policy TripPolicy TripPolicy { Behavior = Behavior, EveryDenial = EveryDenial, Never = Never }
     pause_scope read_pause_scope PauseScope PauseScope { Session = Session, Call = Call }
     latch_scope read_latch_scope LatchScope LatchScope { Session = Session, Agent = Agent }
+    record_arguments read_record_arguments RecordArguments RecordArguments {
+        None = None, Approvals = Approvals, Denials = Denials, All = All
+    }
     guard_mode read_guard_mode Mode GuardMode { Enforce = Enforce, Observe = Observe }
 }

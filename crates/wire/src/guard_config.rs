@@ -179,6 +179,8 @@ settings! {
     max_labeled_runs = max_labeled_runs;
     error_signals_in_params = error_signals_in_params;
     workspace = workspace;
+    record_arguments = record_arguments;
+    argument_retention_days = argument_retention_days;
 }
 
 /// The keys that apply only to an organization's guards, and not to the default guard.

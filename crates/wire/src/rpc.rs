@@ -74,6 +74,10 @@ macro_rules! rpcs {
                 ApprovalsDecide       Decide              decide(ApprovalsDecideRequest)                   ApprovalsDecideResponse       APPROVE         one
                 ApprovalsWatch        Watch               watch(ApprovalsWatchRequest)                     ApprovalsWatchResponse        READ            many(WatchStream)
             }
+            "haltgate.admin.v1.Arguments" = admin_v1::arguments_server::{Arguments, ArgumentsServer}, arguments, Urgent {
+                ArgumentsGet          Get                 get(ArgumentsGetRequest)                         ArgumentsGetResponse          VIEW_ARGUMENTS  one
+                ArgumentsErase        Erase               erase(ArgumentsEraseRequest)                     ArgumentsEraseResponse        ERASE_ARGUMENTS one
+            }
             "haltgate.admin.v1.Sessions" = admin_v1::sessions_server::{Sessions, SessionsServer}, sessions, Urgent {
                 SessionsList          List                list(SessionsListRequest)                        SessionsListResponse          READ            one
                 SessionsListRuns      ListRuns            list_runs(SessionsListRunsRequest)               SessionsListRunsResponse      READ            one

@@ -120,6 +120,8 @@ fn values(key: &str) -> (Combination, Value) {
         "trip_policy" => (Tighter, json!(["never", "behavior", "every_denial"])),
         "pause_scope" => (Tighter, json!(["call", "session"])),
         "latch_scope" => (Tighter, json!(["session", "agent"])),
+        "record_arguments" => (Tighter, json!(["none", "approvals", "denials", "all"])),
+        "argument_retention_days" => (Tighter, json!([1, 30, 400])),
         "on_deny_rules" => (Tighter, json!([["R5", "R6"], ["R6"], []])),
         "tool_overrides" => {
             let (a, b) = (

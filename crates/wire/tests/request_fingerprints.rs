@@ -916,6 +916,31 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         ],
     );
 
+    let base = admin::ArgumentsEraseRequest {
+        request_id: text("r"),
+        scope: text("org/acme"),
+        older_than_seconds: 0,
+        reason: text("test"),
+    };
+    let request = |message: &_| {
+        wire::admin::recorded_arguments::erase(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "ArgumentsEraseRequest",
+        &base,
+        request,
+        &[
+            ("scope", Changed, |message| message.scope = text("global")),
+            ("older_than_seconds", Changed, |message| {
+                message.older_than_seconds = 1
+            }),
+            ("reason", Changed, |message| message.reason = text("other")),
+        ],
+    );
+
     let base = admin::ApprovalsDecideRequest {
         request_id: text("r"),
         approval_id: text("apr_1"),

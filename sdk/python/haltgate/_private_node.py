@@ -202,7 +202,11 @@ def _wheel_binary() -> str | None:
 
 def _environment() -> dict[str, str]:
     """Returns the environment without the settings for another cluster."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("HALTGATE_")}
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("HALTGATE_") or name == "HALTGATE_GUARD_RECORD_ARGUMENTS"
+    }
 
 
 def _error_text(stderr: bytes) -> str:

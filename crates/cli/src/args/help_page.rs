@@ -11,7 +11,16 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Getting started", &["demo", "setup", "run", "local", "dev"]),
     (
         "Agents and approvals",
-        &["call", "session", "approvals", "console", "hook", "mcp", "proxy"],
+        &[
+            "call",
+            "session",
+            "approvals",
+            "arguments",
+            "console",
+            "hook",
+            "mcp",
+            "proxy",
+        ],
     ),
     (
         "Policies and budgets",

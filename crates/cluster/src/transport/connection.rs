@@ -75,6 +75,8 @@ pub(crate) enum TrafficClass {
     Calls,
     /// Bulk transfers of snapshots and archived audit entries.
     Snapshots,
+    /// The replication of recorded arguments, whose requests wait until there are new records.
+    Arguments,
 }
 
 /// A connection to a peer that tracks how long it has been unresponsive.

@@ -106,6 +106,10 @@ const RELEASE: AllowedRoles = all_users(&[Admin]);
 /// Only approvers may decide approval requests. Admins are excluded for separation of duties.
 const APPROVE: AllowedRoles = all_users(&[Approver]);
 const READ: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
+/// Recorded arguments can contain customer data, which operators do not need for their work.
+const VIEW_ARGUMENTS: AllowedRoles = all_users(&[Approver, Auditor, Admin]);
+/// Erasing recorded arguments destroys evidence and cannot be undone.
+const ERASE_ARGUMENTS: AllowedRoles = all_users(&[Admin]);
 const AUDIT: AllowedRoles = AllowedRoles {
     organization: &[Auditor],
     ..cluster_users(&[Auditor, Admin])
@@ -309,6 +313,7 @@ mod tests {
                 CommandKind::ResetCircuit | CommandKind::ResetLatch => Rpc::SessionsResetCircuit,
                 CommandKind::Resume => Rpc::SessionsResume,
                 CommandKind::ClearLabels => Rpc::SessionsClearLabels,
+                CommandKind::EraseArguments => Rpc::ArgumentsErase,
                 CommandKind::IssueKey => Rpc::CredentialsIssue,
                 CommandKind::ReinstateIdentity => Rpc::IdentitiesReinstate,
                 CommandKind::RetireKey => Rpc::ClusterRetireKey,

@@ -7,6 +7,7 @@
 pub mod agent;
 mod agent_watch;
 pub mod approvals;
+pub mod arguments;
 pub mod audit;
 pub mod budgets;
 pub mod cluster;

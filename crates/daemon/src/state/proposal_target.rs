@@ -5,9 +5,9 @@
 
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem,
-    Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential,
-    SetAuthorities, SetBudget, SetMeter, SetRevocation,
+    Engage, EraseArguments, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle,
+    PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets,
+    RevokeCredential, SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
 use pipeline::proposal::Proposal;
 
@@ -64,5 +64,7 @@ targets! {
     // other users.
     EndConsole       => |_| Target::CheckedLater;
     RevealSecrets    => |_| Target::CheckedLater;
+    ViewArguments    => |_| Target::CheckedLater;
+    EraseArguments   => |command| scope_target(&command.scope);
     PutGuard         => |command| guard_write_target(&command.scope);
 }

@@ -73,6 +73,12 @@ pub fn refresh_gauges(state: &ServerState) {
             deliveries.with_label_values(&[name, outcome]).inc_by(attempts);
         }
     }
+    for (cause, count) in node.arguments().take_losses() {
+        metrics
+            .arguments_lost_total
+            .with_label_values(&[cause])
+            .inc_by(count);
+    }
     let age = |since: &Mutex<Option<Instant>>| since.lock().map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
     metrics.drill_age_seconds.set(age(&state.health.last_drill));
     metrics.backup_age_seconds.set(age(&state.health.last_backup));

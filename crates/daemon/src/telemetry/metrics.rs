@@ -94,6 +94,8 @@ families! {
     replays_total: IntCounter "haltgate_replays_total" "Number of stored verdicts that this node returned again for retried requests.";
     inspector_faults_total: IntCounter "haltgate_inspector_faults_total"
         "Number of inspector panics. The affected arguments are treated as unresolved.";
+    arguments_lost_total: IntCounterVec "haltgate_recorded_arguments_lost_total"
+        "Number of records of arguments that this node dropped, or evicted before they expired." ["cause"];
     withheld_allows_total: IntCounter "haltgate_withheld_allows_total"
         "Number of ALLOW verdicts that were not sent because a halt was engaged after they were committed.";
     halt_confirm_seconds: Histogram "haltgate_halt_confirm_seconds"

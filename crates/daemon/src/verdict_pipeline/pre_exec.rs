@@ -13,11 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cluster::Unavailable;
+use cluster::{NewRecord, Unavailable};
 use decision::inspect::Inspectors;
 use decision::{SessionId, Verdict};
 use machine::command::{PreExec, RuleFacts};
 use machine::query;
+use machine::recorded_call::Stage;
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows};
 use pipeline::evaluate::{self, evaluate_call};
@@ -52,8 +53,7 @@ pub async fn pre_exec(
     let _memory = state
         .limits
         .reserve_params_memory(ctx, message.params_json.len())?;
-    // The parameters stay on this node. The parsed command contains only data that may be written
-    // to the log.
+    // The parsed command contains only data that may be written to the log, and no parameters.
     let request = pipeline::request::parse_call(&message, ctx.principal(), &state.prices)?;
     state.limits.check_session(ctx, &request.call.session)?;
     state.check_session_owner(ctx, &request.call.session).await?;
@@ -69,6 +69,10 @@ pub async fn pre_exec(
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;
         store_pending_params(state, ctx, &request.call, &reply, &message).await?;
+        // `store_pending_params` records the calls that need approval.
+        if reply.verdict != Verdict::Hitl {
+            record_arguments(state, ctx, &request.call, &reply, &message);
+        }
         reply
     };
     let response = proto::PreExecResponse {
@@ -299,12 +303,46 @@ async fn store_pending_params(
             .await
             .is_none()
     {
+        record_arguments(state, ctx, call, reply, message);
         let params = marked_params(params_json, &message.secret_params);
         stored
             .put(organization.clone(), id.clone(), ParamsKind::Call, &params)
             .await;
     }
     Ok(())
+}
+
+/// Queues the call's arguments for recording if its guard asks for that. This never waits.
+fn record_arguments(
+    state: &ServerState,
+    ctx: &RequestContext,
+    call: &PreExec,
+    reply: &VerdictReply,
+    message: &proto::PreExecRequest,
+) {
+    let (Some(retention), Some(digest), false) =
+        (reply.record_for, call.digest, message.params_json.is_empty())
+    else {
+        return;
+    };
+    let (stage, approval) = match (reply.verdict, reply.approval_id.clone()) {
+        (Verdict::Deny, _) => (Stage::Denied, None),
+        (Verdict::Allow, None) => (Stage::Allowed, None),
+        (Verdict::Allow, approval) => (Stage::Approved, approval),
+        (Verdict::Hitl, approval) => (Stage::Requested, approval),
+    };
+    let record = NewRecord {
+        session: reply.session.clone(),
+        call_number: reply.call_number,
+        tool: call.tool.clone(),
+        stage,
+        approval,
+        digest,
+        params: marked_params(&message.params_json, &message.secret_params),
+        called_at: reply.position.time,
+        retention,
+    };
+    state.node.arguments().record(&ctx.caller.quota_key, record);
 }
 
 /// Returns the expiry time of the call's approval request in Unix nanoseconds, or 0 if there is

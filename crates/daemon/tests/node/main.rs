@@ -23,6 +23,7 @@ mod oidc;
 mod outcome_reports;
 mod presets;
 mod protocol_adapters;
+mod recorded_arguments;
 mod resource_limits;
 mod revoked_credentials;
 mod rule_explanations;

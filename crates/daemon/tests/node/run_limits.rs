@@ -69,6 +69,7 @@ async fn run_limits_that_could_loosen_a_guard_are_rejected_by_name() {
     let price = json!({ "input_usd": 0, "output_usd": 0 });
     let settings = json!({
         "agents": ["bot-1"],
+        "argument_retention_days": 1,
         "breakers": { "polling_tools": [] },
         "budget_scope": "per_agent",
         "budget_usd": 0,
@@ -84,6 +85,7 @@ async fn run_limits_that_could_loosen_a_guard_are_rejected_by_name() {
         "on_deny_rules": ["R5"],
         "other_models": price,
         "parent_guard_id": "team",
+        "record_arguments": "none",
         "required_guard": "team",
         "shared_session": true,
         "ticket_ttl_seconds": 60,

@@ -143,7 +143,7 @@ const LOOKUPS: [&str; 45] = [
 
 /// The RPCs that need no lookup test. They refer to no tenant resource, require a cluster-wide
 /// role, take a ticket (which any bearer may use), or are covered by the `lists` module.
-const EXEMPT: [&str; 32] = [
+const EXEMPT: &[&str] = &[
     "PreExecStream",
     "Redeem",
     "VerifyAuthorization",
@@ -152,6 +152,9 @@ const EXEMPT: [&str; 32] = [
     "Guards.List",
     "Approvals.List",
     "Approvals.Watch",
+    // The module `recorded_arguments` tests these two.
+    "Arguments.Get",
+    "Arguments.Erase",
     "Cluster.Init",
     "Cluster.Status",
     "Cluster.Members",
@@ -193,7 +196,7 @@ fn every_rpc_is_classified_for_tenant_isolation() {
     let known = |name: &String| {
         LOOKUPS
             .iter()
-            .chain(&EXEMPT)
+            .chain(EXEMPT)
             .any(|known| known.split(',').next() == Some(name))
     };
     let unclassified: Vec<_> = Rpc::ALL

@@ -4,6 +4,7 @@
 //! are listed in `secrets/formats.txt`. It does not find passwords or other secrets without such a
 //! marker.
 
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use crate::inspector_signal::{Signal, Signals};
@@ -29,6 +30,13 @@ const PLACEHOLDERS: [&str; 13] = [
 ];
 /// The start of the payload of the sample token that most JSON Web Token tutorials use.
 const SAMPLE_JWT_PAYLOAD: &str = ".eyJzdWIiOiIxMjM0NTY3ODkw";
+
+/// The texts that precede the data of a private key.
+const PRIVATE_KEY_MARKERS: [&str; 3] = [
+    "PRIVATE KEY-----",
+    "PRIVATE KEY BLOCK-----",
+    "PuTTY-User-Key-File-",
+];
 
 /// A kind of secret that starts with a known prefix.
 struct Format {
@@ -87,44 +95,114 @@ pub(super) fn detect_except_examples(text: &str) -> Signals {
     found
 }
 
+/// Returns `text` with each secret replaced by `replacement`, or `None` if it has no secret. In
+/// addition to the secrets that [`detect`] finds, this replaces the passwords in URLs.
+pub(crate) fn replace(text: &str, replacement: &str) -> Option<String> {
+    let mut ranges = Vec::from_iter(url_passwords(text));
+    for marker in PRIVATE_KEY_MARKERS {
+        ranges.extend(private_key_ranges(text, marker));
+    }
+    let mut token_end = 0;
+    visit_words(text, |_, word| {
+        // A token can continue after its first word, as a JSON Web Token does.
+        let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"_-.+/=~".contains(byte);
+        let end = word.end.max(token_end);
+        token_end = end
+            + text
+                .get(end..)
+                .unwrap_or_default()
+                .bytes()
+                .take_while(is_part)
+                .count();
+        ranges.push(word.start..token_end);
+    });
+    ranges.sort_by_key(|range| range.start);
+    let (mut result, mut copied) = (String::new(), 0);
+    for range in &ranges {
+        // A range that overlaps the previous one only extends it.
+        if let Some(before) = text.get(copied..range.start) {
+            result.extend([before, replacement]);
+        }
+        copied = copied.max(range.end);
+    }
+    (!ranges.is_empty()).then(|| result + text.get(copied..).unwrap_or_default())
+}
+
+/// Iterates over the positions of the passwords in URLs such as `https://user:password@host`.
+fn url_passwords(text: &str) -> impl Iterator<Item = Range<usize>> {
+    text.match_indices("://").filter_map(|(index, separator)| {
+        let start = index + separator.len();
+        let ends_authority = |c: char| c.is_whitespace() || matches!(c, '/' | '"' | '\'');
+        let (credentials, _) = text
+            .get(start..)?
+            .split(ends_authority)
+            .next()?
+            .rsplit_once('@')?;
+        let (user, _) = credentials.split_once(':')?;
+        Some(start + user.len() + 1..start + credentials.len())
+    })
+}
+
+/// Returns the positions of the data of private keys. A key without an end line extends to the end
+/// of the text.
+fn private_key_ranges(text: &str, marker: &str) -> Vec<Range<usize>> {
+    let (mut ranges, mut end) = (Vec::new(), 0);
+    for (index, _) in text.match_indices(marker) {
+        // Skip a marker within the previous key, and the marker in an end line.
+        let label = text
+            .get(end..index)
+            .and_then(|before| before.rsplit("-----").next());
+        if label.is_some_and(|label| !label.starts_with("END ")) {
+            let start = index + marker.len();
+            let length = text.get(start..).and_then(|data| data.find("-----END "));
+            end = length.map_or(text.len(), |length| start + length);
+            ranges.push(start..end);
+        }
+    }
+    ranges
+}
+
 /// Iterates over the texts that follow the marker of a private key.
 fn private_key_bodies(text: &str) -> impl Iterator<Item = &str> {
-    [
-        "PRIVATE KEY-----",
-        "PRIVATE KEY BLOCK-----",
-        "PuTTY-User-Key-File-",
-    ]
-    .into_iter()
-    .filter(|marker| text.contains(marker))
-    .flat_map(|marker| text.split(marker).skip(1))
+    PRIVATE_KEY_MARKERS
+        .into_iter()
+        .filter(|marker| text.contains(marker))
+        .flat_map(|marker| text.split(marker).skip(1))
 }
 
 /// Returns the signals for the words that have the format of a secret and for which `counts` is
 /// true. `counts` receives the secret and the text after it.
 fn detect_words(text: &str, counts: impl Fn(&str, &str) -> bool) -> Signals {
     let mut found = Signals::NONE;
+    visit_words(text, |signal, secret| {
+        let after = text.get(secret.end..).unwrap_or_default();
+        if counts(text.get(secret).unwrap_or_default(), after) {
+            found |= signal;
+        }
+    });
+    found
+}
+
+/// Calls `visit` with the signal and the position of each word that has the format of a secret.
+fn visit_words(text: &str, mut visit: impl FnMut(Signal, Range<usize>)) {
     let is_separator = |byte: &u8| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-');
     let (mut start, mut previous): (usize, &[u8]) = (0, b"");
     for word in text.as_bytes().split(is_separator) {
         let end = start + word.len();
         if word.len() >= SECRET_BYTES_MIN && looks_random(word) {
-            let mut report = |signal: Option<Signal>, secret: &str| {
-                if let Some(signal) = signal.filter(|_| counts(secret, text.get(end..).unwrap_or_default())) {
-                    found |= signal;
-                }
-            };
             // The secret is this word or, if its prefix has a dot, this word and the previous one.
             for start in [start, start.saturating_sub(previous.len() + 1)] {
-                let secret = text.get(start..end).unwrap_or_default();
-                report(format_of(secret, word.len()), secret);
+                if let Some(signal) = format_of(text.get(start..end).unwrap_or_default(), word.len()) {
+                    visit(signal, start..end);
+                }
             }
             // A random-looking word after `Bearer` is a token, whatever its prefix.
-            let secret = text.get(start..end).unwrap_or_default();
-            report((previous == b"Bearer").then_some(Signal::SecretToken), secret);
+            if previous == b"Bearer" {
+                visit(Signal::SecretToken, start..end);
+            }
         }
         (start, previous) = (end + 1, word);
     }
-    found
 }
 
 /// Returns the signal of the format that `secret` has. `word_length` is the length of its last

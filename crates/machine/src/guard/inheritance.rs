@@ -17,7 +17,9 @@
 use decision::policy::Effect;
 use decision::{HitlRule, NanoUsd, Rule, RuleSet};
 
-use crate::row::guard::{BudgetScope, Guard, LatchScope, Setting, SettingSet, SharedGuard, Unsettled};
+use crate::row::guard::{
+    BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, SharedGuard, Unsettled,
+};
 use crate::scope::GuardScope;
 
 /// The settings that select and open the session's own account.
@@ -181,6 +183,11 @@ fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
         || guard.explicit_settings().contains(&Setting::warnings_before_trip)
     {
         protected.insert(&Setting::trip_policy);
+    }
+    if guard.explicit_settings().contains(&Setting::record_arguments)
+        && guard.record_arguments != RecordArguments::None
+    {
+        protected.insert(&Setting::argument_retention_days);
     }
     // Most denials do not trip the circuit breaker of a shared session.
     if protected.union(limits).contains(&Setting::trip_policy) {

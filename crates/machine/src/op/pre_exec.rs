@@ -36,7 +36,7 @@ use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::refusal::Refusal;
-use crate::row::guard::not_negative_or_unset;
+use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
 use crate::step::accounts::{Accounts, Demand};
@@ -519,6 +519,14 @@ impl UnappliedDecision<'_> {
             repeats,
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
+            // INVARIANT: nothing of a model call is recorded, whatever the request contains.
+            record_for: guard
+                .argument_retention(match (&outcome.approval, decision.verdict) {
+                    (Some(_), _) => RecordArguments::Approvals,
+                    (None, Verdict::Deny) => RecordArguments::Denials,
+                    (None, Verdict::Allow | Verdict::Hitl) => RecordArguments::All,
+                })
+                .filter(|_| call.model_call.is_none()),
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
             explanation: match (&decision.reason, &session.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),

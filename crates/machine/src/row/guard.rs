@@ -57,6 +57,8 @@ pub const DEFAULT_MAX_LABELED_RUNS: u32 = 250_000;
 /// The most that a call is charged beyond its hold if the guard sets no limit (100 USD). It bounds
 /// the damage of one incorrect report.
 pub const DEFAULT_MAX_OVERDRAFT: NanoUsd = NanoUsd::new(100_000_000_000);
+/// The longest retention period of recorded arguments, in days.
+pub const ARGUMENT_RETENTION_DAYS_MAX: u32 = 400;
 
 /// Declares [`Guard`], and a [`Setting`] for everything that an author can set or omit.
 ///
@@ -283,6 +285,10 @@ guard! {
     /// The directories in which the agent may change files and run project code. The item `.`
     /// stands for the project directory that a call reports.
     65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list;
+    /// The tool calls whose arguments are recorded.
+    100 record_arguments: RecordArguments = RecordArguments::Approvals, larger;
+    /// The number of days for which recorded arguments are stored.
+    101 argument_retention_days: u32 = 30, larger, valid_retention;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     63 deleted: bool = false, not_merged;
@@ -501,6 +507,20 @@ decision::stored! {
         3 ask: bool,
     }
 
+    /// Selects the calls whose arguments are recorded. Each variant includes the previous ones.
+    #[derive(Copy, PartialOrd, Ord)]
+    #[cbor(index_only)]
+    pub enum RecordArguments {
+        /// No calls.
+        0 None,
+        /// Calls that need approval.
+        1 Approvals,
+        /// Calls that are denied.
+        2 Denials,
+        /// All tool calls.
+        3 All,
+    }
+
     /// What a tripped circuit breaker blocks.
     #[derive(Copy, PartialOrd, Ord)]
     #[cbor(index_only)]
@@ -709,6 +729,12 @@ impl Guard {
         self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
+    /// Returns how long to store the arguments of a call that is recorded from the level `needed`
+    /// on, or `None` if this guard does not record it.
+    pub fn argument_retention(&self, needed: RecordArguments) -> Option<DurationNs> {
+        (self.record_arguments >= needed).then(|| days(self.argument_retention_days))
+    }
+
     /// Returns whether calls under this guard require content inspection.
     pub fn requires_inspection(&self) -> bool {
         self.tools.is_some() || !self.rules.iter().all(Rule::is_plain)
@@ -773,6 +799,11 @@ impl Guard {
             .iter()
             .filter(move |limit| limit.tool.matches_ignore_case(tool))
     }
+}
+
+/// Converts a number of days to a duration.
+pub(crate) fn days(days: u32) -> DurationNs {
+    DurationNs::from_secs(u64::from(days).saturating_mul(86_400))
 }
 
 // Merge functions. Each one tightens a setting with the value from another guard.
@@ -941,6 +972,13 @@ fn not_zero(setting: &str, limit: &u32) -> Result<(), InvalidError> {
     match limit {
         0 => Err(InvalidError::NotPositive(setting.to_owned())),
         _ => Ok(()),
+    }
+}
+
+fn valid_retention(_: &str, days: &u32) -> Result<(), InvalidError> {
+    match (1..=ARGUMENT_RETENTION_DAYS_MAX).contains(days) {
+        true => Ok(()),
+        false => Err(InvalidError::ArgumentRetention(ARGUMENT_RETENTION_DAYS_MAX)),
     }
 }
 

@@ -78,6 +78,8 @@ decision::stored! {
         27 RevokedApiKey(CredentialId),
         /// An index of pending actions by each revocation key of the user who is responsible.
         28 PendingActionIndex(String, PendingAction),
+        /// The tombstone of erased arguments, by the ID of its scope.
+        40 Erasure(String),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.

@@ -162,6 +162,8 @@ decision::stored! {
         16 max_output_tokens: Option<u64>,
         /// For some denials, a message that replaces the general explanation of the reason.
         17 explanation: Option<String>,
+        /// If the call's arguments must be recorded, the time for which they are stored.
+        18 record_for: Option<DurationNs>,
     }
 }
 

@@ -107,6 +107,7 @@ pub(crate) fn answer_retry(
         hold_ttl: None,
         max_output_tokens: None,
         explanation: None,
+        record_for: None,
         warnings: Vec::new(),
         replayed: false,
         position: ctx.position(sequence),

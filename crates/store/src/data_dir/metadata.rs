@@ -11,6 +11,7 @@
 //!   search/     the search index of the audit log, which the server manages
 //!   snapshot/   the current snapshot
 //!   held/       the parameters of calls that wait for approval, one file each
+//!   arguments/  the database of recorded arguments
 //!   reserve     reserved disk space, which is released when the disk is almost full
 //! ```
 

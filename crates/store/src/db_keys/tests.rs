@@ -110,6 +110,7 @@ fn key() -> impl Strategy<Value = Key> {
         organization().prop_map(Key::AuditUsage),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
+        "[\u{0}a/]{0,3}".prop_map(Key::Erasure),
         "[\u{0}a/]{0,3}".prop_map(Key::Channel),
     ]
 }

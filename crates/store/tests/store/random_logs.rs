@@ -271,6 +271,8 @@ fn kind(command: &Command) -> &'static str {
         Command::RecordAuthFailure(_) => "RecordAuthFailure",
         Command::Decide(_) => "Decide",
         Command::RevealSecrets(_) => "RevealSecrets",
+        Command::ViewArguments(_) => "ViewArguments",
+        Command::EraseArguments(_) => "EraseArguments",
         Command::RenewHolds(_) => "RenewHolds",
         Command::DeleteBudget(_) => "DeleteBudget",
         Command::SetMeter(_) => "SetMeter",

@@ -16,7 +16,7 @@ use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::admin::{self, SessionCommand};
-use crate::admin::{approval, guard_bundle};
+use crate::admin::{approval, guard_bundle, recorded_arguments};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
 use crate::validate::{ValidationError, reject};
@@ -75,6 +75,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         };
         SessionsResumeRequest: |request| for_session(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
         SessionsClearLabelsRequest: |request| to_signable(admin::clear_labels(request, caller()).map(Command::ClearLabels));
+        ArgumentsEraseRequest: |request| to_signable(recorded_arguments::erase(request, caller()).map(Command::EraseArguments));
         IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, caller()).map(Command::SetRevocation));
         IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));
         CredentialsIssueRequest: |request| {

@@ -39,8 +39,12 @@ pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The file that sets the environment variables for an agent.
 const AGENT_ENV_FILE: &str = "agent-env";
 /// The settings that a development node adds to its configuration file. The node logs only
-/// warnings, because its startup messages would bury the instructions for connecting.
+/// warnings, because its startup messages would bury the instructions for connecting. It records
+/// the arguments of all calls, because its only user wants to see what an agent did.
 pub const DEV_SETTINGS: &str = r#"
+[guard]
+record_arguments = "all"
+
 [log]
 level = "warn,openraft::replication=error,openraft::core::heartbeat=error"
 

@@ -53,6 +53,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for a data directory whose previous node may still be shutting down.
 const DATA_DIR_TIMEOUT: Duration = Duration::from_secs(2);
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The only variable that overrides the configuration. It selects the calls that are recorded.
+const RECORDING_VARIABLE: &str = "HALTGATE_GUARD_RECORD_ARGUMENTS";
 
 /// The configuration, with paths that are relative to the temporary directory. The rate limits and
 /// quotas protect tenants from each other, so a node with one tenant disables them.
@@ -61,6 +63,7 @@ node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
 tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
 guard.max_sessions_per_agent = 100_000
+guard.record_arguments = "all"
 raft = { snapshot_every = 50_000, retained_entries = 1_000, log_mib = 64 }
 # The command itself reports an error that stops Raft.
 log.level = "error,openraft=off"
@@ -106,7 +109,9 @@ pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
 
 /// Starts the node and prints the line for the parent. Also returns the data directory's lock.
 async fn start(args: &args::PrivateNode, dir: &Path) -> Result<(PrivateNode, Option<File>), CliError> {
-    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, std::iter::empty())?;
+    let recording = std::env::var(RECORDING_VARIABLE).ok();
+    let overrides = recording.map(|value| (RECORDING_VARIABLE.to_owned(), value));
+    let mut config = Config::parse(SETTINGS, Path::new("private node"), dir, overrides.into_iter())?;
     let mut lock = None;
     let authority = match &args.data_dir {
         None => CertificateAuthority::create(dir)?,

@@ -23,7 +23,7 @@ use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{Target, permits};
-use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};
+use crate::grpc::service::{ResponseStream, Sender, arguments, send, spawn_stream};
 use crate::grpc::subscription::Subscription;
 use crate::state::ServerState;
 
@@ -112,7 +112,11 @@ pub async fn decide(
     let decide = approval::decide(&message, ctx.principal())?;
     prepare_params(state, ctx, &decide, &message).await?;
     let decision = decide.decision.as_str();
+    let records = arguments::records_for_decision(state, &decide, &message)?;
     let reply = state.propose(ctx, decide).await?;
+    for record in records {
+        state.node.arguments().record(&ctx.caller.quota_key, record);
+    }
     let decided = &state.metrics.approvals_decided_total;
     decided.with_label_values(&[decision]).inc();
     state.cluster.wait_applied(ctx, reply.position.log_index).await;

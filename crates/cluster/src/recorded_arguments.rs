@@ -1,0 +1,397 @@
+//! Records the arguments of calls, and finds and erases them on all nodes.
+//!
+//! The node that receives a call puts its arguments into a bounded queue and responds without
+//! waiting. A background task redacts and stores them, and the other nodes copy them from there (see
+//! `replication`). None of this uses the Raft log, from which data cannot be erased on demand.
+//!
+//! An erasure is a tombstone in the replicated state. A node checks the tombstones before it stores
+//! or returns a record, and deletes its matching records when it finds a new tombstone.
+
+mod replication;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use decision::params::redact::{RECORDED_BYTES_MAX, redact};
+use decision::params::secret::MarkedParams;
+use decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
+use futures::future::join_all;
+use machine::recorded_call::{CallQuery, RecordedCall, Stage};
+use machine::row::{Cluster, Erasure, Fault, Read as _, Session};
+use parking_lot::Mutex;
+use prost::bytes::Bytes;
+use store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use wire::proto::haltgate::peer::v1 as peer;
+
+use crate::quota::{Permit, QuotaKey, QuotaPool};
+use crate::replica::Replica;
+use crate::status::MemberStatus;
+use crate::supervisor::Supervisor;
+use crate::time::cluster_clock::ClusterClock;
+use crate::transport::connection::TrafficClass;
+
+/// The memory for queued arguments, in bytes. Calls with an approval have a separate queue of this
+/// size, so that a flood of other calls cannot displace them.
+const QUEUE_BYTES: usize = 32 << 20;
+/// The approximate memory that a queued record needs in addition to its arguments, in bytes.
+const QUEUED_RECORD_BYTES: usize = 512;
+/// How long the writer collects records before it stores them in one transaction.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// How often the node checks for new erasures.
+const ERASURE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the node deletes expired records, and retries an erasure that has failed.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a query waits for a peer.
+const FIND_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the node waits for the log entry of an erasure that a peer asks it to confirm.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The arguments of a call before their redaction. See [`RecordedCall`] for the other fields.
+#[expect(missing_debug_implementations, reason = "holds confidential call parameters")]
+#[expect(missing_docs, reason = "`RecordedCall` documents the fields")]
+pub struct NewRecord {
+    pub session: SessionId,
+    pub call_number: u64,
+    pub tool: ToolName,
+    pub stage: Stage,
+    pub approval: Option<ApprovalId>,
+    pub digest: Digest,
+    pub params: MarkedParams,
+    pub called_at: Timestamp,
+    pub retention: DurationNs,
+}
+
+/// The result of a query.
+#[derive(Debug)]
+pub struct FoundCalls {
+    /// The calls, each with the approver's edit if there is one.
+    pub calls: Vec<(RecordedCall, Option<RecordedCall>)>,
+    /// The names of the nodes that did not respond.
+    pub unreachable: Vec<String>,
+}
+
+/// Records, finds and erases the arguments of calls.
+#[expect(missing_debug_implementations, reason = "holds confidential call parameters")]
+pub struct ArgumentRecorder {
+    replica: Arc<Replica>,
+    clock: Arc<ClusterClock>,
+    store: RecordedArguments,
+    queue: Mutex<Vec<(NewRecord, Permit)>>,
+    queued: Notify,
+    approval_memory: Arc<QuotaPool>,
+    other_memory: Arc<QuotaPool>,
+    /// Held while records move from the queue to the store, so that a query cannot miss them.
+    writing: Mutex<()>,
+    is_closed: watch::Sender<bool>,
+    dropped: AtomicU64,
+    evicted: AtomicU64,
+}
+
+impl ArgumentRecorder {
+    /// Creates the recorder and starts its background tasks.
+    pub(crate) fn start(
+        replica: &Arc<Replica>,
+        clock: &Arc<ClusterClock>,
+        store: RecordedArguments,
+        tasks: &Supervisor,
+    ) -> Arc<Self> {
+        let recorder = Arc::new(Self {
+            replica: replica.clone(),
+            clock: clock.clone(),
+            store,
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            approval_memory: QuotaPool::new(QUEUE_BYTES),
+            other_memory: QuotaPool::new(QUEUE_BYTES),
+            writing: Mutex::default(),
+            is_closed: watch::Sender::default(),
+            dropped: AtomicU64::new(0),
+            evicted: AtomicU64::new(0),
+        });
+        tasks.spawn("the argument writer", recorder.clone().run_write_loop());
+        tasks.spawn("the argument cleanup task", recorder.clone().run_cleanup_loop());
+        // A store in memory belongs to a cluster with one member.
+        if recorder.store.is_on_disk() && recorder.store.is_enabled() {
+            tasks.spawn("the argument replication task", recorder.clone().run_copy_loop());
+        }
+        recorder
+    }
+
+    /// Queues arguments for recording, without waiting. They are dropped if `caller` has used up its
+    /// share of the queue.
+    pub fn record(&self, caller: &QuotaKey, record: NewRecord) {
+        let memory = match record.approval {
+            Some(_) => &self.approval_memory,
+            None => &self.other_memory,
+        };
+        let parts = record.params.secrets.iter().map(String::len);
+        let parts = parts.chain([record.params.json.len()]);
+        match memory.try_acquire(caller, parts.fold(QUEUED_RECORD_BYTES, usize::saturating_add)) {
+            Some(permit) => {
+                self.queue.lock().push((record, permit));
+                self.queued.notify_one();
+            }
+            None => add(&self.dropped, 1),
+        }
+    }
+
+    /// Returns the calls that any reachable node has recorded. The caller must first catch up with
+    /// the leader, so that this node knows all erasures.
+    ///
+    /// # Errors
+    /// Fails if the replicated state cannot be read.
+    pub async fn find(self: &Arc<Self>, query: &CallQuery) -> Result<FoundCalls, StoreError> {
+        let others = self.replica.other_members();
+        let remote = join_all(others.iter().map(|other| self.find_remote(other, query)));
+        let (local, remote) = tokio::join!(self.find_local(query.clone()), remote);
+        let local = local.inspect_err(|error| tracing::warn!(%error, "could not read recorded arguments"));
+        let names = others.iter().map(|other| &other.member.name);
+        let responses = names
+            .zip(remote)
+            .chain([(&self.replica.member().name, local.ok())]);
+        let (mut records, mut unreachable) = (Vec::new(), Vec::new());
+        for (name, response) in responses {
+            match response {
+                Some(found) => records.extend(found),
+                None => unreachable.push(name.clone()),
+            }
+        }
+        // A peer may not have applied the latest erasure yet.
+        self.retain_current(&mut records)?;
+        let calls = query.merge(records);
+        Ok(FoundCalls { calls, unreachable })
+    }
+
+    /// Returns the number of calls on this node that an erasure would apply to.
+    ///
+    /// # Errors
+    /// Fails if the database fails.
+    pub async fn count(self: &Arc<Self>, erasure: Erasure) -> Result<u64, StoreError> {
+        self.blocking(move |recorder| {
+            recorder.write_queue();
+            recorder.store.count(&erasure)
+        })
+        .await
+    }
+
+    /// Waits until all nodes have carried out the erasure in the log entry `log_index`. Returns the
+    /// names of those that have not confirmed this within `limit`.
+    pub async fn confirm_erasure(self: &Arc<Self>, log_index: u64, limit: Duration) -> Vec<String> {
+        let confirm = async |other: MemberStatus| {
+            let request = peer::ConfirmErasureRequest {
+                sender: self.replica.peers.sender(other.raft_id),
+                log_index,
+            };
+            let mut client = self.replica.peers.client(&other.member, TrafficClass::Arguments);
+            let response = timeout(limit, client.confirm_erasure(request)).await;
+            (!matches!(response, Ok(Ok(_)))).then_some(other.member.name)
+        };
+        let remote = join_all(self.replica.other_members().into_iter().map(confirm));
+        let (local, remote) = tokio::join!(timeout(limit, self.erase_through(log_index)), remote);
+        let local = (!matches!(local, Ok(Ok(())))).then(|| self.replica.member().name.clone());
+        remote.into_iter().chain([local]).flatten().collect()
+    }
+
+    /// Returns how many records were dropped and evicted since the previous call.
+    pub fn take_losses(&self) -> [(&'static str, u64); 2] {
+        [("dropped", &self.dropped), ("evicted", &self.evicted)]
+            .map(|(cause, count)| (cause, count.swap(0, Ordering::Relaxed)))
+    }
+
+    /// Stores the queued records and ends the requests of peers that are waiting for more.
+    pub(crate) async fn close(self: &Arc<Self>) {
+        self.flush().await;
+        self.is_closed.send_replace(true);
+    }
+
+    pub(crate) async fn serve_find(
+        self: &Arc<Self>,
+        query: CallQuery,
+    ) -> Result<peer::FindArgumentsResponse, StoreError> {
+        let calls = query.merge(self.find_local(query.clone()).await?);
+        let records = calls
+            .into_iter()
+            .flat_map(|(call, edit)| [Some(call), edit])
+            .flatten();
+        let records = records
+            .map(|record| machine::row::bytes(&record).into())
+            .collect();
+        Ok(peer::FindArgumentsResponse { records })
+    }
+
+    /// Waits until this node has applied a log entry, and then carries out all erasures.
+    pub(crate) async fn erase_through(self: &Arc<Self>, log_index: u64) -> Result<(), StoreError> {
+        let mut progress = self.replica.reader.progress();
+        let applied = progress.wait_for(|progress| progress.applied_index >= log_index);
+        if !matches!(timeout(APPLY_TIMEOUT, applied).await, Ok(Ok(_))) {
+            return Err(StoreError::Io {
+                operation: "waiting for the log entry of an erasure".to_owned(),
+                source: io::ErrorKind::TimedOut.into(),
+            });
+        }
+        self.blocking(Self::erase).await
+    }
+
+    async fn find_local(self: &Arc<Self>, query: CallQuery) -> Result<Vec<RecordedCall>, StoreError> {
+        self.blocking(move |recorder| {
+            recorder.write_queue();
+            recorder.store.find(&query, recorder.now())
+        })
+        .await
+    }
+
+    async fn find_remote(&self, other: &MemberStatus, query: &CallQuery) -> Option<Vec<RecordedCall>> {
+        let request = peer::FindArgumentsRequest {
+            sender: self.replica.peers.sender(other.raft_id),
+            query: machine::row::bytes(query).into(),
+        };
+        let mut client = self.replica.peers.client(&other.member, TrafficClass::Arguments);
+        let response = timeout(FIND_TIMEOUT, client.find_arguments(request)).await;
+        Some(decode(&response.ok()?.ok()?.get_ref().records))
+    }
+
+    async fn run_write_loop(self: Arc<Self>) {
+        loop {
+            self.queued.notified().await;
+            sleep(BATCH_DELAY).await;
+            self.flush().await;
+        }
+    }
+
+    async fn flush(self: &Arc<Self>) {
+        let recorder = self.clone();
+        if let Err(error) = self.replica.reader.run(move || recorder.write_queue()).await {
+            tracing::error!(%error, "could not record the arguments of calls");
+        }
+    }
+
+    /// Redacts and stores the queued records. This blocks.
+    fn write_queue(&self) {
+        let _writing = self.writing.lock();
+        let mut queue = std::mem::take(&mut *self.queue.lock()).into_iter();
+        while queue.len() > 0 {
+            let batch = queue.by_ref().take(RECORDS_PER_BATCH);
+            let records = Vec::from_iter(batch.filter_map(|(record, _permit)| self.redacted(record)));
+            let count = records.len();
+            if let Err(error) = self.insert(records, None) {
+                tracing::warn!(%error, count, "could not record the arguments of calls");
+                add(&self.dropped, count);
+            }
+        }
+    }
+
+    fn redacted(&self, new: NewRecord) -> Option<RecordedCall> {
+        // The node has checked the session's owner for this call, so it has the session's row.
+        let session = self.replica.reader.cached().get::<Session>(&new.session).ok()??;
+        let params = redact(&new.params)?;
+        Some(RecordedCall {
+            organization: session.organization,
+            agent: session.agent,
+            session: new.session,
+            call_number: new.call_number,
+            tool: new.tool,
+            stage: new.stage,
+            approval: new.approval,
+            digest: new.digest,
+            params_json: params.json,
+            truncated: params.truncated,
+            called_at: new.called_at,
+            expires_at: new.called_at.plus(new.retention),
+        })
+    }
+
+    fn insert(&self, records: Vec<RecordedCall>, cursor: Option<Cursor>) -> Result<(), StoreError> {
+        let evicted = self
+            .store
+            .insert(records, cursor, |records| self.retain_current(records))?;
+        add(&self.evicted, evicted);
+        Ok(())
+    }
+
+    /// Removes the records that have expired or been erased.
+    fn retain_current(&self, records: &mut Vec<RecordedCall>) -> Result<(), StoreError> {
+        let now = self.now();
+        records.retain(|record| now < record.expires_at);
+        let retained = self.replica.reader.at(|view| {
+            if view.cluster()?.is_some_and(|cluster| cluster.erasures.is_some()) {
+                for record in std::mem::take(records) {
+                    let caller = (&record.organization, &record.agent, &record.session);
+                    if !Erasure::covers(view, caller, record.called_at)? {
+                        records.push(record);
+                    }
+                }
+            }
+            Ok(())
+        });
+        retained?.map_err(corrupt)
+    }
+
+    async fn run_cleanup_loop(self: Arc<Self>) {
+        let (mut attempted, mut next_expiry) = (None, Instant::now());
+        loop {
+            sleep(ERASURE_POLL_INTERVAL).await;
+            let cluster = self.replica.reader.row::<Cluster>(&()).ok().flatten();
+            let erasures = cluster.and_then(|cluster| cluster.erasures);
+            if erasures == attempted && Instant::now() < next_expiry {
+                continue;
+            }
+            (attempted, next_expiry) = (erasures, Instant::now() + EXPIRY_INTERVAL);
+            let cleanup = self.blocking(|recorder| {
+                let erased = recorder.erase();
+                add(&recorder.evicted, recorder.store.expire(recorder.now())?);
+                erased
+            });
+            if let Err(error) = cleanup.await {
+                tracing::error!(%error, "could not delete erased or expired arguments; retrying in a minute");
+            }
+        }
+    }
+
+    /// Carries out all erasures that this node has applied. This blocks.
+    fn erase(&self) -> Result<(), StoreError> {
+        let read = self.replica.reader.at(|view| {
+            let count = view.cluster()?.and_then(|cluster| cluster.erasures);
+            count.map(|count| Ok((Erasure::all(view)?, count))).transpose()
+        });
+        match read?.map_err(corrupt)? {
+            Some((erasures, count)) => self.store.erase(&erasures, count),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the cluster's time. The local clock alone must not make records expire.
+    fn now(&self) -> Timestamp {
+        let applied = || self.replica.progress().log_time;
+        self.clock.log_time().unwrap_or_else(applied)
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let recorder = self.clone();
+        self.replica.reader.run(move || job(&recorder)).await?
+    }
+}
+
+/// Decodes the records from a peer, and skips those that are malformed or too large.
+fn decode(records: &[Bytes]) -> Vec<RecordedCall> {
+    let decoded = records
+        .iter()
+        .filter_map(|bytes| minicbor::decode::<RecordedCall>(bytes).ok());
+    decoded
+        .filter(|record| record.params_json.len() <= RECORDED_BYTES_MAX)
+        .collect()
+}
+
+fn add(counter: &AtomicU64, count: usize) {
+    counter.fetch_add(u64::try_from(count).unwrap_or(u64::MAX), Ordering::Relaxed);
+}
+
+fn corrupt(fault: Fault) -> StoreError {
+    StoreError::Corrupt(fault.to_string())
+}
