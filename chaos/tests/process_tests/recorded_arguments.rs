@@ -5,6 +5,7 @@
     reason = "a failure in a test helper should fail the test"
 )]
 
+use std::process::Command;
 use std::time::Duration;
 
 use chaos::cluster::Cluster;
@@ -85,9 +86,11 @@ async fn edited_refund_is_found_a_week_later_without_its_node_and_then_expires()
     // A backup contains neither version.
     let backup = cluster.dir().join("backup");
     cluster.cli_json("admin", &["backup", &backup.to_string_lossy()]);
-    let backup =
-        String::from_utf8_lossy(&std::fs::read(backup).expect("the backup should exist")).into_owned();
-    assert!(backup.contains(&approval) && !backup.contains(&order) && !backup.contains(&edited_order));
+    let is_in_backup = |text: &str| {
+        let search = Command::new("grep").args(["-rqaF", text]).arg(&backup).status();
+        search.expect("grep should run").success()
+    };
+    assert!(is_in_backup(&approval) && !is_in_backup(&order) && !is_in_backup(&edited_order));
 
     (0..3).for_each(|node| cluster.kill(node));
     (1..3).for_each(|node| start_ahead(&mut cluster, node, 7 * DAY));

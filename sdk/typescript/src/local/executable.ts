@@ -65,7 +65,9 @@ export function findExecutable(): string {
 /** Returns the environment without the settings for another cluster. */
 export function cleanEnvironment(): NodeJS.ProcessEnv {
   const variables = Object.entries(process.env);
-  return Object.fromEntries(variables.filter(([name]) => !name.startsWith("HALTGATE_")));
+  const isKept = (name: string) =>
+    !name.startsWith("HALTGATE_") || name === "HALTGATE_GUARD_RECORD_ARGUMENTS";
+  return Object.fromEntries(variables.filter(([name]) => isKept(name)));
 }
 
 /** Returns the message in the standard error of a command. */
