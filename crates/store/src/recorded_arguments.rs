@@ -159,10 +159,7 @@ impl RecordedArguments {
         let (inserted, evicted) = self.run(true, |connection| {
             retain(&mut records)?;
             let transaction = connection.unchecked_transaction()?;
-            let mut inserted = 0_usize;
-            for (record, position) in records.into_iter().zip(next_position(&transaction)?..) {
-                inserted = inserted.saturating_add(insert(&transaction, record, position)?);
-            }
+            let inserted = insert(&transaction, records)?;
             if let Some(cursor) = cursor {
                 save_cursor(&transaction, cursor)?;
             }
@@ -203,7 +200,7 @@ impl RecordedArguments {
                     (session, numbers.iter().copied().map(integer).collect())
                 }
                 CallQuery::After(session, after) => {
-                    let mut statement = connection.prepare_cached(&format!(
+                    let mut statement = connection.prepare(&format!(
                         "SELECT DISTINCT call_number FROM calls WHERE session = ? AND call_number > ? \
                          AND expires_at > ? ORDER BY call_number LIMIT {CALLS_PER_QUERY_MAX}"
                     ))?;
@@ -227,7 +224,7 @@ impl RecordedArguments {
     /// Fails if the database fails.
     pub fn after(&self, position: u64) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
         self.run(false, |connection| {
-            let mut statement = connection.prepare_cached(&format!(
+            let mut statement = connection.prepare(&format!(
                 "SELECT position, record FROM calls WHERE position > ? ORDER BY position LIMIT {RECORDS_PER_BATCH}"
             ))?;
             let rows = statement.query_map([integer(position)], |row| {
@@ -279,8 +276,7 @@ impl RecordedArguments {
             }
             let transaction = connection.unchecked_transaction()?;
             for (condition, values) in erasures.iter().map(condition) {
-                let mut statement =
-                    transaction.prepare_cached(&format!("DELETE FROM calls WHERE {condition}"))?;
+                let mut statement = transaction.prepare(&format!("DELETE FROM calls WHERE {condition}"))?;
                 statement.execute(params_from_iter(values))?;
             }
             transaction.commit()?;
@@ -398,43 +394,44 @@ fn next_position(connection: &Connection) -> rusqlite::Result<i64> {
     Ok(integer(clock.max(last.saturating_add(1))))
 }
 
-/// Inserts a record unless it exists, and returns the number of new rows.
-fn insert(connection: &Connection, mut record: RecordedCall, position: i64) -> rusqlite::Result<usize> {
-    let (approval, digest) = (record.approval.clone(), record.digest.as_bytes().to_vec());
-    let approval = approval.as_ref().map(|id| id.as_str());
-    // INVARIANT: the first record of an approval determines which values are masked. Otherwise the
-    // agent could reveal or hide a value when it repeats the call.
-    if approval.is_some() {
-        let sql = "SELECT record FROM calls WHERE approval = ? AND digest = ? LIMIT 1";
-        if let Some(first) = select(connection, sql, params![approval, digest])?.pop() {
-            (record.params_json, record.truncated) = (first.params_json, first.truncated);
-        }
-    }
+/// Inserts the records that do not exist yet, and returns their number.
+fn insert(connection: &Connection, records: Vec<RecordedCall>) -> rusqlite::Result<usize> {
     let sql = "INSERT INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING";
-    connection.prepare_cached(sql)?.execute(params![
-        position,
-        record.organization.as_str(),
-        record.agent.as_str(),
-        record.session.as_str(),
-        integer(record.call_number),
-        integer(record.stage.number()),
-        digest,
-        approval,
-        integer(record.called_at.nanos()),
-        integer(record.expires_at.nanos()),
-        machine::row::bytes(&record),
-    ])
+    let (mut statement, mut inserted) = (connection.prepare(sql)?, 0);
+    for (mut record, position) in records.into_iter().zip(next_position(connection)?..) {
+        let approval = record.approval.as_ref().map(ToString::to_string);
+        let digest = record.digest.as_bytes().to_vec();
+        // INVARIANT: the first record of an approval determines which values are masked. Otherwise
+        // the agent could reveal or hide a value when it repeats the call.
+        if approval.is_some() {
+            let sql = "SELECT record FROM calls WHERE approval = ? AND digest = ? LIMIT 1";
+            if let Some(first) = select(connection, sql, params![approval, digest])?.pop() {
+                (record.params_json, record.truncated) = (first.params_json, first.truncated);
+            }
+        }
+        inserted += statement.execute(params![
+            position,
+            record.organization.as_str(),
+            record.agent.as_str(),
+            record.session.as_str(),
+            integer(record.call_number),
+            integer(record.stage.number()),
+            digest,
+            approval,
+            integer(record.called_at.nanos()),
+            integer(record.expires_at.nanos()),
+            machine::row::bytes(&record),
+        ])?;
+    }
+    Ok(inserted)
 }
 
 fn save_cursor(connection: &Connection, cursor: Cursor) -> rusqlite::Result<()> {
     let values = params![cursor.peer.to_string(), integer(cursor.position)];
-    connection
-        .prepare_cached("REPLACE INTO cursors VALUES (?, ?)")?
-        .execute(values)?;
-    let sql = format!(
-        "DELETE FROM cursors WHERE rowid NOT IN (SELECT rowid FROM cursors ORDER BY rowid DESC LIMIT {CURSORS_MAX})"
-    );
-    connection.prepare_cached(&sql)?.execute([]).map(drop)
+    connection.execute("REPLACE INTO cursors VALUES (?, ?)", values)?;
+    let newest = format!("SELECT rowid FROM cursors ORDER BY rowid DESC LIMIT {CURSORS_MAX}");
+    let delete = format!("DELETE FROM cursors WHERE rowid NOT IN ({newest})");
+    connection.execute(&delete, []).map(drop)
 }
 
 /// Deletes records until the database fits into `bytes_max`, and returns their number.
@@ -452,7 +449,7 @@ fn evict(connection: &Connection, bytes_max: u64) -> rusqlite::Result<usize> {
     let mut evicted = 0_usize;
     while number(connection, size, [])? > bytes_max {
         let organization: Option<String> = connection.query_row(largest, [], |row| row.get(0)).optional()?;
-        let mut statement = connection.prepare_cached(&delete)?;
+        let mut statement = connection.prepare(&delete)?;
         let deleted = match statement.execute(params![organization, false])? {
             0 => statement.execute(params![organization, true])?,
             deleted => deleted,
@@ -497,7 +494,7 @@ fn truncate_log(connection: &Connection) -> rusqlite::Result<()> {
 
 /// Runs a query whose first column is an encoded record. Skips records that cannot be decoded.
 fn select(connection: &Connection, sql: &str, values: impl Params) -> rusqlite::Result<Vec<RecordedCall>> {
-    let mut statement = connection.prepare_cached(sql)?;
+    let mut statement = connection.prepare(sql)?;
     let rows: Vec<Vec<u8>> = statement
         .query_map(values, |row| row.get(0))?
         .collect::<Result<_, _>>()?;
@@ -509,9 +506,7 @@ fn select(connection: &Connection, sql: &str, values: impl Params) -> rusqlite::
 
 /// Runs a query whose result is one number that is not negative.
 fn number(connection: &Connection, sql: &str, values: impl Params) -> rusqlite::Result<u64> {
-    let number: i64 = connection
-        .prepare_cached(sql)?
-        .query_row(values, |row| row.get(0))?;
+    let number: i64 = connection.prepare(sql)?.query_row(values, |row| row.get(0))?;
     Ok(number.unsigned_abs())
 }
 

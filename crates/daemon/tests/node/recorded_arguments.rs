@@ -301,7 +301,7 @@ async fn erasure_applies_to_its_scope_and_is_not_undone_by_a_retry_or_a_decision
         (AUDITOR, "org/acme", Code::PermissionDenied),
         (ADMIN, "global", Code::PermissionDenied),
         ("org/globex/admin/gus", "org/acme", Code::PermissionDenied),
-        ("org/globex/admin/gus", &session, Code::NotFound),
+        ("org/globex/admin/gus", session.as_str(), Code::NotFound),
         (ADMIN, "org/acme/guard/team", Code::InvalidArgument),
     ] {
         assert_eq!(
@@ -315,7 +315,7 @@ async fn erasure_applies_to_its_scope_and_is_not_undone_by_a_retry_or_a_decision
     }
     assert_eq!(fixture.recorded().await.len(), 1);
 
-    for (number, scope) in (2..).zip([&session, "org/acme/agent/bot-1", "org/acme"]) {
+    for (number, scope) in (2..).zip([session.as_str(), "org/acme/agent/bot-1", "org/acme"]) {
         let search = fixture.request(number, "search", &json!({ "page": number }));
         fixture.send(search.clone()).await;
         let recorded = u64::try_from(fixture.recorded().await.len()).unwrap();

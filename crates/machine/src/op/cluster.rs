@@ -43,6 +43,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         node_revoked_at: None,
         unrecorded_from: None,
         entries_before: None,
+        erasures: None,
     };
     ctx.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();
