@@ -12,7 +12,7 @@ use store::{Cursor, StoreError};
 use tokio::time::{sleep, timeout};
 use wire::proto::haltgate::peer::v1 as peer;
 
-use super::{ArgumentRecorder, decode};
+use super::{ArgumentRecorder, BATCH_DELAY, decode};
 use crate::status::MemberStatus;
 use crate::transport::connection::TrafficClass;
 
@@ -20,7 +20,7 @@ use crate::transport::connection::TrafficClass;
 const LONG_POLL_DURATION: Duration = Duration::from_secs(10);
 /// The timeout of a request for records, including the long poll.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a request that failed or returned nothing.
+/// The pause after a request to a peer that is unreachable.
 const COPY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the node checks whether its peers have changed.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,18 +49,17 @@ impl ArgumentRecorder {
     async fn copy_from(self: &Arc<Self>, other: &MemberStatus) {
         loop {
             match self.copy_batch(other).await {
-                Ok(true) => continue,
-                Ok(false) => {}
+                Ok(true) => sleep(BATCH_DELAY).await,
+                Ok(false) => sleep(COPY_RETRY_INTERVAL).await,
                 Err(error) => {
                     tracing::warn!(%error, peer = other.member.name, "could not store a peer's recorded arguments");
                     sleep(LONG_POLL_DURATION).await;
                 }
             }
-            sleep(COPY_RETRY_INTERVAL).await;
         }
     }
 
-    /// Copies the next records of a peer. Returns `false` if it sent none or is unreachable.
+    /// Copies the next records of a peer. Returns `false` if it is unreachable.
     async fn copy_batch(self: &Arc<Self>, other: &MemberStatus) -> Result<bool, StoreError> {
         let raft_id = other.raft_id;
         let request = peer::CopyArgumentsRequest {
@@ -71,7 +70,8 @@ impl ArgumentRecorder {
         };
         let mut client = self.replica.peers.client(&other.member, TrafficClass::Arguments);
         let response = match timeout(COPY_TIMEOUT, client.copy_arguments(request)).await {
-            Ok(Ok(response)) if !response.get_ref().records.is_empty() => response.into_inner(),
+            Ok(Ok(response)) if response.get_ref().records.is_empty() => return Ok(true),
+            Ok(Ok(response)) => response.into_inner(),
             _ => return Ok(false),
         };
         let cursor = Cursor {
