@@ -1,8 +1,10 @@
 //! Tests the canonical form and digest of call arguments. They must match those of the Python
 //! reference implementation of SP/1.0, the protocol that Haltgate implements. Also tests the
 //! detection of an opaque context, which is an argument such as `"context": "unknown"` that
-//! declares that the call cannot be evaluated.
+//! declares that the call cannot be evaluated, and the redaction of recorded arguments.
 
+use decision::params::redact::{RECORDED_BYTES_MAX, Redacted, redact};
+use decision::params::secret::MarkedParams;
 use decision::params::{Inspected, canonical_params, inspect};
 
 #[test]
@@ -202,4 +204,79 @@ fn digest_depends_only_on_the_canonical_form() {
         digest(r#"{"amount":100.0,"to":"acct_1"}"#).as_deref(),
         Some(transfer)
     );
+}
+
+/// Returns the form in which arguments are recorded if the values at `secrets` are marked as secret.
+fn redacted(json: &str, secrets: &[&str]) -> Option<Redacted> {
+    let pointers = format!("{secrets:?}\0");
+    redact(&MarkedParams::from_bytes((pointers + json).as_bytes())?)
+}
+
+#[test]
+fn secrets_are_removed_and_other_values_are_kept() {
+    let token = format!("ghp_{}", "7hQ2".repeat(9));
+    let rows = [
+        (
+            r#"{"amount":1250.00,"max_tokens":5,"to":"4711"}"#,
+            r#"{"amount":1250.00,"max_tokens":5,"to":"[masked: /to]"}"#,
+        ),
+        (r#"{"a":["use TOKEN now"]}"#, r#"{"a":["use [redacted] now"]}"#),
+        (r#"{"TOKEN1":1,"TOKEN2":2}"#, r#"{"[redacted]":1}"#),
+        (
+            r#"{"a":"-H 'Authorization: Bearer 7hQ27hQ27hQ27hQ2.body.signature' -v"}"#,
+            r#"{"a":"-H 'Authorization: Bearer [redacted]' -v"}"#,
+        ),
+        (
+            r#"{"a":"-----BEGIN PRIVATE KEY-----\nMIIE\n-----END PRIVATE KEY----- and"}"#,
+            r#"{"a":"-----BEGIN PRIVATE KEY-----[redacted]-----END PRIVATE KEY----- and"}"#,
+        ),
+        (
+            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----\nMIIE"}"#,
+            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----[redacted]"}"#,
+        ),
+        (
+            r#"{"a":"psql postgres://app:p@ss@db:5432/x http://host:80/a@b"}"#,
+            r#"{"a":"psql postgres://app:[redacted]@db:5432/x http://host:80/a@b"}"#,
+        ),
+        (
+            r#"{"db":{"DB_PASSWORD":1234,"X-Api-Key":"k"},"is_secret":true}"#,
+            r#"{"db":{"DB_PASSWORD":"[redacted]","X-Api-Key":"[redacted]"},"is_secret":true}"#,
+        ),
+    ];
+    for (json, expected) in rows {
+        let result = redacted(&json.replace("TOKEN", &token), &["/to"]).unwrap();
+        assert_eq!((result.json.as_str(), result.truncated), (expected, false));
+    }
+}
+
+#[test]
+fn malformed_arguments_are_not_recorded() {
+    for json in ["", "[1]", r#"{"a":"secret"#] {
+        assert_eq!(redacted(json, &[]), None);
+    }
+}
+
+#[test]
+fn large_arguments_stay_valid_and_keep_their_small_fields() {
+    let fields = Vec::from_iter((0..5_000).map(|number| format!(r#""field-{number}":1000000"#)));
+    for large in [
+        format!(r#""a":"{}""#, "é".repeat(50_000)),
+        format!(r#""a":"{}""#, "\\u0001".repeat(5_000)),
+        format!(r#""a":[{}1]"#, "[1,2,3],".repeat(9_000)),
+        format!(r#""a":{{{}}}"#, fields.join(",")),
+        format!(r#""{}":1"#, "a".repeat(9_000)),
+        fields.join(","),
+    ] {
+        let result = redacted(&format!(r#"{{{large},"total":1250}}"#), &[]).unwrap();
+        assert!(result.truncated && result.json.len() <= RECORDED_BYTES_MAX);
+        assert!(result.json.contains(r#""total":1250"#), "{}", result.json);
+        assert!(inspect(result.json.as_bytes()).digest.is_some());
+    }
+}
+
+#[test]
+fn secret_at_the_cut_is_redacted() {
+    let (start, end) = (" ".repeat(6_985), " ".repeat(9_000));
+    let json = format!(r#"{{"a":"{start}ghp_{}{end}"}}"#, "7hQ2".repeat(9));
+    assert!(!redacted(&json, &[]).unwrap().json.contains("7hQ2"));
 }

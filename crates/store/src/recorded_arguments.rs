@@ -514,6 +514,3 @@ fn number(connection: &Connection, sql: &str, values: impl Params) -> rusqlite::
 fn integer(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
-
-#[cfg(test)]
-mod tests;

@@ -31,6 +31,7 @@ async fn locked_directory_reports_the_process_id() {
         snapshots,
         archive,
         pending_params,
+        recorded_arguments,
         disk_monitor,
         identity,
     } = store;
@@ -40,6 +41,7 @@ async fn locked_directory_reports_the_process_id() {
         snapshots,
         archive,
         pending_params,
+        recorded_arguments,
         disk_monitor,
         identity,
     ));

@@ -23,6 +23,7 @@ mod log_batches;
 mod power_loss;
 mod raft_storage;
 mod random_logs;
+mod recorded_arguments;
 mod replay;
 #[path = "../../../machine/tests/properties/sample_values.rs"]
 mod sample_values;

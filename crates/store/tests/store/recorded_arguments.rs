@@ -1,13 +1,19 @@
+//! Tests the database of recorded arguments: erasure, expiry, eviction and corruption.
+
 use std::path::Path;
 
 use decision::{AgentId, ApprovalId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
 use machine::recorded_call::{CallQuery, RecordedCall, Stage};
 use machine::row::erasure::{Erasure, ErasureScope};
+use store::{Cursor, Options, RecordedArguments, Store};
 
-use super::{Cursor, DATABASE, DiskMonitor, RecordedArguments};
-
-fn open(dir: &Path, bytes_max: u64) -> RecordedArguments {
-    RecordedArguments::new(Some(dir.join("arguments")), bytes_max, DiskMonitor::unbounded())
+fn open(dir: &Path, recorded_arguments_bytes: u64) -> RecordedArguments {
+    let options = Options {
+        recorded_arguments_bytes,
+        min_free_bytes: Some(0),
+        ..Options::with_cache(16 << 20)
+    };
+    Store::open(dir, options).unwrap().recorded_arguments
 }
 
 /// Returns a record whose arguments contain `<NAME>`, where `name` is also that of its organization,
@@ -166,7 +172,7 @@ fn corrupt_database_is_discarded_and_positions_keep_increasing() {
     let [(position, _)] = <[_; 1]>::try_from(store.after(0).unwrap()).unwrap();
     drop(store);
 
-    std::fs::write(dir.path().join("arguments").join(DATABASE), [0xff; 8192]).unwrap();
+    std::fs::write(dir.path().join("arguments/calls.sqlite"), [0xff; 8192]).unwrap();
     let store = open(dir.path(), 64 << 20);
     store.cursor(u64::MAX).unwrap_err();
     assert_eq!(store.cursor(u64::MAX).unwrap(), 0);
