@@ -530,6 +530,9 @@ impl UnappliedDecision<'_> {
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
             explanation: match (&decision.reason, &session.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
+                (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
+                    Some(format!("The guard does not allow the tool {}.", call.tool))
+                }
                 _ => self
                     .model
                     .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),
