@@ -76,7 +76,7 @@ async fn store_pending_params(node: &Node, reply: &Reply) {
                 ParamsKind::Call,
                 &decision::params::secret::MarkedParams {
                     json: vec![b' '; PARAMS_BYTES],
-                    secrets: Vec::new(),
+                    ..Default::default()
                 },
             )
             .await;

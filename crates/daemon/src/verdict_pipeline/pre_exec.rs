@@ -294,6 +294,10 @@ async fn store_pending_params(
     {
         return Ok(());
     }
+    // The approval is valid only for the directory and tags of the call that opened it.
+    let is_same_directory = approval
+        .as_ref()
+        .is_some_and(|approval| approval.tags == call.tags);
     let is_first =
         !reply.replayed && approval.is_some_and(|approval| approval.call_number == reply.call_number);
     let stored = state.node.pending_params();
@@ -304,7 +308,10 @@ async fn store_pending_params(
             .is_none()
     {
         record_arguments(state, ctx, call, reply, message);
-        let params = marked_params(params_json, &message.secret_params);
+        let mut params = marked_params(params_json, &message.secret_params);
+        if is_same_directory {
+            params.directory.clone_from(&message.cwd);
+        }
         stored
             .put(organization.clone(), id.clone(), ParamsKind::Call, &params)
             .await;

@@ -28,6 +28,9 @@ pub struct MarkedParams {
     pub json: Vec<u8>,
     /// The JSON Pointers of the secret values.
     pub secrets: Vec<String>,
+    /// The working directory of the call, or an empty string. It gives relative paths in the
+    /// arguments their meaning.
+    pub directory: String,
 }
 
 impl MarkedParams {
@@ -60,7 +63,7 @@ impl MarkedParams {
     pub fn edit(&self, edited_json: &[u8]) -> Result<Self, MisplacedMask> {
         let mut result = Self {
             json: edited_json.to_vec(),
-            secrets: Vec::new(),
+            ..Self::default()
         };
         let Ok(mut edited) = Value::parse(edited_json, DEPTH_MAX) else {
             return Ok(result);
@@ -88,21 +91,25 @@ impl MarkedParams {
     }
 
     /// Encodes the arguments for storage. If there are secrets, the arguments are preceded by the
-    /// pointers as a JSON array and by a zero byte, which valid JSON never contains.
+    /// pointers as a JSON array and by a zero byte, which valid JSON never contains. If there is a
+    /// directory, it precedes the pointers and is also followed by a zero byte.
     ///
     /// The pointers come first, so that a truncated copy never has intact arguments without them.
     pub fn to_bytes(&self) -> Vec<u8> {
-        if self.secrets.is_empty() {
+        if self.secrets.is_empty() && self.directory.is_empty() {
             return self.json.clone();
         }
         let pointers = self.secrets.iter().map(|pointer| Value::String(pointer.into()));
         let pointers = exact_json(&Value::Array(pointers.collect()));
-        [pointers.as_bytes(), &[0], &self.json].concat()
+        match self.directory.as_bytes() {
+            [] => [pointers.as_bytes(), &self.json].join(&0),
+            directory => [directory, pointers.as_bytes(), &self.json].join(&0),
+        }
     }
 
     /// Decodes the result of [`Self::to_bytes`]. Returns `None` if the pointers are damaged.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut parts = bytes.rsplitn(2, |byte| *byte == 0);
+        let mut parts = bytes.rsplitn(3, |byte| *byte == 0);
         let json = parts.next()?.to_vec();
         let pointers = Value::parse(parts.next().unwrap_or(b"[]"), 1).ok()?;
         let pointers = pointers.as_array()?.iter();
@@ -110,6 +117,7 @@ impl MarkedParams {
         Some(Self {
             json,
             secrets: secrets.collect::<Option<_>>()?,
+            directory: String::from_utf8(parts.next().unwrap_or_default().to_vec()).ok()?,
         })
     }
 }
@@ -202,6 +210,18 @@ mod tests {
         MarkedParams {
             json: json.into(),
             secrets: secrets.iter().map(|pointer| (*pointer).to_owned()).collect(),
+            ..MarkedParams::default()
+        }
+    }
+
+    #[test]
+    fn directory_is_stored_with_and_without_secrets() {
+        for secrets in [&[][..], &["/a"]] {
+            let params = MarkedParams {
+                directory: "/srv/\0[\"/b\"]".to_owned(),
+                ..marked(r#"{"a":1}"#, secrets)
+            };
+            assert_eq!(MarkedParams::from_bytes(&params.to_bytes()), Some(params));
         }
     }
 

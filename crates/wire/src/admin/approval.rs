@@ -128,6 +128,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         expires_at_ns: nanoseconds(approval.expires_at),
         params_json: params.call.json,
         secret_params: params.call.secrets,
+        cwd: params.call.directory,
         signals: findings.signals.names(),
         labels: labels::counts(&findings.labels),
         model: metering.model,
@@ -192,6 +193,7 @@ pub fn marked_params(params_json: &[u8], secret_params: &[String]) -> MarkedPara
     MarkedParams {
         json: params_json.to_vec(),
         secrets: secret_params.to_vec(),
+        ..MarkedParams::default()
     }
 }
 

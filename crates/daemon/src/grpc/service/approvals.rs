@@ -179,6 +179,7 @@ async fn prepare_params(
             let params = MarkedParams {
                 json: edited.params_json,
                 secrets: edited.secret_params,
+                ..MarkedParams::default()
             };
             let (storage, kind) = (
                 state.node.pending_params(),
