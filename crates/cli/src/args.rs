@@ -26,6 +26,7 @@ mod budget;
 mod call;
 mod cluster;
 mod coding_agents;
+mod context;
 mod development;
 mod guards;
 pub mod help_page;
@@ -53,6 +54,7 @@ pub use call::*;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use cluster::*;
 pub use coding_agents::*;
+pub use context::*;
 pub use development::*;
 pub use guards::*;
 pub use hook::*;
@@ -78,6 +80,10 @@ pub struct Cli {
     #[arg(long, global = true, value_enum, value_name = "FORMAT", default_value_t = Output::Table)]
     #[arg(display_order = 100)]
     pub output: Output,
+    // `command::context::apply` has already added this context's options to the command line.
+    /// Saved context to connect with. The default is `HALTGATE_CONTEXT` or the selected context.
+    #[arg(long, global = true, value_name = "NAME", display_order = 101)]
+    pub context: Option<String>,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -148,17 +154,26 @@ pub enum Command {
     /// connecting, and runs in the foreground. In a terminal, it also opens the web console.
     #[command(after_help = examples!["haltgate dev", "haltgate dev /tmp/haltgate --base-port 0 --memory"])]
     Dev(Dev),
+    /// Save the connection options of clusters, and switch between them.
+    ///
+    /// A context is a named set of the options `--endpoints`, `--ca`, `--cert` and `--key`. Flags and
+    /// environment variables take precedence over the selected context. The commands that act for
+    /// an agent, such as `hook`, `mcp`, `proxy` and `run`, never use a context. See
+    /// docs/how-to/use-the-cli.md.
+    #[command(subcommand, after_help = examples!["haltgate context list", "haltgate context use prod"])]
+    Context(Context),
 
     /// Request a verdict for one tool call, as an agent would.
     ///
-    /// This needs an agent's certificate. It exits with status 0 for ALLOW, 1 for DENY and 3 if the
-    /// call needs approval. It does not run the tool or report an outcome, so the budget reserved
-    /// for an allowed call is charged when the reservation expires.
+    /// This needs an agent's API key or certificate. If both are in the environment, it uses the
+    /// key. It exits with status 0 for ALLOW, 1 for DENY and 3 if the call needs approval. It does
+    /// not run the tool or report an outcome, so the budget reserved for an allowed call is charged
+    /// when the reservation expires.
     #[command(after_help = examples![
-        r#"haltgate call web_search '{"query": "raft"}' --org acme --agent bot-1 --cost 0.01"#,
-        r#"haltgate call pay '{"amount": 3}' --session SESSION --number 2 --wait 5m"#,
+        r#"haltgate call web_search '{"query": "raft"}' --cost 0.01"#,
+        r#"haltgate call pay '{"amount": 3}' --session ticket-4707 --wait 5m"#,
     ])]
-    Call(Call),
+    Call(Box<Call>),
     /// List, inspect and control agent sessions.
     #[command(subcommand, after_help = examples!["haltgate session list", "haltgate session show SESSION"])]
     Session(Session),
@@ -319,7 +334,10 @@ pub enum Command {
         "haltgate members remove 3 --justification 'disk failed'",
     ])]
     Members(Members),
-    /// Show the status of a node and its cluster.
+    /// Show the status of the cluster, or of your organization.
+    ///
+    /// With a cluster-wide role, this shows the state of a node and its cluster. If you belong to an
+    /// organization, it shows that organization's halts, budget, sessions and pending approvals.
     #[command(after_help = examples!["haltgate status", "haltgate status --local --endpoints 10.0.0.2:9000"])]
     Status(Status),
     /// Check for latent problems and suggest how to fix them.

@@ -9,6 +9,7 @@ mod audit;
 mod budget;
 mod call;
 mod cluster;
+pub mod context;
 pub mod development;
 mod emergency_stop;
 mod guard;
@@ -38,8 +39,9 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Run(args) => Box::pin(run::run(args)).await,
         Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,
         Command::Dev(args) => Box::pin(development::dev_node::run(args, output)).await,
-        Command::Call(args) => call::run(args, output).await,
-        Command::Session(command) => session::run(command, output).await,
+        Command::Context(command) => context::run(command, output),
+        Command::Call(args) => Box::pin(call::run(*args, output)).await,
+        Command::Session(command) => Box::pin(session::run(command, output)).await,
         Command::Approvals(command) => approvals::run(command, output).await,
         Command::Arguments(command) => arguments::run(command, output).await,
         Command::Console(args) => access::console::run(args, output).await,
@@ -65,7 +67,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Init(args) => cluster::init(args, output).await,
         Command::Join(args) => cluster::members::join(args, output).await,
         Command::Members(args) => cluster::members::run(args, output).await,
-        Command::Status(args) => cluster::status::run(args, output).await,
+        Command::Status(args) => Box::pin(cluster::status::run(args, output)).await,
         Command::Doctor(args) => Box::pin(cluster::doctor::run(args, output)).await,
         Command::Probe(args) => cluster::server::probe(args).await,
         Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,

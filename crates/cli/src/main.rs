@@ -11,8 +11,10 @@ mod connection;
 mod discovery;
 mod error;
 mod input_file;
+mod lookup;
 mod loopback_console;
 mod output;
+mod progress;
 mod trust_anchors;
 
 use std::process::ExitCode;
@@ -28,7 +30,8 @@ use crate::error::CliError;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    let cli = match discovery::parse_and_discover(&Vec::from_iter(std::env::args_os())) {
+    let arguments = command::context::apply(std::env::args_os().collect());
+    let cli = match arguments.and_then(|arguments| discovery::parse_and_discover(&arguments)) {
         Ok(Ok(cli)) => cli,
         Ok(Err(error)) => return report_usage(&error),
         Err(error) => {
@@ -68,6 +71,7 @@ fn report_usage(error: &clap::Error) -> ExitCode {
             "you can set HALTGATE_CA, HALTGATE_CERT and HALTGATE_KEY instead; if no cluster is \
              configured, this command uses a running `haltgate dev` or the local node",
         );
+        output::hint("to save these options, use `haltgate context add` and `haltgate context use`");
         if error.to_string().contains(" kill engage ") {
             output::hint("to stop a `haltgate run`, use `haltgate local kill engage global --reason TEXT`");
         }

@@ -23,7 +23,8 @@ use crate::tasks::audit_signing_key;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Restores `backup` into the node's data directory and returns the ID of the new cluster. The
-/// identities and certificates in `revoked` are revoked as part of the restore.
+/// identities and certificates in `revoked` are revoked as part of the restore. `on_progress`
+/// receives the number of chunks that have been loaded, and their total number.
 ///
 /// # Errors
 /// Fails if a member is still running, if the data directory is not empty, or if the disk fails.
@@ -32,6 +33,7 @@ pub async fn restore(
     backup: &Backup,
     justification: String,
     revoked: &[String],
+    on_progress: impl Fn(u64, u64),
 ) -> Result<String, RunError> {
     let restore_error = |reason: &dyn std::fmt::Display| StoreError::Restore(reason.to_string());
     admin::justification(&justification).map_err(|invalid| restore_error(&invalid))?;
@@ -83,6 +85,6 @@ pub async fn restore(
         now: SystemClock::default().now(),
         backup: backup.digest(),
     };
-    restoring.finish(backup, &restore, member)?;
+    restoring.finish(backup, &restore, member, on_progress)?;
     Ok(restore.chain_id)
 }

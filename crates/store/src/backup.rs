@@ -3,6 +3,7 @@
 //! A backup is a snapshot file. Restoring it creates the data directory for the only node of a new
 //! cluster.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -50,6 +51,15 @@ impl Backup {
     /// # Errors
     /// Fails if the file is unreadable, truncated or corrupt, or if it needs a newer binary.
     pub fn open(file: &Path) -> Result<Self, StoreError> {
+        Self::open_with_progress(file, |_, _| {})
+    }
+
+    /// Works like [`Self::open`], and passes the number of verified chunks and their total number to
+    /// `on_progress`.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`Self::open`].
+    pub fn open_with_progress(file: &Path, on_progress: impl Fn(u64, u64)) -> Result<Self, StoreError> {
         let reject = |reason| StoreError::Backup {
             file: file.to_owned(),
             reason,
@@ -64,6 +74,7 @@ impl Backup {
                 Err(StoreError::Snapshot(error)) => return Err(reject(BackupError::Contents(error))),
                 chunk => chunk?.sha256,
             });
+            on_progress(number.saturating_add(1), data.info().chunks);
         }
         if <[u8; 32]>::from(hasher.finalize()) != data.info().sha256 {
             return Err(reject(BackupError::Contents(SnapshotError::Checksum)));
@@ -134,19 +145,31 @@ impl RestoreTarget {
         FsDataDir::begin_restore(dir, Options::default().cache_bytes).map(Self)
     }
 
-    /// Restores the backup, with `member` as the only member of the new cluster.
+    /// Restores the backup, with `member` as the only member of the new cluster. `on_progress`
+    /// receives the number of chunks that have been loaded, and their total number.
     ///
     /// # Errors
     /// Fails if the disk is full or fails, or if the state machine rejects `restore`. Another
     /// attempt starts from the beginning.
-    pub fn finish(self, backup: &Backup, restore: &Restore, member: Member) -> Result<(), StoreError> {
+    pub fn finish(
+        self,
+        backup: &Backup,
+        restore: &Restore,
+        member: Member,
+        on_progress: impl Fn(u64, u64),
+    ) -> Result<(), StoreError> {
         let Self(data_dir) = self;
         // Space is needed for both the state and a snapshot of it.
         let needed = backup.data.info().bytes.saturating_mul(2);
         let fits = data_dir.disk_monitor().check_space_for(needed);
         fits.map_err(StoreError::io("restoring a backup"))?;
         let state = data_dir.open_state()?;
-        snapshot::load(state.as_ref(), &backup.data, || Ok(()))?;
+        let loaded = Cell::new(0_u64);
+        snapshot::load(state.as_ref(), &backup.data, || {
+            loaded.set(loaded.get().saturating_add(1));
+            on_progress(loaded.get(), backup.data.info().chunks);
+            Ok(())
+        })?;
         fail_point!(BackupLoaded);
         convert_rows(state.as_ref(), restore)?;
 

@@ -7,6 +7,9 @@ use super::RemoteArgs;
 #[derive(Debug, Subcommand)]
 pub enum Approvals {
     /// List open approval requests.
+    ///
+    /// The table shows the start of each call's parameters. `haltgate approvals show` prints all of
+    /// them.
     #[command(after_help = examples!["haltgate approvals list"])]
     List {
         #[command(flatten)]
@@ -22,7 +25,7 @@ pub enum Approvals {
     Show {
         #[command(flatten)]
         remote: RemoteArgs,
-        /// Approval ID, as shown by `haltgate approvals list`.
+        /// Approval ID, or a unique prefix such as `apr_9a20`.
         approval: String,
         /// Print the real values of the parameters that the agent marked as secret. This requires
         /// the approver role, and is recorded in the audit log.
@@ -60,7 +63,7 @@ pub enum Approvals {
 pub struct DecideApproval {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Approval ID, as shown by `haltgate approvals list`.
+    /// Approval ID, or a unique prefix such as `apr_9a20`.
     pub approval: String,
     /// Comment to record with the decision and send to the agent.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]

@@ -92,7 +92,7 @@ pub struct SearchAudit {
     /// Agent.
     #[arg(long)]
     pub agent: Option<String>,
-    /// Name or ID of a session, which may have ended.
+    /// Name, ID or ID prefix of a session, which may have ended.
     #[arg(long)]
     pub session: Option<String>,
     /// Tool.
@@ -110,7 +110,7 @@ pub struct SearchAudit {
     /// Kind of entry, such as `verdict`, `approval_decided` or `halt_engaged`.
     #[arg(long)]
     pub kind: Option<String>,
-    /// ID of an approval request.
+    /// ID of an approval request, or an ID prefix if it was open in the last hour.
     #[arg(long, value_name = "ID")]
     pub approval: Option<String>,
     /// Maximum number of entries.

@@ -269,7 +269,7 @@ pub enum Policy {
 pub struct CheckPolicy {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Evaluate the call in this existing session.
+    /// Evaluate the call in the existing session with this name, ID or ID prefix.
     #[arg(long, value_name = "ID", conflicts_with_all = ["agent", "guard"])]
     pub session: Option<String>,
     /// Evaluate the call in a new session of this agent (`org/ORG/agent/AGENT`).

@@ -8,7 +8,10 @@ use super::Cli;
 
 /// The headings of `haltgate --help` and their commands. Each command is in exactly one group.
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
-    ("Getting started", &["demo", "setup", "run", "local", "dev"]),
+    (
+        "Getting started",
+        &["demo", "setup", "run", "local", "dev", "context"],
+    ),
     (
         "Agents and approvals",
         &[

@@ -34,6 +34,9 @@ const CONNECTION_INTRODUCTION: &str = "
 Commands that talk to a cluster authenticate with a client certificate and accept the options below.
 If no option, variable or context names a cluster, they use a running `haltgate dev` or the local
 node. See [Use a node on your machine](../how-to/use-a-node-on-your-machine.md).
+
+You can also save the options as a [context](../how-to/use-the-cli.md), and choose it with
+`--context NAME`, with `HALTGATE_CONTEXT` or with `haltgate context use`.
 ";
 
 #[test]
@@ -109,7 +112,8 @@ fn section(path: &str, command: &Command) -> String {
         usage.join("\n")
     );
     section += &argument_table(command.get_arguments().filter(|argument| {
-        !is_connection_option(argument) && !["help", "output"].contains(&argument.get_id().as_str())
+        !is_connection_option(argument)
+            && !["help", "output", "context"].contains(&argument.get_id().as_str())
     }));
     if command.get_arguments().any(is_connection_option) {
         section += "\nThis command also accepts the [connection options](#connection-options).\n";

@@ -41,7 +41,7 @@ pub enum Session {
     ])]
     ClearRuns(ClearRuns),
     /// Show a session's status, circuit breaker, budget, guards and counters.
-    #[command(after_help = examples!["haltgate session show SESSION"])]
+    #[command(after_help = examples!["haltgate session show ticket-4707", "haltgate session show ses_fc3c"])]
     Show(SessionArgs),
     /// Show or clear a session's labels.
     ///
@@ -125,7 +125,7 @@ pub struct ClearRuns {
 pub struct SessionArgs {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
+    /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
 }
 
@@ -145,7 +145,7 @@ pub struct SessionLabels {
 pub struct SessionAction {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
+    /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
@@ -156,7 +156,7 @@ pub struct SessionAction {
 pub struct ResetCircuit {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session ID, as shown by `haltgate session list`, or `org/ORG/agent/AGENT/run/KEY`.
+    /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
     #[arg(required_unless_present = "scope", conflicts_with = "scope")]
     pub session: Option<String>,
     /// Reset `org/ORG/agent/AGENT` or `org/ORG/guard/GUARD` instead. Their circuit breakers stay

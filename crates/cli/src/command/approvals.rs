@@ -5,6 +5,7 @@
 
 use client::request_id;
 use decision::{hex, unhex};
+use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use wire::admin::approval::{
     info_digest, marked_params, masked_info_digest, restore_secrets, secret_pointers,
@@ -16,12 +17,17 @@ use wire::proto::shackle::v1::{ApprovalStatus, Successor};
 use crate::args::{Approvals, DecideApproval, Output};
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
+use crate::{lookup, output};
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
 const FIELDS: &str = "approval status reason rule_message exceeded_meter findings signals labels tool params \
-     masked estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
+     masked working_directory estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
+const COLUMNS: &str = "approval status organization agent tool estimate_usd reason expires_at params";
+/// The number of characters of a call's parameters that `list` and `watch` show.
+const PREVIEW_CHARS_MAX: usize = 100;
+/// The number of requests whose parameters `list` fetches concurrently.
+const FETCH_CONCURRENCY: usize = 8;
 
 pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
     match command {
@@ -31,14 +37,14 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             approval,
             show_secrets,
         } => {
-            let fetched = fetch(&remote.connect_as_approver()?, approval, show_secrets).await?;
+            let remote = remote.connect_as_approver()?;
+            let fetched = fetch(&remote, lookup::approval(&remote, &approval).await?, show_secrets).await?;
             let mut row = approval_json(&fetched);
             let masked: &[String] = match show_secrets {
                 true => &[],
                 false => secret_pointers(&fetched),
             };
             warn_about_masks(&fetched.approval_id, masked);
-            // Only this command fetches the parameters, so only it knows which ones are masked.
             output::add_fields(&mut row, json!({ "masked": masked }));
             if output == Output::Table {
                 adapt_for_table(&mut row);
@@ -66,13 +72,53 @@ async fn list(remote: &Remote, all: bool, output: Output) -> Result<(), CliError
         all,
         ..Default::default()
     };
-    let mut rows: Vec<Value> = remote.list(request).await?.iter().map(approval_json).collect();
-    let columns = "approval status organization agent tool estimate_usd reason expires_at";
-    if output == Output::Table {
-        rows.iter_mut().for_each(adapt_for_table);
-    }
-    output.list(&rows, columns);
+    let rows = stream::iter(remote.list(request).await?).map(|listed| async move {
+        let approval = with_params(remote, listed).await;
+        let mut row = approval_json(&approval);
+        if output == Output::Table {
+            adapt_for_table(&mut row);
+            output::add_fields(&mut row, json!({ "params": preview(&approval) }));
+        }
+        row
+    });
+    let rows: Vec<Value> = rows.buffered(FETCH_CONCURRENCY).collect().await;
+    output.list(&rows, COLUMNS);
     Ok(())
+}
+
+/// Adds the masked parameters and the working directory to an open request, because lists and events
+/// omit them. A failure is only a warning, so that one request cannot hide the others.
+async fn with_params(remote: &Remote, mut approval: admin::Approval) -> admin::Approval {
+    if is_open(&approval) {
+        match fetch(remote, approval.approval_id.clone(), false).await {
+            Ok(fetched) => (approval.params_json, approval.cwd) = (fetched.params_json, fetched.cwd),
+            Err(error) => output::warning(&format!(
+                "cannot show the parameters of {}: {error}",
+                output::one_line(&approval.approval_id)
+            )),
+        }
+    }
+    approval
+}
+
+fn is_open(approval: &admin::Approval) -> bool {
+    matches!(
+        approval.status(),
+        ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated
+    )
+}
+
+/// Returns the start of a call's parameters, and says how much is omitted. No parameter is singled
+/// out, because an agent could add a harmless `command` to distract from the others.
+fn preview(approval: &admin::Approval) -> String {
+    let params = String::from_utf8_lossy(&approval.params_json);
+    let mut chars = params.chars();
+    let start = output::one_line(&String::from_iter(chars.by_ref().take(PREVIEW_CHARS_MAX)));
+    match chars.count() {
+        0 if start.is_empty() && is_open(approval) => "(not available)".to_owned(),
+        0 => start,
+        omitted => format!("{start}... ({omitted} more characters)"),
+    }
 }
 
 /// Fetches an approval request. Fails if the request is open and does not match its digest.
@@ -96,8 +142,7 @@ async fn fetch(
     };
     // A decision includes `info_digest`, the hash of the call that the approver reviewed. Recompute
     // it, so that a compromised node cannot display one call and obtain approval for another.
-    if let ApprovalStatus::Pending | ApprovalStatus::Deferred | ApprovalStatus::Escalated = approval.status()
-    {
+    if is_open(&approval) {
         let digest = match show_secrets {
             true => info_digest(&approval),
             false => masked_info_digest(&approval),
@@ -125,12 +170,13 @@ fn warn_about_masks(approval_id: &str, masked: &[String]) {
 }
 
 async fn submit_decision(
-    args: DecideApproval,
+    mut args: DecideApproval,
     decision: ApprovalDecision,
     mut successor: Option<Successor>,
     output: Output,
 ) -> Result<(), CliError> {
     let remote = args.remote.connect_as_approver()?;
+    args.approval = lookup::approval(&remote, &args.approval).await?;
     if let Some(successor) = &mut successor {
         // The signature covers the real parameters, so an edit needs the secret values.
         let original = fetch(&remote, args.approval.clone(), true).await?;
@@ -209,7 +255,9 @@ async fn watch(remote: &Remote, output: Output) -> Result<(), CliError> {
     let mut stream = remote.subscribe(admin::ApprovalsWatchRequest {}).await?;
     while let Some(event) = stream.message().await? {
         if let Some(approval) = event.approval {
-            output.summary(approval_json(&approval), summary_line(&approval));
+            let approval = with_params(remote, approval).await;
+            let line = format!("{} {}", summary_line(&approval), preview(&approval));
+            output.summary(approval_json(&approval), line.trim_end());
         } else {
             let value = json!({ "initial_list_complete": true, "log_index": event.log_index });
             output.summary(value, "-- end of open requests; waiting for changes --");
@@ -242,6 +290,7 @@ fn approval_json(approval: &admin::Approval) -> Value {
         "call_number": approval.call_number,
         "tool": approval.tool_name,
         "params": String::from_utf8_lossy(&approval.params_json),
+        "working_directory": approval.cwd,
         "params_hash": hex(&approval.params_hash),
         "nonce": approval.nonce,
         // The nonce is repeated as a string, because many JSON parsers round 64-bit integers.
@@ -290,7 +339,7 @@ fn status_name(status: ApprovalStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{admin, removed_keys, summary_line};
+    use super::{admin, preview, removed_keys, summary_line};
     use crate::output::tests::{HOSTILE, assert_sanitized};
 
     #[test]
@@ -302,6 +351,22 @@ mod tests {
             ["to.bank"]
         );
         assert!(removed_keys(original, original).is_empty());
+    }
+
+    #[test]
+    fn preview_is_escaped_and_says_how_much_it_omits() {
+        let preview_of = |params: &str| {
+            preview(&admin::Approval {
+                params_json: params.into(),
+                ..Default::default()
+            })
+        };
+        assert_sanitized(&preview_of(HOSTILE));
+        assert_eq!(preview_of(&"é".repeat(100)), "é".repeat(100));
+        assert_eq!(
+            preview_of(&"é".repeat(107)),
+            "é".repeat(100) + "... (7 more characters)"
+        );
     }
 
     #[test]

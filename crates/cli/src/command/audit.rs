@@ -21,7 +21,8 @@ use crate::args::{Audit, Output, TailAudit};
 use crate::atomic_file::AtomicFile;
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::output;
+use crate::lookup::{self, Among};
+use crate::{output, progress};
 use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
 mod checkpoint;
@@ -36,6 +37,7 @@ pub mod witness;
 const TAIL_ENTRIES: u64 = 10;
 /// The number of recent entries that `tail` searches for a scope without `--from`.
 const TAIL_SEARCH_ENTRIES: u64 = 10_000;
+const EXPORT_LABEL: &str = "Exporting the audit log";
 
 pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
@@ -95,8 +97,15 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
             .with_hint("pass the scope of an organization, an agent or a session"));
     }
     let (remote, follow) = (remote.connect()?, !no_follow);
-    let filter = scope.map(|scope| scope.parse::<Scope>());
-    let filter = filter.transpose().map_err(CliError::usage)?;
+    let filter: Option<Scope> = match scope {
+        Some(scope) => Some(
+            lookup::scope(&remote, &scope, Among::All)
+                .await?
+                .parse()
+                .map_err(CliError::usage)?,
+        ),
+        None => None,
+    };
     // A requested size of 0 selects the latest checkpoint.
     let log_size = async || Ok::<_, CliError>(checkpoint::fetch(&remote, 0).await?.size);
     let from_sequence = match (from, &filter) {
@@ -156,6 +165,7 @@ pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
     // the timeout.
     let mut items = remote.subscribe(stream_from_start(true)).await?;
     let mut seal_deadline = Instant::now() + remote.timeout;
+    let bar = progress::entries(EXPORT_LABEL, size);
     while export.sealed < size {
         let Ok(item) = tokio::time::timeout_at(seal_deadline, items.message()).await else {
             break;
@@ -168,6 +178,7 @@ pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
             seal_deadline = Instant::now() + remote.timeout;
         }
         export.push(item)?;
+        bar.set_position(export.entries.min(size));
     }
     let sealed = export.sealed;
     if sealed == 0 {
@@ -182,12 +193,14 @@ pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
 }
 
 /// Exports one node's entries, including unsigned ones, which cannot be signed without a quorum.
-/// Returns the number of entries.
-pub async fn export_local(remote: &Remote, path: &Path) -> Result<u64, CliError> {
+/// Returns the number of entries. `expected` is an estimate of that number for the progress bar.
+pub async fn export_local(remote: &Remote, path: &Path, expected: u64) -> Result<u64, CliError> {
     let mut export = Export::create(path)?;
     let mut items = remote.subscribe(stream_from_start(false)).await?;
+    let bar = progress::entries(EXPORT_LABEL, expected);
     while let Some(item) = items.message().await? {
         export.push(item)?;
+        bar.set_position(export.entries.min(expected));
     }
     while let Some(entry) = export.unsealed.pop_front() {
         export.write(&entry_line(&entry))?;

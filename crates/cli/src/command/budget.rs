@@ -18,6 +18,7 @@ use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
 use crate::args::{AccountArgs, AdjustBudget, AllocateBudget, Budget, Meter, Output, SetMeter};
 use crate::connection::dollars_to_nanos;
 use crate::error::CliError;
+use crate::lookup::{self, Among};
 use crate::output;
 
 const COLUMNS: &str = "scope limit spent held available overdraft estimated allocated allocated_from";
@@ -25,7 +26,8 @@ const METER_COLUMNS: &str =
     "scope meter amount unit period spent held available period_end tools models alerts";
 
 /// Runs a subcommand, and prints the account that it showed or changed.
-pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
+pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
+    resolve_scope(&mut command).await?;
     let updated = match command {
         Budget::Set { account, limit } => {
             let scope = account.scope;
@@ -88,6 +90,7 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
             };
             let accounts = remote.connect()?.list(request).await?;
             output.list(&Vec::from_iter(accounts.iter().map(account_json)), COLUMNS);
+            warn_about_overdrafts(output, &accounts);
             return Ok(());
         }
         Budget::Delete { account, dry_run } => return delete(account, dry_run, output).await,
@@ -117,7 +120,34 @@ pub async fn run(command: Budget, output: Output) -> Result<(), CliError> {
         }
     };
     output.object(&updated.as_ref().map_or(Value::Null, account_json), COLUMNS);
-    print_meters(output, &meters(updated.as_slice()));
+    print_meters(output, updated.as_slice());
+    warn_about_overdrafts(output, updated.as_slice());
+    Ok(())
+}
+
+/// Replaces a session's name or ID prefix in the command's scope with the session's ID.
+async fn resolve_scope(command: &mut Budget) -> Result<(), CliError> {
+    let among = match command {
+        Budget::Set { limit, .. } if limit == "suspended" => Among::Current,
+        _ => Among::All,
+    };
+    let (remote, scope) = match command {
+        Budget::Show { remote, scope }
+        | Budget::List { remote, scope }
+        | Budget::Meter(Meter::Show { remote, scope }) => (remote, scope.as_mut()),
+        Budget::Adjust(args) => (&mut args.remote, Some(&mut args.scope)),
+        Budget::Delete { account, .. }
+        | Budget::Set { account, .. }
+        | Budget::Grant { account, .. }
+        | Budget::Allocate(AllocateBudget { account, .. })
+        | Budget::Return(account)
+        | Budget::Meter(Meter::Set(SetMeter { account, .. }) | Meter::Remove { account, .. }) => {
+            (&mut account.remote, Some(&mut account.scope))
+        }
+    };
+    if let Some(scope) = scope.filter(|scope| scope.starts_with("session/")) {
+        *scope = lookup::scope(&remote.connect()?, scope, among).await?;
+    }
     Ok(())
 }
 
@@ -176,6 +206,7 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
             };
             let accounts = remote.connect()?.list(request).await?;
             output.list(&meters(&accounts), METER_COLUMNS);
+            warn_about_overdrafts(output, &accounts);
             return Ok(());
         }
     };
@@ -187,6 +218,7 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
     };
     let account = account.remote.connect()?.call(request).await?.account;
     output.list(&meters(account.as_slice()), METER_COLUMNS);
+    warn_about_overdrafts(output, account.as_slice());
     Ok(())
 }
 
@@ -213,7 +245,7 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
 }
 
 /// Returns one row for each meter of the accounts.
-pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
+fn meters(accounts: &[admin::Account]) -> Vec<Value> {
     let mut rows = Vec::new();
     for account in accounts {
         rows.extend(wire::admin::meter::account_meters(account).map(|(meter, state)| {
@@ -226,7 +258,7 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
                 "period": meter.period.as_str(), "offset_minutes": meter.offset_minutes,
                 "period_start_ns": state.period_start_ns, "period_end_ns": state.period_end_ns,
                 "amount": amount, "spent": spent, "held": held, "available": available,
-                "tools": tools, "models": models, "alerts": meter.alerts,
+                "tools": tools, "models": models, "alerts": meter.alerts, "overdrawn": state.available < 0,
             })
         }));
     }
@@ -234,10 +266,76 @@ pub fn meters(accounts: &[admin::Account]) -> Vec<Value> {
 }
 
 /// Prints a table of meters after other text output, if there are any.
-pub fn print_meters(output: Output, meters: &[Value]) {
+pub fn print_meters(output: Output, accounts: &[admin::Account]) {
+    let meters = meters(accounts);
     if output == Output::Table && !meters.is_empty() {
         output::outln!("");
-        output::table(meters, METER_COLUMNS);
+        output::table(&meters, METER_COLUMNS);
+    }
+}
+
+/// Prints a warning for each overdrawn account and meter. JSON output has the field `overdrawn`
+/// instead.
+pub fn warn_about_overdrafts(output: Output, accounts: &[admin::Account]) {
+    if output == Output::Table {
+        accounts
+            .iter()
+            .flat_map(overdrafts)
+            .for_each(|text| output::warning(&text));
+    }
+}
+
+/// Describes the overdraft of an account, and that of each of its meters. An overdraft occurs if
+/// calls cost more than their estimates, or if a limit is lowered.
+pub fn overdrafts(account: &admin::Account) -> Vec<String> {
+    let (scope, mut texts) = (&account.scope, Vec::new());
+    if account.overdraft_nanos > 0 {
+        let (excess, usage) = (NanoUsd::new(account.overdraft_nanos), describe(account));
+        texts.push(format!(
+            "the budget of {scope} is OVERDRAWN by {excess} USD: {usage}"
+        ));
+    }
+    for (meter, state) in wire::admin::meter::account_meters(account).filter(|(_, state)| state.available < 0)
+    {
+        let excess = with_unit(meter.unit, state.available.saturating_neg());
+        let usage = describe_usage(meter.unit, state.spent, state.held, Some(meter.amount));
+        let reset = match state.period_end_ns {
+            0 => String::new(),
+            end => format!("; it resets at {}", output::utc(end)),
+        };
+        let name = meter.name.as_str();
+        texts.push(format!(
+            "the meter {name} of {scope} is OVERDRAWN by {excess}: {usage}{reset}"
+        ));
+    }
+    texts
+}
+
+/// Describes how much of an account's limit is used, as in `13.20 of 10.00 USD spent`.
+pub fn describe(account: &admin::Account) -> String {
+    let usage = |limit| describe_usage(Unit::Usd, account.spent_nanos, account.held_nanos, limit);
+    match account.limit {
+        Some(AccountLimit::AmountNanos(limit)) => usage(Some(limit)),
+        Some(AccountLimit::Unlimited(())) => format!("{} (unlimited)", usage(None)),
+        Some(AccountLimit::Suspended(())) | None => format!("{} (suspended)", usage(None)),
+    }
+}
+
+fn describe_usage(unit: Unit, spent: i64, held: i64, limit: Option<i64>) -> String {
+    let spent = match limit {
+        Some(limit) => format!("{} of {}", unit.format(spent), with_unit(unit, limit)),
+        None => with_unit(unit, spent),
+    };
+    match held {
+        0 => format!("{spent} spent"),
+        held => format!("{spent} spent, and {} held", unit.format(held)),
+    }
+}
+
+fn with_unit(unit: Unit, amount: i64) -> String {
+    match unit {
+        Unit::Usd => format!("{} USD", unit.format(amount)),
+        Unit::Tokens | Unit::Calls => format!("{amount} {unit}"),
     }
 }
 
@@ -259,7 +357,7 @@ fn parse_adjustment(text: &str) -> Result<NanoUsd, CliError> {
     }
 }
 
-fn account_json(account: &admin::Account) -> Value {
+pub fn account_json(account: &admin::Account) -> Value {
     let usd = |nanos: i64| NanoUsd::new(nanos).to_string();
     json!({
         "scope": account.scope,
@@ -272,6 +370,7 @@ fn account_json(account: &admin::Account) -> Value {
         "held": usd(account.held_nanos),
         "available": account.available_nanos.map(usd),
         "overdraft": usd(account.overdraft_nanos),
+        "overdrawn": account.overdraft_nanos > 0,
         "estimated": usd(account.estimated_nanos),
         "allocated": usd(account.allocated_nanos),
         "allocated_from": account.allocated_from,

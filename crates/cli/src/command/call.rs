@@ -5,29 +5,35 @@
 //! idempotency key for retries, and the nonce is a number that prevents an allowed call from being
 //! replayed.
 
+use std::path::Path;
 use std::time::Duration;
 
-use client::{Client, attempt_token, request_id};
+use client::{Client, Credentials, attempt_token, request_id};
 use decision::{Digest, NanoUsd, hex};
 use serde_json::json;
 use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
-use crate::args::{Call, Output};
+use crate::args::{Call, CallConnection, Output};
 use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, ExitStatus};
+use crate::input_file;
+use crate::lookup::SESSION_ID_PREFIX;
 use crate::output::{self, Style};
 
 /// The delay before a call is resubmitted after waiting for an approval.
 const RESUBMIT_DELAY: Duration = Duration::from_millis(500);
+
+const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \
+    run `. DIR/agent-env`), or pass an agent's certificate with --ca, --cert and --key";
 
 /// The response fields that are printed below the verdict.
 const FIELDS: &str = "session call_number request_id nonce approval_id blocked_by_scope repeat_count budget_remaining_usd \
      replayed audit_sequence log_index halt_epoch";
 
 pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
-    let client = call.remote.agent_client()?;
-    let request = build_request(&call).await?;
+    let client = connect(&call.connection)?.timeout(call.connection.timeout);
+    let request = build_request(&client, &call).await?;
     let (request, response) = submit(&client, request, call.wait.unwrap_or_default()).await?;
     show(output, &request, &response);
     let (verdict, reason) = (response.verdict(), response.human_readable_reason);
@@ -43,14 +49,58 @@ pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     }
 }
 
+/// Connects with the API key if there is one, unless only the certificate was given as a flag. The
+/// environment often has both an agent's key and a user's certificate, which cannot make calls.
+fn connect(args: &CallConnection) -> Result<Client, CliError> {
+    let missing = |message: &str| CliError::usage(message).with_hint(CREDENTIALS_HINT);
+    let is_flag = |value: Option<&Path>, variable: &str| {
+        value.is_some_and(|value| std::env::var_os(variable).as_deref() != Some(value.as_os_str()))
+    };
+    let prefers_certificate = is_flag(args.cert.as_deref(), "HALTGATE_CERT")
+        && !is_flag(args.api_key.as_deref().map(Path::new), "HALTGATE_API_KEY")
+        && !is_flag(args.api_key_file.as_deref(), "HALTGATE_API_KEY_FILE");
+    let api_key = match &args.api_key_file {
+        _ if prefers_certificate => None,
+        Some(file) => Some(input_file::read_text(file)?),
+        None => args.api_key.clone().filter(|key| !key.is_empty()),
+    };
+    if let Some(api_key) = api_key {
+        if args.url.is_empty() {
+            return Err(missing("an API key is set, but --url is not"));
+        }
+        if args.ca.is_none() && args.url.iter().any(|url| url.starts_with("https://")) {
+            return Err(missing("--url uses HTTPS, but --ca is not set"));
+        }
+        let client = Client::connect(&args.url, &args.ca.clone().unwrap_or_default());
+        return Ok(client
+            .map_err(|error| missing(&error.to_string()))?
+            .with_api_key(api_key.trim()));
+    }
+    let (Some(ca), Some(cert), Some(key)) = (args.ca.clone(), args.cert.clone(), args.key.clone()) else {
+        return Err(missing("this command needs an agent's API key or certificate"));
+    };
+    Ok(Client::open(&args.endpoints, &Credentials { ca, cert, key })?)
+}
+
+/// Converts the error of a request. The usual hint for rejected credentials assumes a certificate.
+fn request_error(status: tonic::Status) -> CliError {
+    match status.code() {
+        tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
+            CliError::from(status).with_hint(CREDENTIALS_HINT)
+        }
+        _ => status.into(),
+    }
+}
+
 /// Builds the request. The same arguments and request ID always produce the same request, except for
 /// its attempt token.
-async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
+async fn build_request(client: &Client, call: &Call) -> Result<sp::PreExecRequest, CliError> {
     let estimated_cost_nanos = call.cost.as_deref().map(dollars_to_nanos).transpose()?;
     let request_id = call.request_id.clone().unwrap_or_else(request_id);
     Ok(sp::PreExecRequest {
-        session_id: session(call, &request_id).await?,
-        call_number: call.number,
+        session_id: session(client, call, &request_id).await?,
+        // With the number 0, the cluster assigns the next one.
+        call_number: call.number.unwrap_or(u64::from(call.session.is_none())),
         tool_name: call.tool.clone(),
         params_json: call.params.clone().into_bytes(),
         estimated_cost_nanos,
@@ -67,27 +117,28 @@ async fn build_request(call: &Call) -> Result<sp::PreExecRequest, CliError> {
     })
 }
 
-/// Returns the ID given by `--session`, or opens a session that is tied to the request ID.
-async fn session(call: &Call, request_id: &str) -> Result<String, CliError> {
-    let (organization, agent) = match (&call.session, &call.org, &call.agent) {
-        (Some(session), _, _) => return Ok(session.clone()),
-        (None, Some(organization), Some(agent)) => (organization, agent),
-        (None, _, _) => {
-            return Err(CliError::usage("no session was specified")
-                .with_hint("pass --session, or pass --org and --agent to open a new session"));
-        }
-    };
+/// Returns the ID given by `--session`. Otherwise, this opens or continues the session with the given
+/// name, or opens a session that is tied to the request ID.
+async fn session(client: &Client, call: &Call, request_id: &str) -> Result<String, CliError> {
+    let session = call.session.clone().unwrap_or_default();
+    if session.starts_with(SESSION_ID_PREFIX) {
+        return Ok(session);
+    }
     let request = sp::RegisterRequest {
-        agent_id: agent.clone(),
-        organization_id: organization.clone(),
+        agent_id: call.agent.clone().unwrap_or_default(),
+        organization_id: call.org.clone().unwrap_or_default(),
         guard_id: call.guard.clone().unwrap_or_default(),
         framework: "haltgate-cli".to_owned(),
         protocol_version: "1.0.0".to_owned(),
         request_id: registration_request_id(request_id),
+        session_key: session,
         ..sp::RegisterRequest::default()
     };
-    let response = call.remote.connect()?.call(request).await?;
-    Ok(response.session_id)
+    Ok(client
+        .register_request(request)
+        .await
+        .map_err(request_error)?
+        .session_id)
 }
 
 /// Derives the request ID of the registration, so that retrying a call reuses its session.
@@ -113,7 +164,7 @@ async fn submit(
     let deadline = Instant::now() + wait;
     let mut announced_id = String::new();
     loop {
-        let response = client.pre_exec(request.clone()).await?;
+        let response = client.pre_exec(request.clone()).await.map_err(request_error)?;
         let remaining = deadline.saturating_duration_since(Instant::now());
         if response.verdict() != sp::Verdict::Hitl || remaining.is_zero() {
             return Ok((request, response));

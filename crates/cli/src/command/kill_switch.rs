@@ -23,6 +23,7 @@ use wire::proto::haltgate::admin::v1::HaltMode;
 use crate::args::{EngageKill, Kill, KillMode, Output, ReleaseKill};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
+use crate::lookup::{self, Among};
 use crate::output::{self, Style};
 
 /// The minimum timeout of a drill, which waits for unresponsive nodes.
@@ -50,6 +51,8 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         two_person,
     } = args;
     let remote = remote.connect()?;
+    let scope = lookup::scope(&remote, &scope, Among::Current).await;
+    let scope = scope.map_err(|error| error.context("the kill switch was NOT engaged"))?;
     let requested = match mode {
         KillMode::Halt => HaltMode::Halt,
         KillMode::Pause => HaltMode::Pause,
@@ -136,13 +139,14 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         justification,
         incident,
     } = args;
+    let remote = remote.connect()?;
+    let scope = lookup::scope(&remote, &scope, Among::All).await?;
     let request = admin::HaltsReleaseRequest {
         request_id: request_id(),
         scope: scope.clone(),
         justification,
         incident_id: incident,
     };
-    let remote = remote.connect()?;
     let response = match remote.pool.call(&request, remote.timeout).await {
         Ok(response) => response,
         Err(status) => return Err(release_error(status, &remote).await),

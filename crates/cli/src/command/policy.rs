@@ -26,6 +26,7 @@ use crate::args::{CheckPolicy, Output, Policy};
 use crate::command::guard::display_error;
 use crate::connection::dollars_to_nanos;
 use crate::error::{CliError, ExitStatus};
+use crate::lookup::{self, Among};
 use crate::output;
 
 pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
@@ -37,8 +38,9 @@ pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
 }
 
 async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
+    let remote = check.remote.connect()?;
     let subject = match (check.session, check.agent) {
-        (Some(session), _) => Subject::SessionId(session),
+        (Some(session), _) => Subject::SessionId(lookup::session(&remote, &session, Among::All).await?),
         (None, Some(agent)) => Subject::Agent(agent),
         (None, None) => return Err(CliError::usage("either --session or --agent is required")),
     };
@@ -54,7 +56,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         model: check.metered.model.unwrap_or_default(),
         estimated_tokens: check.metered.tokens.unwrap_or_default(),
     };
-    let response = check.remote.connect()?.call(request).await?;
+    let response = remote.call(request).await?;
     let verdict = response.verdict();
     let mut value = json!({
         "verdict": verdict.as_str_name(),

@@ -20,22 +20,23 @@ use crate::args::{Output, RegisterSession, ResetCircuit, Session, SessionLabels}
 use crate::command::{budget, kill_switch};
 use crate::connection::Remote;
 use crate::error::CliError;
+use crate::lookup::{self, Among};
 use crate::output;
 
 /// The fields that `session show` prints, most important first.
-const FIELDS: &str = "session status halted_by circuit labels open_approvals organization agent session_key guards limits total_calls \
+const FIELDS: &str = "session name status halted_by circuit labels open_approvals organization agent guards limits total_calls \
      budget_remaining_usd budget_spent_usd budget_held_usd budget_initial_usd last_tool last_activity \
      repeat_counts window_counts";
 
-const COLUMNS: &str = "session organization agent status last_activity halted_by total_calls budget_spent_usd \
-     budget_remaining_usd open_approvals circuit guards session_key";
+const COLUMNS: &str = "session name organization agent status last_activity halted_by total_calls budget_spent_usd \
+     budget_remaining_usd open_approvals circuit guards";
 
 pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
     /// Sends a pause, resume or terminate request. The three message types have the same fields.
     macro_rules! change_status {
-        ($request:ident, $args:ident, $if_ended:literal) => {{
+        ($request:ident, $args:ident, $among:ident, $if_ended:literal) => {{
             let remote = $args.remote.connect()?;
-            let session_id = resolve(&remote, $args.session).await?;
+            let session_id = lookup::session(&remote, &$args.session, Among::$among).await?;
             let request = admin::$request {
                 request_id: request_id(),
                 session_id: session_id.clone(),
@@ -73,31 +74,45 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         Session::ClearRuns(args) => runs::clear(args, output).await?,
         Session::Show(args) => {
             let remote = args.remote.connect()?;
-            let state = fetch(&remote, args.session).await?;
+            let state = fetch(
+                &remote,
+                lookup::session(&remote, &args.session, Among::All).await?,
+            )
+            .await?;
             let mut value = state.as_ref().map_or(Value::Null, session_json);
             if output == Output::Table {
                 adapt_for_table(&mut value);
             }
             output.object(&value, FIELDS);
             if let (Output::Table, Some(session)) = (output, &state) {
-                budget::print_meters(output, &budget::meters(&accounts(&remote, session).await?));
+                let accounts = accounts(&remote, session).await?;
+                budget::print_meters(output, &accounts);
+                budget::warn_about_overdrafts(output, &accounts);
             }
         }
         Session::Labels(args) => labels(args, output).await?,
         Session::Reset(reset) => reset_circuit(reset, output).await?,
         Session::Pause(args) => {
-            change_status!(SessionsPauseRequest, args, "has ended, and its run is paused");
+            change_status!(
+                SessionsPauseRequest,
+                args,
+                Current,
+                "has ended, and its run is paused"
+            );
             kill_switch::note_run_stop_limit();
         }
-        Session::Resume(args) => {
-            warn_if_halted(&args.remote.connect()?, &args.session).await;
+        Session::Resume(mut args) => {
+            let remote = args.remote.connect()?;
+            args.session = lookup::session(&remote, &args.session, Among::All).await?;
+            warn_if_halted(&remote, &args.session).await;
             change_status!(
                 SessionsResumeRequest,
                 args,
+                All,
                 "has ended, and its run is no longer paused"
             );
         }
-        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, "is terminated"),
+        Session::Terminate(args) => change_status!(SessionsTerminateRequest, args, Current, "is terminated"),
     }
     Ok(())
 }
@@ -115,14 +130,6 @@ async fn warn_if_halted(remote: &Remote, session: &str) {
             "release it with `haltgate kill release {scope} --justification TEXT`"
         ));
     }
-}
-
-/// Returns the session ID for a command's argument, which is either that ID or the scope of a run.
-async fn resolve(remote: &Remote, argument: String) -> Result<String, CliError> {
-    if !argument.contains('/') {
-        return Ok(argument);
-    }
-    Ok(fetch(remote, argument).await?.unwrap_or_default().session_id)
 }
 
 async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::SessionState>, CliError> {
@@ -173,7 +180,7 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliErr
 
 async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
     let remote = args.target.remote.connect()?;
-    let session_id = resolve(&remote, args.target.session).await?;
+    let session_id = lookup::session(&remote, &args.target.session, Among::All).await?;
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
         let clear = admin::SessionsClearLabelsRequest {
             request_id: request_id(),
@@ -218,7 +225,7 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
 /// Resets the circuit breaker of a session, an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let remote = reset.remote.connect()?;
-    let session_id = resolve(&remote, reset.session.unwrap_or_default()).await?;
+    let session_id = lookup::session(&remote, &reset.session.unwrap_or_default(), Among::All).await?;
     let scope = reset.scope.unwrap_or_default();
     let request = admin::SessionsResetCircuitRequest {
         request_id: request_id(),
@@ -336,10 +343,12 @@ fn describe_limit(key: &str, value: &Value) -> String {
     }
 }
 
-/// Adapts a row for text output: shows "shared" if the session has no account, and appends the trip
-/// time to the circuit state.
+/// Adapts a row for text output: shows the session key as the name, shows "shared" if the session
+/// has no account, and appends the trip time to the circuit state.
 fn adapt_for_table(row: &mut Value) {
     let Some(fields) = row.as_object_mut() else { return };
+    let name = fields.remove("session_key").unwrap_or_default();
+    fields.insert("name".to_owned(), name);
     for (name, value) in fields.iter_mut() {
         if name.starts_with("budget_") && value.is_null() {
             *value = Value::from("shared");

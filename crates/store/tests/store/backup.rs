@@ -56,7 +56,7 @@ fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
         revocations: Vec::new(),
         authorities: None,
     };
-    RestoreTarget::begin(into)?.finish(backup, &command, member("b"))
+    RestoreTarget::begin(into)?.finish(backup, &command, member("b"), |_, _| {})
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use wire::proto::shackle::v1 as shackle;
 
 use crate::args::{Output, SearchAudit, VerdictFilter};
 use crate::error::CliError;
+use crate::lookup::{self, Among, SESSION_ID_PREFIX};
 use crate::output;
 
 /// The columns of the table. A column that is empty in every row is left out.
@@ -24,6 +25,11 @@ type Hit = (Entry, proto::AuditSearchHit);
 pub async fn run(args: SearchAudit, output: Output) -> Result<(), CliError> {
     let mut request = request(&args)?;
     let remote = args.remote.connect()?;
+    // The node looks up a name itself, and returns the entries of all sessions that have it.
+    if request.session.starts_with(SESSION_ID_PREFIX) {
+        request.session = lookup::session(&remote, &request.session, Among::All).await?;
+    }
+    request.approval_id = lookup::approval(&remote, &request.approval_id).await?;
     let (mut hits, mut remaining) = (Vec::new(), args.limit);
     let last = loop {
         request.page_size = remaining.min(PAGE_MAX);

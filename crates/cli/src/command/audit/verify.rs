@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 
 use crate::args::{Output, VerifyAudit};
 use crate::error::{CliError, ExitStatus, file_error};
-use crate::output;
 use crate::trust_anchors::{self, Cosignature};
+use crate::{output, progress};
 use wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
@@ -169,7 +169,14 @@ pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Resul
 }
 
 fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, CliError> {
-    let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
+    const LABEL: &str = "Verifying the audit log";
+    let file = std::fs::File::open(path).map_err(file_error(path))?;
+    let bar = match file.metadata() {
+        Ok(metadata) if metadata.is_file() => progress::bytes(LABEL, metadata.len()),
+        // The size of a pipe is unknown.
+        Ok(_) | Err(_) => progress::transfer(LABEL),
+    };
+    let lines = BufReader::new(bar.wrap_read(file));
     let report = checker.read_all(lines, unsealed);
     report.map_err(|error| error.context(path.display()))
 }

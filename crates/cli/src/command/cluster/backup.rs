@@ -23,7 +23,7 @@ use crate::command::access::pki::create_private_dir;
 use crate::command::audit::{export, export_local};
 use crate::connection::Remote;
 use crate::error::{CliError, file_error};
-use crate::output;
+use crate::{output, progress};
 
 /// The name of the snapshot file. The snapshot gets this name only at the end, so a directory that
 /// contains this file is a complete backup.
@@ -46,12 +46,12 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     }
     create_private_dir(dir)?;
     download_snapshot(&remote, args.local, &partial).await?;
-    let backup = Backup::open(&partial).map_err(CliError::failure)?;
+    let backup = open(&partial)?;
     // Export the audit log after the state, so that it includes the entry that a restore continues
     // from.
     let entries = match (args.state_only, args.local) {
         (true, _) => None,
-        (false, true) => Some(export_local(&remote, &audit_log).await?),
+        (false, true) => Some(export_local(&remote, &audit_log, backup.head.sequence).await?),
         (false, false) => Some(export(&remote, &audit_log).await?),
     };
     if let Some(entries) = entries.filter(|entries| *entries < backup.head.sequence) {
@@ -70,14 +70,24 @@ async fn download_snapshot(remote: &Remote, local: bool, path: &Path) -> Result<
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(path).map_err(file_error(path))?;
+    let bar = progress::transfer("Downloading the state");
     while let Some(chunk) = chunks.message().await? {
-        file.write_all(&chunk.data).map_err(file_error(path))?;
+        bar.wrap_write(&mut file)
+            .write_all(&chunk.data)
+            .map_err(file_error(path))?;
     }
     file.sync_all().map_err(file_error(path))
 }
 
+/// Opens and verifies the state file of a backup.
+fn open(path: &Path) -> Result<Backup, CliError> {
+    let bar = progress::percentage("Checking the backup");
+    let on_progress = |done, total| progress::update(&bar, done, total);
+    Backup::open_with_progress(path, on_progress).map_err(CliError::failure)
+}
+
 pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError> {
-    let backup = Backup::open(&args.dir.join(STATE_FILE)).map_err(CliError::failure)?;
+    let backup = open(&args.dir.join(STATE_FILE))?;
     let digest = backup.digest().to_string();
     if args.digest.is_some_and(|expected| expected != digest) {
         let message = format!("the backup's digest is {digest}, which does not match --digest");
@@ -89,7 +99,15 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
         return Ok(());
     };
     let config = Config::load(&config)?;
-    let restored = daemon::restore(&config, &backup, justification, &args.revoke).await;
+    let bar = progress::percentage("Loading the backup");
+    let on_progress = |done, total| {
+        progress::update(&bar, done, total);
+        if done == total {
+            bar.set_message("Preparing the new cluster");
+        }
+    };
+    let restored = daemon::restore(&config, &backup, justification, &args.revoke, on_progress).await;
+    bar.finish_and_clear();
     let cluster_id = restored.map_err(CliError::failure)?;
     report(output, &backup, Some(&cluster_id));
     Ok(())

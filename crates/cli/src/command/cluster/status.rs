@@ -2,15 +2,19 @@
 //!
 //! The first node that responds reports its own state and its view of the members. Unless `--local`
 //! is given, the command also queries the other nodes for their warnings, and lists active halts
-//! and tripped circuit breakers. `haltgate doctor` reports the same problems.
+//! and tripped circuit breakers. `haltgate doctor` reports the same problems. A user who belongs
+//! to an organization gets a summary of that organization instead.
 //!
 //! A halt is an engaged kill switch. A circuit breaker trips when an agent loops, and it is latched
 //! if it still blocks the agent or its group of sessions after the session has ended. In a status
 //! response, a `leader_id` of 0 means that no leader is known, `sealed_to` is the last signed audit
 //! entry, and `newest_version` is the newest state machine version that the node supports.
 
+mod organization;
+
 use std::time::Duration;
 
+use daemon::identity::Identity;
 use decision::hex;
 use futures::future::join_all;
 use serde::Serialize;
@@ -102,6 +106,14 @@ impl Problem {
 }
 
 pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
+    if !args.local
+        && !args.state_hash
+        && let Ok((_, user)) = args.remote.credentials().name()
+        && let Ok(identity) = Identity::parse_user(&user)
+        && let Some(id) = identity.organization()
+    {
+        return organization::run(&args.remote.connect()?, id.as_str(), &user, output).await;
+    }
     let (status, mut problems) = query_node(&args.remote, args.state_hash).await?;
     if !args.local {
         problems.extend(query_cluster(&args.remote, &status).await?);

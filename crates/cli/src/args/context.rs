@@ -1,0 +1,58 @@
+//! Arguments of `context`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub enum Context {
+    /// Save a cluster's addresses and your certificate for it under a name.
+    ///
+    /// The context contains the paths of the files, and not copies, so a renewed certificate takes
+    /// effect immediately. This command does not select the context.
+    #[command(after_help = examples![
+        "haltgate context add prod --endpoints 10.0.0.1:9000,10.0.0.2:9000 --ca ca.crt --cert olga.crt --key olga.key",
+    ])]
+    Add(AddContext),
+    /// Select the context that later commands use.
+    #[command(after_help = examples!["haltgate context use prod", "haltgate context use --none"])]
+    Use {
+        /// Name of the context.
+        #[arg(required_unless_present = "none", conflicts_with = "none")]
+        name: Option<String>,
+        /// Select no context.
+        #[arg(long)]
+        none: bool,
+    },
+    /// List the contexts, and show which one is selected.
+    #[command(after_help = examples!["haltgate context list"])]
+    List,
+    /// Remove a context, but not its certificate and key.
+    #[command(after_help = examples!["haltgate context remove staging"])]
+    Remove {
+        /// Name of the context.
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct AddContext {
+    /// Name of the context, such as `prod`.
+    pub name: String,
+    /// Comma-separated gRPC addresses of the nodes.
+    #[arg(long, env = "HALTGATE_ENDPOINTS", value_name = "HOST:PORT")]
+    #[arg(value_delimiter = ',', default_value = "127.0.0.1:9000")]
+    pub endpoints: Vec<String>,
+    /// CA certificates for verifying the nodes (PEM).
+    #[arg(long, env = "HALTGATE_CA", value_name = "FILE")]
+    pub ca: PathBuf,
+    /// Your client certificate (PEM).
+    #[arg(long, env = "HALTGATE_CERT", value_name = "FILE")]
+    pub cert: PathBuf,
+    /// Private key of your client certificate (PEM).
+    #[arg(long, env = "HALTGATE_KEY", value_name = "FILE")]
+    pub key: PathBuf,
+    /// Replace an existing context that has this name.
+    #[arg(long)]
+    pub force: bool,
+}

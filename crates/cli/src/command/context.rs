@@ -1,0 +1,311 @@
+//! `haltgate context`, and the use of a context by other commands.
+//!
+//! A context is a named set of connection options: the addresses of a cluster and the paths of a
+//! user's certificate for it. Before the command line is parsed, [`apply`] adds the options that
+//! the user has not given. The commands themselves therefore know nothing about contexts.
+//!
+//! Only a command that has the option `--cert` receives a context. The commands that act for an
+//! agent, such as `hook`, `mcp` and `run`, do not have it. The contexts are stored in the state
+//! directory, to which the presets deny a guarded agent all access.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use client::{Credentials, Pool};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::args::{self, AddContext, Output, help_page};
+use crate::atomic_file::AtomicFile;
+use crate::command::access::pki::create_private_dir;
+use crate::command::agent_connection::{enclosing_run, variable};
+use crate::command::development::local_node::state_dir;
+use crate::error::{CliError, file_error};
+use crate::output;
+
+const FILE_NAME: &str = "contexts.toml";
+const CONTEXT_VARIABLE: &str = "HALTGATE_CONTEXT";
+/// The variables that take precedence over the selected context.
+const CONNECTION_VARIABLES: [&str; 4] = [
+    "HALTGATE_ENDPOINTS",
+    "HALTGATE_CA",
+    "HALTGATE_CERT",
+    "HALTGATE_KEY",
+];
+/// The maximum number of contexts. Most commands read the whole file.
+const CONTEXTS_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 64;
+
+/// Returns the command line with the connection options of the context that applies, if any.
+///
+/// `--context` replaces the environment variables, because it is a flag. A context that is selected
+/// by `HALTGATE_CONTEXT` or by `haltgate context use` only supplies the options that are missing.
+pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
+    // The required options may still be missing. Errors are reported by the final parse.
+    let mut root = help_page::command().ignore_errors(true);
+    let Ok(matches) = root.try_get_matches_from_mut(&arguments) else {
+        return Ok(arguments);
+    };
+    let top_level = matches.subcommand_name().unwrap_or_default();
+    let (mut command, mut leaf) = (&root, &matches);
+    while let Some((name, child_matches)) = leaf.subcommand()
+        && let Some(child) = command.find_subcommand(name)
+    {
+        (command, leaf) = (child, child_matches);
+    }
+    let flag = leaf.try_get_one::<String>("context").ok().flatten();
+    let takes_certificate = command
+        .get_arguments()
+        .any(|argument| argument.get_env().is_some_and(|name| name == "HALTGATE_CERT"));
+    if !takes_certificate || top_level == "context" {
+        return match flag {
+            Some(_) if !top_level.is_empty() && !command.is_subcommand_required_set() => {
+                Err(CliError::usage("this command does not use a context").with_hint("remove --context"))
+            }
+            Some(_) | None => Ok(arguments),
+        };
+    }
+    if flag.is_none() && has_credentials(top_level, leaf) {
+        return Ok(arguments);
+    }
+    // A program that `haltgate run` has started is an agent, and must not act as the user.
+    if enclosing_run().is_some() {
+        return match flag {
+            Some(_) => Err(
+                CliError::usage("contexts are not available inside `haltgate run`")
+                    .with_hint("run this command in another terminal"),
+            ),
+            None => Ok(arguments),
+        };
+    }
+    let contexts = Contexts::load()?;
+    let Some(name) = flag.cloned().or_else(|| contexts.selected()) else {
+        return Ok(arguments);
+    };
+    let context = contexts.get(&name)?;
+    if flag.is_none() && matches!(top_level, "kill" | "status") {
+        output::note(&format!("using the context {name}"));
+    }
+    let options = context
+        .options()
+        .into_iter()
+        .filter(|(id, _)| match source(leaf, id) {
+            Some(ValueSource::CommandLine) => false,
+            Some(ValueSource::EnvVariable) => flag.is_some(),
+            _ => true,
+        });
+    let options = options.map(|(id, value)| OsString::from_iter([format!("--{id}=").into(), value]));
+    // Everything after `--` is an operand.
+    let end = arguments.iter().position(|argument| argument == "--");
+    let operands = arguments.split_off(end.unwrap_or(arguments.len()));
+    arguments.extend(options.chain(operands));
+    Ok(arguments)
+}
+
+/// Returns whether flags and variables provide complete credentials. The context is then ignored
+/// entirely, so that its addresses cannot redirect a command that relies on the default address.
+fn has_credentials(command: &str, matches: &ArgMatches) -> bool {
+    let is_given = |id: &&str| source(matches, id).is_some();
+    ["ca", "cert", "key"].iter().all(is_given)
+        || command == "call" && !is_given(&"cert") && ["api_key", "api_key_file"].iter().any(is_given)
+}
+
+/// Returns the origin of an option's value, or `None` if it has no value.
+fn source(matches: &ArgMatches, id: &str) -> Option<ValueSource> {
+    matches.try_contains_id(id).ok()?;
+    matches.value_source(id)
+}
+
+pub fn run(command: args::Context, output: Output) -> Result<(), CliError> {
+    let mut contexts = Contexts::load()?;
+    match command {
+        args::Context::Add(args) => add(contexts, args, output)?,
+        args::Context::Use { name, .. } => {
+            let message = match &name {
+                Some(name) => format!("selected the context {name} ({})", contexts.get(name)?.describe()),
+                None => "no context is selected".to_owned(),
+            };
+            contexts.current = name;
+            contexts.save()?;
+            output.summary(json!({ "current": contexts.current }), message);
+            if contexts.current.is_some() {
+                warn_about_variables(&[CONNECTION_VARIABLES.as_slice(), &[CONTEXT_VARIABLE]].concat());
+            }
+        }
+        args::Context::List => list(&contexts, output),
+        args::Context::Remove { name } => {
+            contexts.get(&name)?;
+            contexts.contexts.remove(&name);
+            let was_selected = contexts.current.take_if(|current| *current == name).is_some();
+            contexts.save()?;
+            let value = json!({ "context": name, "removed": true });
+            output.summary(value, format!("removed the context {name}"));
+            if was_selected {
+                output::note("no context is selected now");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn add(mut contexts: Contexts, args: AddContext, output: Output) -> Result<(), CliError> {
+    let name = args.name;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    if name.len() > NAME_BYTES_MAX
+        || !name.starts_with(char::is_alphanumeric)
+        || !name.chars().all(is_allowed)
+    {
+        return Err(CliError::usage(format!("invalid context name {name:?}")).with_hint(format!(
+            "use up to {NAME_BYTES_MAX} letters, digits, dots, underscores and hyphens, starting with a letter or a digit"
+        )));
+    }
+    if contexts.contexts.contains_key(&name) && !args.force {
+        return Err(CliError::usage(format!("the context {name} already exists"))
+            .with_hint("choose another name, or add --force to replace it"));
+    }
+    let absolute = |path: &Path| std::path::absolute(path).map_err(file_error(path));
+    let context = Context {
+        endpoints: args.endpoints,
+        ca: absolute(&args.ca)?,
+        cert: absolute(&args.cert)?,
+        key: absolute(&args.key)?,
+    };
+    // This checks the addresses and the files, but does not connect.
+    Pool::open(&context.endpoints, &context.credentials())?;
+    let (_, identity) = context.credentials().name()?;
+    let message = format!("added the context {name} ({})", context.describe());
+    let value = json!({ "context": name, "identity": identity, "endpoints": context.endpoints });
+    contexts.contexts.insert(name.clone(), context);
+    if contexts.contexts.len() > CONTEXTS_MAX {
+        return Err(
+            CliError::usage(format!("there can be at most {CONTEXTS_MAX} contexts"))
+                .with_hint("remove one with `haltgate context remove NAME`"),
+        );
+    }
+    contexts.save()?;
+    output.summary(value, message);
+    if contexts.current.as_ref() != Some(&name) {
+        output::hint(&format!("select it with `haltgate context use {name}`"));
+    }
+    Ok(())
+}
+
+fn list(contexts: &Contexts, output: Output) {
+    let selected = contexts.selected();
+    let rows = Vec::from_iter(contexts.contexts.iter().map(|(name, context)| {
+        json!({
+            "context": name, "selected": selected.as_ref() == Some(name), "identity": context.identity(),
+            "endpoints": context.endpoints, "ca": context.ca, "cert": context.cert, "key": context.key,
+        })
+    }));
+    output.list(&rows, "context selected identity endpoints");
+    if rows.is_empty() && output == Output::Table {
+        output::hint("add a context with `haltgate context add NAME`");
+    } else if selected.is_some() {
+        warn_about_variables(&CONNECTION_VARIABLES);
+    }
+}
+
+/// Warns if any of these variables is set, because commands would not use the selected context.
+fn warn_about_variables(names: &[&str]) {
+    let set = Vec::from_iter(names.iter().copied().filter(|name| variable(name).is_some()));
+    if !set.is_empty() {
+        output::warning("environment variables take precedence over the selected context");
+        output::hint(&format!("run `unset {}`", set.join(" ")));
+    }
+}
+
+/// The contents of the context file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Contexts {
+    /// The name that `haltgate context use` has selected.
+    current: Option<String>,
+    #[serde(default)]
+    contexts: BTreeMap<String, Context>,
+}
+
+impl Contexts {
+    /// Reads the file. There are no contexts if the user has no state directory or cannot enter it,
+    /// as is common in containers.
+    fn load() -> Result<Self, CliError> {
+        let Ok(path) = state_dir().map(|dir| dir.join(FILE_NAME)) else {
+            return Ok(Self::default());
+        };
+        let invalid = |error: &dyn std::fmt::Display| {
+            file_error(&path)(error.to_string())
+                .with_hint("correct or delete this file, or pass --ca, --cert and --key")
+        };
+        match std::fs::read_to_string(&path) {
+            Ok(text) => toml::from_str(&text).map_err(|error| invalid(&error)),
+            Err(error) if error.kind() == ErrorKind::NotFound || !path.exists() => Ok(Self::default()),
+            Err(error) => Err(invalid(&error)),
+        }
+    }
+
+    fn save(&self) -> Result<(), CliError> {
+        let dir = state_dir()?;
+        let path = dir.join(FILE_NAME);
+        let text = toml::to_string(self).map_err(file_error(&path))?;
+        create_private_dir(&dir)?;
+        AtomicFile::write_with_mode(&path, text.as_bytes(), 0o600).map_err(file_error(&path))
+    }
+
+    /// Returns the name of the context that applies without `--context`.
+    fn selected(&self) -> Option<String> {
+        variable(CONTEXT_VARIABLE).or_else(|| self.current.clone())
+    }
+
+    fn get(&self, name: &str) -> Result<&Context, CliError> {
+        self.contexts.get(name).ok_or_else(|| {
+            let names = Vec::from_iter(self.contexts.keys().map(String::as_str));
+            CliError::usage(format!("there is no context named {name:?}")).with_hint(match names.is_empty() {
+                true => "add it with `haltgate context add`".to_owned(),
+                false => format!("these contexts exist: {}", names.join(", ")),
+            })
+        })
+    }
+}
+
+/// The connection options of one user for one cluster. The paths are absolute.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Context {
+    endpoints: Vec<String>,
+    ca: PathBuf,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+impl Context {
+    /// Returns the name and value of each command-line option.
+    fn options(&self) -> [(&'static str, OsString); 4] {
+        [
+            ("endpoints", self.endpoints.join(",").into()),
+            ("ca", self.ca.clone().into()),
+            ("cert", self.cert.clone().into()),
+            ("key", self.key.clone().into()),
+        ]
+    }
+
+    fn credentials(&self) -> Credentials {
+        Credentials {
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+        }
+    }
+
+    fn identity(&self) -> String {
+        let name = self.credentials().name();
+        name.map_or_else(|_| "unreadable certificate".to_owned(), |(_, name)| name)
+    }
+
+    fn describe(&self) -> String {
+        format!("{} at {}", self.identity(), self.endpoints.join(", "))
+    }
+}

@@ -1,0 +1,380 @@
+//! Resolves the session names and ID prefixes that users give in place of IDs.
+//!
+//! A session's name is its session key. Agents choose names, and only the cluster chooses IDs. To
+//! keep an agent from diverting an operator's command, the form of an argument alone determines how
+//! it is interpreted:
+//!
+//! - An argument that starts with `ses_` is an ID or a prefix of one, and never a name.
+//! - An argument that starts with `org/` is the scope of a run, and never a name.
+//! - Any other argument is a complete name. If several agents use it, it is ambiguous, regardless
+//!   of which of their sessions are open or most recent.
+//!
+//! A complete ID needs no request. A lookup reads only what the user may list.
+
+use std::collections::BTreeMap;
+
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
+use wire::proto::shackle::v1::SessionStatus;
+
+use crate::connection::Remote;
+use crate::error::CliError;
+use crate::output;
+
+pub const SESSION_ID_PREFIX: &str = "ses_";
+const APPROVAL_ID_PREFIX: &str = "apr_";
+/// The number of hexadecimal digits in an ID.
+const ID_DIGITS: usize = 32;
+/// The minimum number of digits in a prefix, so that a typing error is unlikely to match.
+const PREFIX_DIGITS_MIN: usize = 4;
+/// The number of candidates that an error lists.
+const CANDIDATES_SHOWN_MAX: usize = 10;
+/// The number of pages of the search index that one lookup reads.
+const INDEX_PAGES_MAX: usize = 100;
+
+/// The sessions among which a lookup searches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Among {
+    /// The sessions and runs in the replicated state. Commands that stop a session use this, so
+    /// that they do not depend on the search index.
+    Current,
+    /// Those, and the earlier sessions in the search index if it is available.
+    All,
+}
+
+/// Returns the session ID for an ID, an ID prefix, a name or the scope of a run. A name and a scope
+/// refer to the latest session of their run.
+pub async fn session(remote: &Remote, argument: &str, among: Among) -> Result<String, CliError> {
+    if argument.starts_with("org/") {
+        let request = admin::SessionsGetRequest {
+            session_id: argument.to_owned(),
+        };
+        return Ok(remote.call(request).await?.session.unwrap_or_default().session_id);
+    }
+    // The node rejects an empty ID. As a name, it would match every session that has none.
+    if argument.is_empty() || argument.starts_with(SESSION_ID_PREFIX) && is_complete(argument)? {
+        return Ok(argument.to_owned());
+    }
+    let mut known = current_sessions(remote).await?;
+    if among == Among::All {
+        known.extend(earlier_sessions(remote, argument).await?);
+    }
+    let found = select(argument, known)?;
+    if found.id.is_empty() {
+        return Err(
+            CliError::failure(format!("the run {} has no session", found.run()))
+                .with_hint("use the scope of the run instead of its name"),
+        );
+    }
+    output::note(&format!(
+        "{argument} is the session {} of {}",
+        found.id, found.agent
+    ));
+    Ok(found.id)
+}
+
+/// Resolves the session in a scope of the form `session/SESSION`, and returns other scopes
+/// unchanged.
+pub async fn scope(remote: &Remote, scope: &str, among: Among) -> Result<String, CliError> {
+    match scope.strip_prefix("session/") {
+        Some(argument) => Ok(format!("session/{}", session(remote, argument, among).await?)),
+        None => Ok(scope.to_owned()),
+    }
+}
+
+/// Returns the approval ID for an ID or an ID prefix.
+pub async fn approval(remote: &Remote, argument: &str) -> Result<String, CliError> {
+    if !argument.starts_with(APPROVAL_ID_PREFIX) || is_complete(argument)? {
+        return Ok(argument.to_owned());
+    }
+    // Closed requests count too. A prefix would otherwise select another request as soon as the
+    // intended one has been decided or has expired.
+    let request = admin::ApprovalsListRequest {
+        all: true,
+        ..Default::default()
+    };
+    let mut found = remote.list(request).await?;
+    found.retain(|approval| approval.approval_id.starts_with(argument));
+    match found.as_slice() {
+        [approval] => Ok(approval.approval_id.clone()),
+        [] => Err(CliError::failure(format!(
+            "no approval request has an ID that starts with {argument}"
+        ))
+        .with_hint("`haltgate approvals list --all` lists the recent requests")),
+        several => {
+            let lines = several.iter().map(|found| {
+                let (id, tool) = (&found.approval_id, &found.tool_name);
+                format!(
+                    "{id}  {}  {tool}",
+                    agent_scope(&found.organization_id, &found.agent_id)
+                )
+            });
+            Err(ambiguous(argument, "approval requests", lines))
+        }
+    }
+}
+
+/// Returns whether an argument that starts like an ID is complete. Fails if it is too short to be
+/// used as a prefix.
+fn is_complete(argument: &str) -> Result<bool, CliError> {
+    let digits = argument.split_once('_').map_or(0, |(_, digits)| digits.len());
+    if digits < PREFIX_DIGITS_MIN {
+        return Err(
+            CliError::usage(format!("the ID prefix {argument:?} is too short")).with_hint(format!(
+                "give at least {PREFIX_DIGITS_MIN} characters after the underscore"
+            )),
+        );
+    }
+    Ok(digits >= ID_DIGITS)
+}
+
+/// A session that an argument may refer to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Candidate {
+    /// The ID, which is empty for a run that was halted before it had a session.
+    id: String,
+    /// The session key, or an empty string.
+    name: String,
+    /// The scope of the agent.
+    agent: String,
+    recency: Recency,
+}
+
+/// Orders the sessions of one run, so that the latest is the greatest. Each time is that of the last
+/// activity, in nanoseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Recency {
+    Ended(i64),
+    /// The session has ended, and its run records it as the latest one.
+    LatestOfRun,
+    Open,
+}
+
+impl Candidate {
+    fn run(&self) -> String {
+        format!("{}/run/{}", self.agent, self.name)
+    }
+
+    fn describe(&self) -> String {
+        let id = if self.id.is_empty() {
+            "(no session)"
+        } else {
+            &self.id
+        };
+        let state = if self.recency == Recency::Open {
+            "open"
+        } else {
+            "ended"
+        };
+        match self.name.is_empty() {
+            true => format!("{id}  {state:5}  {}", self.agent),
+            false => format!("{id}  {state:5}  {}", self.run()),
+        }
+    }
+}
+
+/// Returns the sessions in the replicated state, and the latest session of each run that is stopped
+/// or has labels. Such a run outlives its sessions.
+async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
+    let runs = admin::SessionsListRunsRequest {
+        labeled: true,
+        ..Default::default()
+    };
+    let sessions = admin::SessionsListRequest::default();
+    let (sessions, runs) = tokio::try_join!(remote.list(sessions), remote.list(runs))?;
+    let sessions = sessions.into_iter().map(|session| Candidate {
+        recency: match session.status() {
+            SessionStatus::Terminated => Recency::Ended(session.last_activity_ns),
+            SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale => Recency::Open,
+        },
+        agent: agent_scope(&session.organization_id, &session.agent_id),
+        id: session.session_id,
+        name: session.session_key,
+    });
+    let runs = runs.into_iter().filter_map(|run| {
+        let id: machine::RunId = run.scope.parse().ok()?;
+        Some(Candidate {
+            id: run.session_id,
+            name: id.key.to_string(),
+            agent: agent_scope(id.organization.as_str(), id.agent.as_str()),
+            recency: if run.open {
+                Recency::Open
+            } else {
+                Recency::LatestOfRun
+            },
+        })
+    });
+    Ok(sessions.chain(runs).collect())
+}
+
+/// Returns the sessions in the search index that match an argument. If the index is unavailable or
+/// behind, this prints a warning and returns what it has.
+async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candidate>, CliError> {
+    let is_name = !argument.starts_with(SESSION_ID_PREFIX);
+    let mut request = AuditFindSessionsRequest {
+        query: argument.to_owned(),
+        exact: is_name,
+        page_size: wire::pagination::PAGE_MAX,
+        ..Default::default()
+    };
+    let mut found = Vec::new();
+    for _ in 0..INDEX_PAGES_MAX {
+        let page = match remote.call(request.clone()).await {
+            Ok(page) => page,
+            Err(error) => {
+                output::warning(&format!("cannot search for sessions that have ended: {error}"));
+                return Ok(found);
+            }
+        };
+        found.extend(page.sessions.into_iter().map(|session| Candidate {
+            agent: agent_scope(&session.organization_id, &session.agent_id),
+            // Only the replicated state says reliably that a session is open.
+            recency: Recency::Ended(session.last_activity_ns),
+            id: session.session_id,
+            name: session.name,
+        }));
+        if page.next_page_token.is_empty() {
+            if !page.index_problem.is_empty() || page.indexed_sequence < page.head_sequence {
+                output::warning("the search index is behind, so sessions that have ended may be missing");
+            }
+            return Ok(found);
+        }
+        request.page_token = page.next_page_token;
+    }
+    // An agent could otherwise hide another agent's session behind many of its own.
+    Err(CliError::usage(format!("{argument} matches too many sessions"))
+        .with_hint("nothing was changed; repeat the command with the complete ID"))
+}
+
+/// Returns the only session with an ID prefix, or the latest session of the only run with a name.
+fn select(argument: &str, mut known: Vec<Candidate>) -> Result<Candidate, CliError> {
+    let is_id = argument.starts_with(SESSION_ID_PREFIX);
+    known.retain(|candidate| match is_id {
+        true => candidate.id.starts_with(argument),
+        false => candidate.name == argument,
+    });
+    // Of the candidates that have the same key, the map keeps the last one.
+    known.sort_by_key(|candidate| candidate.recency);
+    let key = |candidate: &Candidate| {
+        if is_id {
+            candidate.id.clone()
+        } else {
+            candidate.run()
+        }
+    };
+    let distinct = BTreeMap::from_iter(known.into_iter().map(|candidate| (key(&candidate), candidate)));
+    if distinct.len() > 1 {
+        return Err(ambiguous(
+            argument,
+            "sessions",
+            distinct.values().map(Candidate::describe),
+        ));
+    }
+    distinct.into_values().next().ok_or_else(|| {
+        let message = match is_id {
+            true => format!("no session has an ID that starts with {argument}"),
+            false => format!("no session is named {argument:?}"),
+        };
+        CliError::failure(message).with_hint(
+            "`haltgate session list` shows names and IDs; a name must be complete, and an ID prefix must include `ses_`",
+        )
+    })
+}
+
+fn ambiguous(argument: &str, kind: &str, candidates: impl ExactSizeIterator<Item = String>) -> CliError {
+    let count = candidates.len();
+    let mut message = format!("{argument} is ambiguous, because it matches {count} {kind}:");
+    for line in candidates.take(CANDIDATES_SHOWN_MAX) {
+        message += &format!("\n  {}", output::one_line(&line));
+    }
+    if count > CANDIDATES_SHOWN_MAX {
+        message += &format!("\n  and {} more", count - CANDIDATES_SHOWN_MAX);
+    }
+    CliError::usage(message).with_hint("nothing was changed; repeat the command with the complete ID")
+}
+
+fn agent_scope(organization: &str, agent: &str) -> String {
+    format!("org/{organization}/agent/{agent}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Candidate, Recency, is_complete, select};
+
+    fn candidate(id: &str, agent: &str, name: &str, recency: Recency) -> Candidate {
+        Candidate {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            agent: format!("org/acme/agent/{agent}"),
+            recency,
+        }
+    }
+
+    fn selected(argument: &str, known: &[Candidate]) -> Result<String, String> {
+        let found = select(argument, known.to_vec());
+        found.map(|found| found.id).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn name_selects_the_latest_session_of_its_run() {
+        let known = [
+            candidate("ses_aaaa1", "a", "job", Recency::Open),
+            candidate("ses_bbbb1", "a", "job", Recency::Ended(9)),
+            candidate("ses_cccc1", "a", "job", Recency::Ended(5)),
+            candidate("ses_dddd1", "b", "job-2", Recency::Open),
+        ];
+        assert_eq!(selected("job", &known).unwrap(), "ses_aaaa1");
+        assert_eq!(selected("job", &known[1..]).unwrap(), "ses_bbbb1");
+        assert!(
+            selected("jo", &known)
+                .unwrap_err()
+                .contains("no session is named")
+        );
+    }
+
+    #[test]
+    fn name_that_looks_like_an_id_is_never_selected() {
+        let known = [
+            candidate("ses_ffff1", "attacker", "ses_aaaa", Recency::Open),
+            candidate("ses_aaaa1", "victim", "", Recency::Open),
+        ];
+        assert_eq!(selected("ses_aaaa", &known).unwrap(), "ses_aaaa1");
+        assert!(selected("ses_aaaa", &known[..1]).is_err());
+    }
+
+    #[test]
+    fn name_that_two_agents_use_is_ambiguous_even_if_one_session_has_ended() {
+        let known = [
+            candidate("ses_aaaa1", "victim", "job", Recency::LatestOfRun),
+            candidate("ses_ffff1", "attacker", "job", Recency::Open),
+        ];
+        let message = selected("job", &known).unwrap_err();
+        assert!(
+            message.contains("ses_aaaa1  ended  org/acme/agent/victim/run/job"),
+            "{message}"
+        );
+        assert!(
+            message.contains("ses_ffff1  open   org/acme/agent/attacker/run/job"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn prefix_must_be_unique_and_long_enough() {
+        let known =
+            Vec::from_iter((10..22).map(|n| candidate(&format!("ses_aaaa{n}"), "a", "job", Recency::Open)));
+        let message = selected("ses_aaaa", &known).unwrap_err();
+        assert!(
+            message.contains("12 sessions") && message.ends_with("and 2 more"),
+            "{message}"
+        );
+        // A session that two sources report is counted once.
+        assert_eq!(
+            selected("ses_aaaa21", &[known.clone(), known].concat()).unwrap(),
+            "ses_aaaa21"
+        );
+        assert!(is_complete("ses_aaa").is_err());
+        assert!(!is_complete("apr_aaaa").unwrap());
+        assert!(is_complete(&format!("ses_{}", "a".repeat(32))).unwrap());
+    }
+}
