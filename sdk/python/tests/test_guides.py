@@ -141,7 +141,11 @@ class Shell:
         self.process = subprocess.Popen(
             ["bash"],
             cwd=self.directory,
-            env={"PATH": f"{scratch}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT / "sdk/python")},
+            env={
+                "PATH": f"{scratch}:{os.environ['PATH']}",
+                "PYTHONPATH": str(ROOT / "sdk/python"),
+                "XDG_STATE_HOME": str(scratch / "state"),
+            },
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

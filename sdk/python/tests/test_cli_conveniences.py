@@ -1,0 +1,210 @@
+"""Tests contexts, names and prefixes as arguments, and the output that operators rely on."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pty
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_real_node import BINARY
+
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+class User:
+    """A user who has no connection variables, and one context for each role on a node."""
+
+    def __init__(self, node: Node, home: Path) -> None:
+        self.node, self.home = node, home
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(home), "TERM": "xterm"}
+        self.clients = Path(node.ca).parent / "clients"
+        for role in ("admin", "operator", "approver"):
+            self.add_context(role, role, node.info["grpc"])
+        self.run("context", "use", "admin")
+
+    def certificate(self, name: str) -> list[str]:
+        return [f"--cert={self.clients}/{name}.crt", f"--key={self.clients}/{name}.key"]
+
+    def add_context(self, name: str, role: str, endpoint: str) -> None:
+        options = [f"--endpoints={endpoint}", f"--ca={self.node.ca}", *self.certificate(role)]
+        self.run("context", "add", name, *options)
+
+    def run(self, *arguments: str, status: int = 0, **env: str) -> subprocess.CompletedProcess[str]:
+        command = [str(BINARY), *arguments]
+        result = subprocess.run(
+            command, env=self.env | env, input="", capture_output=True, text=True, check=False
+        )
+        assert result.returncode == status, result.stdout + result.stderr
+        return result
+
+    def json(self, *arguments: str, status: int = 0, **env: str) -> Any:
+        return json.loads(self.run("--output=json", *arguments, status=status, **env).stdout)
+
+    def call(self, agent: str, session: str, *arguments: str, status: int = 0) -> Any:
+        """Makes a call with a new API key of an agent such as `org/acme/agent/a`."""
+        return self.json(
+            "call",
+            *arguments,
+            f"--session={session}",
+            status=status,
+            HALTGATE_API_KEY=self.json("api-key", "issue", agent)["key"],
+            HALTGATE_URL=f"https://{self.node.info['https']}",
+            HALTGATE_CA=str(self.node.ca),
+        )
+
+    def put_guard(self, text: str) -> None:
+        (self.home / "guard.toml").write_text(text)
+        self.run("guard", "put", "org/acme", str(self.home / "guard.toml"))
+
+
+VICTIM, ATTACKER = "org/acme/agent/victim", "org/acme/agent/attacker"
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> Iterator[User]:
+    with Node.dev() as node:
+        yield User(node, tmp_path)
+
+
+def test_flags_and_variables_take_precedence_over_the_selected_context(user: User) -> None:
+    def role(*arguments: str, **env: str) -> str:
+        identity = user.json("status", *arguments, **env).get("identity", "/admin/")
+        return str(identity.split("/")[-2])
+
+    operator = {
+        "HALTGATE_CERT": f"{user.clients}/operator.crt",
+        "HALTGATE_KEY": f"{user.clients}/operator.key",
+    }
+    assert role() == "admin"
+    assert role(HALTGATE_CONTEXT="approver") == "approver"
+    assert role(HALTGATE_CONTEXT="approver", **operator) == "operator"
+    assert role("--context=approver", HALTGATE_CONTEXT="admin", **operator) == "approver"
+    assert role("--context=approver", *user.certificate("operator")) == "operator"
+    assert "operator" in user.run("status", "--context=typo", status=2).stderr
+
+    # A damaged file does not affect a command that has complete credentials.
+    (user.home / ".local/state/haltgate/contexts.toml").write_text("[")
+    assert "contexts.toml" in user.run("status", status=2).stderr
+    connection = [f"--endpoints={user.node.info['grpc']}", f"--ca={user.node.ca}"]
+    assert role(*connection, **operator) == "operator"
+
+
+def test_invalid_context_is_not_saved(user: User) -> None:
+    before = user.json("context", "list")
+    options = [f"--ca={user.node.ca}", *user.certificate("operator")]
+    user.run("context", "add", "admin", *options, status=2)
+    user.run("context", "add", "a/b", *options, status=2)
+    user.run("context", "add", "new", options[0], *user.certificate("missing"), status=2)
+    user.run("context", "use", "typo", status=2)
+    assert user.json("context", "list") == before
+    user.run("context", "remove", "admin")
+    assert [row["selected"] for row in user.json("context", "list")] == [False, False]
+
+
+def test_agent_commands_never_use_a_context(user: User) -> None:
+    for command in (["hook", "codex"], ["run", "--", "true"], ["mcp", "--name=x", "--", "true"]):
+        assert "not use a context" in user.run("--context=admin", *command, status=2).stderr
+    try:
+        # The run uses the local node, and the program in it cannot act as the cluster's admin.
+        inner = [str(BINARY), "kill", "engage", "org/acme", "--reason=test"]
+        script = '"$@"; "$@" --context=admin'
+        user.run("run", "--", "sh", "-c", script, "sh", *inner, status=2, HALTGATE_CONTEXT="admin")
+    finally:
+        user.run("local", "stop")
+    assert user.json("kill", "list") == [] and user.json("session", "list") == []
+
+
+def test_agent_cannot_divert_a_command_with_its_session_name(user: User) -> None:
+    victim = user.call(VICTIM, "ticket-1", "search")["session"]
+    assert user.call(VICTIM, "ticket-1", "read")["call_number"] == 2
+    assert user.json("session", "show", "ticket-1")["session"] == victim
+    assert user.json("session", "show", victim[:12])["session"] == victim
+
+    # Another organization's names are invisible to the operator.
+    user.run("budget", "set", "org/globex", "1.00")
+    user.call("org/globex/agent/a", "ticket-1", "search")
+    operator = "--context=operator"
+    assert user.json("session", "show", "ticket-1", operator)["session"] == victim
+
+    attacker = user.call(ATTACKER, "ticket-1", "search")["session"]
+    for command in (["session", "terminate", "ticket-1"], ["kill", "engage", "session/ticket-1"]):
+        message = user.run(*command, "--reason=test", operator, status=2).stderr
+        assert victim in message and attacker in message and "globex" not in message
+    assert {row["status"] for row in user.json("session", "list")} == {"active"}
+    assert user.json("kill", "list") == []
+
+    halt = user.json("kill", "engage", f"session/{victim[:12]}", "--reason=test", operator)
+    assert halt["scope"] == f"session/{victim}"
+    problems = user.json("status", operator)["problems"]
+    assert [victim in problem["problem"] for problem in problems] == [True]
+
+
+def test_approver_sees_the_command_and_its_directory(user: User) -> None:
+    user.put_guard('hitl_mode = "always"')
+    params = '{"command":"rm -r build"}'
+    approval = user.call(VICTIM, "job", "bash", params, "--cwd=/srv/app", status=3)["approval_id"]
+    assert params in user.run("approvals", "list").stdout
+    watch = [str(BINARY), "approvals", "watch"]
+    with subprocess.Popen(watch, env=user.env, stdout=subprocess.PIPE, text=True) as watching:
+        assert watching.stdout
+        line = watching.stdout.readline()
+        watching.kill()
+    assert params in line
+    assert "/srv/app" in user.run("approvals", "show", approval[:8]).stdout
+    decided = user.json("approvals", "approve", approval[:8], "--context=approver")
+    assert (decided["approval"], decided["status"]) == (approval, "approved")
+
+
+def test_denial_names_the_tool_that_is_not_allowed(user: User) -> None:
+    user.put_guard('allowed_tools = ["read"]')
+    denied = user.run("call", "wipe", *user.certificate("agent"), status=1)
+    assert "does not allow the tool wipe" in denied.stderr
+
+
+def test_overdrawn_budget_and_meter_are_reported(user: User) -> None:
+    user.run("budget", "set", "org/acme", "20.00")
+    meter = ["budget", "meter", "set", "org/acme", "cap"]
+    user.run(*meter, "20.00", "--period=total")
+    user.call(VICTIM, "job", "pay", "--cost=13.20")
+    # Ending the session charges the amount that its call holds.
+    user.run("session", "terminate", "job", "--reason=test")
+    assert user.run("budget", "show").stderr == ""
+    user.run(*meter, "10.00", "--period=total")
+    user.run("budget", "set", "org/acme", "12.00")
+    for text in (
+        user.run("budget", "show").stderr,
+        user.run("status", "--context=operator").stdout,
+    ):
+        assert "meter cap of org/acme is OVERDRAWN by 3.20 USD: 13.20 of 10.00 USD spent" in text
+        assert "budget of org/acme is OVERDRAWN by 1.20 USD: 13.20 of 12.00 USD spent" in text
+
+
+def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
+    def terminal_output(*arguments: str) -> str:
+        terminal, stderr = pty.openpty()
+        with subprocess.Popen([str(BINARY), *arguments], env=user.env, stderr=stderr) as process:
+            os.close(stderr)
+            output = b""
+            # Linux reports the end of a terminal's output as an error.
+            with contextlib.suppress(OSError):
+                while chunk := os.read(terminal, 4096):
+                    output += chunk
+        os.close(terminal)
+        assert process.returncode == 0, output
+        return output.decode()
+
+    backup = user.home / "backup"
+    shown = terminal_output("backup", str(backup))
+    assert "Downloading the state" in shown and "Exporting the audit log" in shown
+    assert "Checking the backup" in terminal_output("restore", str(backup), "--check")
+    verify = ["audit", "verify", str(backup / "audit.jsonl"), "--self-signed-ok"]
+    assert "Verifying the audit log" in terminal_output(*verify)
+    assert user.run("backup", str(user.home / "second")).stderr == ""
