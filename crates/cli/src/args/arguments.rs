@@ -33,7 +33,7 @@ pub enum Arguments {
 pub struct ShowArguments {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Session whose calls to show. It may have ended.
+    /// Name, ID or ID prefix of the session whose calls to show. It may have ended.
     #[arg(required_unless_present = "approval")]
     pub session: Option<String>,
     /// Show only the call with this number. Can be repeated.

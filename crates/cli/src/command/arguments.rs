@@ -7,6 +7,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{Arguments, EraseArguments, Output, ShowArguments};
 use crate::error::CliError;
+use crate::lookup::{self, Among};
 use crate::output::{self, outln};
 
 pub async fn run(command: Arguments, output: Output) -> Result<(), CliError> {
@@ -18,10 +19,14 @@ pub async fn run(command: Arguments, output: Output) -> Result<(), CliError> {
 
 async fn show(args: ShowArguments, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
+    let mut approval_ids = Vec::new();
+    for approval in &args.approval {
+        approval_ids.push(lookup::approval(&remote, approval).await?);
+    }
     let mut request = admin::ArgumentsGetRequest {
-        session_id: args.session.unwrap_or_default(),
+        session_id: lookup::session(&remote, &args.session.unwrap_or_default(), Among::All).await?,
         call_numbers: args.call,
-        approval_ids: args.approval,
+        approval_ids,
         after_call_number: 0,
     };
     let mut calls = Vec::new();
@@ -103,7 +108,9 @@ fn call_json(call: &admin::RecordedCall) -> Value {
     })
 }
 
-async fn erase(args: EraseArguments, output: Output) -> Result<(), CliError> {
+async fn erase(mut args: EraseArguments, output: Output) -> Result<(), CliError> {
+    let remote = args.remote.connect()?;
+    args.scope = lookup::scope(&remote, &args.scope, Among::All).await?;
     // Round up, because zero would erase the newest calls too.
     let seconds = args
         .older_than
@@ -116,7 +123,7 @@ async fn erase(args: EraseArguments, output: Output) -> Result<(), CliError> {
         older_than_seconds: u32::try_from(seconds).unwrap_or(u32::MAX),
         reason: args.reason,
     };
-    let response = args.remote.connect()?.call(request).await?;
+    let response = remote.call(request).await?;
     let (count, unconfirmed) = (response.erased_calls, &response.unconfirmed_nodes);
     let value = json!({
         "scope": args.scope,
