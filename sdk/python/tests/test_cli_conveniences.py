@@ -76,7 +76,7 @@ def user(tmp_path: Path) -> Iterator[User]:
 
 def test_flags_and_variables_take_precedence_over_the_selected_context(user: User) -> None:
     def role(*arguments: str, **env: str) -> str:
-        identity = user.json("status", *arguments, **env).get("identity", "/admin/")
+        identity = user.json("status", *arguments, status=0, **env).get("identity", "/admin/")
         return str(identity.split("/")[-2])
 
     operator = {
