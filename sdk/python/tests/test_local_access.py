@@ -217,6 +217,12 @@ def test_command_inside_a_run_finds_no_node(user: User) -> None:
     assert inner.returncode == 2 and "--cert" in inner.stderr, inner
 
 
+def test_run_does_not_pass_on_the_approvers_certificate(user: User) -> None:
+    variables = {"HALTGATE_APPROVER_CERT": "a.crt", "HALTGATE_APPROVER_KEY": "a.key"}
+    inherited = user.haltgate("run", "--", "env", **variables).stdout
+    assert "HOME=" in inherited and "HALTGATE_APPROVER" not in inherited
+
+
 def test_dev_opens_the_browser_with_its_link(user: User) -> None:
     opened, browser = user.home / "opened", user.home / "browser"
     os.mkfifo(opened)

@@ -39,6 +39,7 @@ use crate::args::Run;
 use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use crate::command::guard;
 use crate::connection::dollars_to_nanos;
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
 use crate::error::CliError;
 use crate::output;
 
@@ -194,6 +195,9 @@ fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
     let mut words = words.iter();
     let mut command = Command::new(words.next().cloned().unwrap_or_default());
     command.args(words).envs(variables);
+    command
+        .env_remove(APPROVER_CERT_VARIABLE)
+        .env_remove(APPROVER_KEY_VARIABLE);
     let certificate = Credentials {
         ca: PathBuf::new(),
         cert: variable("HALTGATE_CERT").unwrap_or_default().into(),
