@@ -185,6 +185,11 @@ score-presets: build ## Measure the error rates of the presets; CASES names anot
 bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rust library.
 	@$(CARGO) bench --locked --package haltgate-embedded --bench verdict
 
+.PHONY: bench-usage
+bench-usage: setup-test ## Measure usage queries, and count the instructions per verdict.
+	@$(CARGO) nextest run --locked --workspace --run-ignored all --no-capture \
+	  measure_usage_queries instructions_and_allocations_stay_within_the_baseline
+
 .PHONY: bench-inspection
 bench-inspection: setup-build ## Measure the time to inspect a shell command.
 	@$(CARGO) bench --locked --package haltgate-decision --bench inspection

@@ -17,6 +17,7 @@ const LAYERS: &[&str] = &[
     "principal",
     "event",
     "row::pending_action",
+    "row::usage",
     "row::key",
     "row::approval",
     "refusal",
@@ -65,6 +66,7 @@ const LAYERS: &[&str] = &[
     "step::credential",
     "step::command_signature",
     "step::guard_audit",
+    "step::usage",
     "step::runs",
     "step::meters",
     "step::accounts",
@@ -90,6 +92,7 @@ const LAYERS: &[&str] = &[
     "invariants::guards_and_sessions",
     "invariants::meters",
     "invariants::runs",
+    "invariants::usage",
     "invariants",
     "lib",
 ];

@@ -100,11 +100,15 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
     let mut cluster = start_cluster().await;
     let (request, allowed) = call(&cluster).await;
     assert_eq!(allowed.verdict(), sp::Verdict::Allow);
-    let age = |node| cluster.metric(node, "haltgate_backup_age_seconds").unwrap();
-    assert!((0..3).map(age).all(f64::is_nan));
+    let time = |node| {
+        cluster
+            .metric(node, "haltgate_last_backup_timestamp_seconds")
+            .unwrap()
+    };
+    assert!((0..3).map(time).all(|time| time < 1.0));
     run_expecting(&cluster, "haltgate backup /backups/last", 0);
-    cluster.wait_for("the backup age metric", || {
-        (0..3).map(age).find(|age| *age >= 0.0)
+    cluster.wait_for("the time of the backup in the metrics", || {
+        (0..3).map(time).find(|time| *time > 0.0)
     });
     assert!(
         run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup")

@@ -32,7 +32,8 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "haltgate.selector" . | nindent 14 }}
-    # The probe and metrics port is unauthenticated and exposes no tenant data.
+    # The probe and metrics port is unauthenticated. It names no tenant unless
+    # listen.tenant_labels is set.
     - ports: [{ port: http }]
     - ports: [{ port: grpc }, { port: https }]
       {{- with .Values.networkPolicy.from }}

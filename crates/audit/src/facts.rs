@@ -16,7 +16,7 @@
 mod display;
 
 use decision::policy::Hits;
-use decision::{Decision, Digest, Facts, Keyword, Labels, Signals, Verdict, decide};
+use decision::{Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Verdict, decide};
 use display::Describe as _;
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
@@ -156,6 +156,13 @@ decision::stored! {
         /// The language runtime.
         2 runtime: String,
     }
+
+    /// An operator's change to the amount that an account has spent.
+    #[derive(Default)]
+    pub struct Adjustment {
+        /// The amount that was added. It is negative for a refund.
+        0 amount: NanoUsd,
+    }
 }
 
 /// A struct that is recorded as one CBOR map of the fields that differ from a baseline.
@@ -244,6 +251,9 @@ maps! {
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,
+    }
+    Adjustment {
+        0 amount,
     }
 }
 
@@ -338,6 +348,7 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
         Kind::SessionRegistered | Kind::SessionResumed => {
             Software::from_entry(entry)?.lines(&Software::default())
         }
+        Kind::Adjustment => Adjustment::from_entry(entry)?.lines(&Adjustment::default()),
         _ => Vec::new(),
     })
 }

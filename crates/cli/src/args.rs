@@ -41,6 +41,7 @@ mod run;
 mod session;
 mod setup;
 mod time;
+mod usage;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -63,6 +64,7 @@ pub use prices::*;
 pub use run::*;
 pub use session::*;
 pub use setup::*;
+pub use usage::*;
 
 pub use self::mcp::*;
 pub use self::proxy::*;
@@ -252,6 +254,16 @@ pub enum Command {
     /// Manage the budgets of organizations, agents, guards and sessions.
     #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
     Budget(Budget),
+    /// Show cost, tokens and verdicts by agent, model or tool.
+    ///
+    /// Amounts are in US dollars, and the most expensive row is first. Hourly totals are kept for
+    /// 14 days and daily totals for 400 days. See docs/how-to/report-usage.md.
+    #[command(after_help = examples![
+        "haltgate usage --by agent --since 30d",
+        "haltgate usage --by agent,model --since yesterday --until today",
+        "haltgate usage org/acme --per day --since 2026-03-01 --until 2026-04-01 --csv",
+    ])]
+    Usage(Usage),
     /// Look up the prices of language models.
     #[command(subcommand, after_help = examples!["haltgate prices show claude-sonnet-4-5"])]
     Prices(Prices),

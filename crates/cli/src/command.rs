@@ -22,6 +22,7 @@ mod proxy;
 mod run;
 mod session;
 mod setup;
+mod usage;
 
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -53,6 +54,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Check(args) => policy::check_text::run(&args, output),
         Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
+        Command::Usage(args) => usage::run(args, output).await,
         Command::Prices(command) => prices::run(command, output).await,
         Command::Kill(command) => kill_switch::run(command, output).await,
         Command::EmergencyStop(args) => emergency_stop::run(&args, output),

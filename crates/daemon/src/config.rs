@@ -131,7 +131,7 @@ macro_rules! from_variable {
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
-from_variable! { false: Option<u64>, BTreeMap<String, u64> }
+from_variable! { false: Option<bool>, Option<u64>, BTreeMap<String, u64> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
@@ -168,10 +168,12 @@ section! { "listen" ListenSection
     socket: Option<PathBuf> = None;
     /// The address for other nodes (mutual TLS, node certificates only).
     peer: SocketAddr = unspecified(9001);
-    /// The address for probes and metrics, which are unauthenticated and contain no tenant data.
-    /// The default accepts only local clients. In Kubernetes, probes come from outside the pod, so
-    /// use `0.0.0.0:9091`.
+    /// The address for probes and metrics, which are unauthenticated. The default accepts only
+    /// local clients. In Kubernetes, probes come from outside the pod, so use `0.0.0.0:9091`.
     http: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9091);
+    /// Whether the metrics for spend, tokens and budgets have the names of organizations and models
+    /// as labels. By default, they do only if `listen.http` is a loopback address.
+    tenant_labels: Option<bool> = None;
     /// The address that is advertised for `listen.grpc`. The default comes from this node's entry
     /// in `cluster.members`.
     advertise_grpc: Option<String> = None;

@@ -45,8 +45,9 @@ use crate::prices::{PriceTable, PriceTableError};
 use crate::server::listeners::Listeners;
 use crate::server::private_node::PrivateOptions;
 use crate::state::ServerState;
+use crate::state::health::Health;
 use crate::tasks::audit_signing_key::{self, KeyError};
-use crate::tasks::{metrics_collector, readiness};
+use crate::tasks::{metrics_collector, readiness, usage_metrics};
 use crate::telemetry::metrics::{Metrics, Port};
 use crate::telemetry::{logging, otlp};
 use crate::tls::{Tls, TlsConnector, TlsError};
@@ -210,7 +211,8 @@ impl Running {
             recorded_arguments_bytes: u64::from(config.limits.recorded_arguments_mib) << 20,
             ..store::Options::with_cache(config.limits.cache_mib << 20)
         };
-        let store = match private.as_ref().and_then(|private| private.memory_bytes_max) {
+        let memory_bytes_max = private.as_ref().and_then(|private| private.memory_bytes_max);
+        let store = match memory_bytes_max {
             Some(bytes_max) => Store::volatile(&config.node.data_dir, bytes_max, options)?,
             None => Store::open(&config.node.data_dir, options)?,
         };
@@ -238,11 +240,15 @@ impl Running {
         })
         .await?;
         let (draining, draining_rx) = watch::channel(false);
+        let persistent_dir = memory_bytes_max
+            .is_none()
+            .then_some(config.node.data_dir.as_path());
+        let health = Health::new(draining_rx, persistent_dir);
         let state = Arc::new(ServerState::new(
             node.clone(),
             config,
             metrics,
-            draining_rx,
+            health,
             tls,
             prices,
             audit_index,
@@ -442,6 +448,7 @@ impl Running {
         self.spawn_task("the emergency stop", emergency.listen());
         let collector = Arc::clone(&state);
         self.spawn_task("metrics", async move { metrics_collector::run(&collector).await });
+        self.spawn_task("usage metrics", usage_metrics::run(Arc::clone(&state)));
         let signing = Arc::clone(&state);
         self.spawn_task("the signing key renewal task", async move {
             audit_signing_key::run_renewal_loop(&signing.node, &signing.config.signing_key()).await;

@@ -26,7 +26,6 @@ use machine::{Command, Overlay, Refusal, Reply};
 use pipeline::evaluate::Protected;
 use pipeline::proposal::{parse_reply, simulate};
 use store::StateView;
-use tokio::sync::watch;
 use wire::RpcError;
 use wire::rpc::Rpc;
 
@@ -80,7 +79,7 @@ impl ServerState {
         node: Node,
         config: Config,
         metrics: Arc<Metrics>,
-        draining: watch::Receiver<bool>,
+        health: Health,
         tls: Arc<Tls>,
         prices: PriceTable,
         audit_index: AuditIndex,
@@ -103,7 +102,7 @@ impl ServerState {
                 election_min_ms: config.timing.election_min_ms,
             },
             indexer: Arc::new(Indexer::new(audit_index)),
-            health: Health::new(draining),
+            health,
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
             channels: config
                 .channel

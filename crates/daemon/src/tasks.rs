@@ -5,3 +5,4 @@ pub(crate) mod audit_signing_key;
 pub(crate) mod kill_switch_drill;
 pub(crate) mod metrics_collector;
 pub(crate) mod readiness;
+pub(crate) mod usage_metrics;

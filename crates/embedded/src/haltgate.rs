@@ -8,6 +8,7 @@ use std::time::Duration;
 use machine::{Refusal, query};
 use session::{Backend, BackendFuture, GuardedSession, Registration, request_id};
 use wire::RpcError;
+use wire::admin::usage;
 use wire::agent::session::DetailLevel;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1 as proto;
@@ -122,6 +123,21 @@ impl Haltgate {
     pub fn decide(&self, approval_id: &str, decision: Decision) -> Result<(), RpcError> {
         self.engine()
             .execute(|state| state.decide(approval_id, &decision, String::new()))
+    }
+
+    /// Returns the cost, tokens and verdicts of this process by time, agent, model or tool.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or covers too much usage.
+    pub fn usage(&self, request: &admin::UsageGetRequest) -> Result<admin::UsageGetResponse, RpcError> {
+        let (filter, page) = (usage::filter(request)?, usage::page(request)?);
+        self.engine().execute(|state| {
+            let report = query::usage(state.node.rows(), &admin_principal(), &filter);
+            let report = report
+                .map_err(RpcError::unavailable)?
+                .map_err(usage::limit_error)?;
+            Ok(usage::response(&report, &page, state.node.index()))
+        })
     }
 
     /// Returns the public key of the audit log in hexadecimal, for `haltgate audit verify --key`.

@@ -35,6 +35,9 @@ pub use decision::NanoUsd;
 pub use haltgate::Haltgate;
 pub use session::{ALREADY_ALLOWED, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE};
 pub use wire::RpcError;
+pub use wire::proto::haltgate::admin::v1::{
+    UsageGetRequest, UsageGetResponse, UsageGroup, UsageInterval, UsageRow,
+};
 /// The messages of the agent API, which the low-level methods of [`Haltgate`] use.
 pub use wire::proto::shackle::v1 as proto;
 pub use wire::proto::shackle::v1::{GuardConfig, ToolList};

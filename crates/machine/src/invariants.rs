@@ -13,14 +13,18 @@
 mod guards_and_sessions;
 mod meters;
 mod runs;
+mod usage;
 
 use std::collections::BTreeMap;
 
 use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
 };
+pub use usage::AuditedUsage;
 
-use crate::row::key::{pending_action_index_range, pending_action_range, revocation_range};
+use crate::row::key::{
+    current_usage_range, pending_action_index_range, pending_action_range, revocation_range,
+};
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
     Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
@@ -86,6 +90,8 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
             Key::Credential(CredentialId::below_all()),
             Key::Credential(CredentialId::above_all()),
         ),
+        current_usage_range(None, None),
+        usage::all_periods(),
         revocation_range(None),
         pending_action_range(),
         pending_action_index_range(None),
@@ -108,7 +114,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
         rows,
         held: BTreeMap::new(),
         scope_states: BTreeMap::new(),
-        violations: Vec::new(),
+        violations: usage::violations(rows),
     };
     for (key, row) in rows {
         match (key, row) {

@@ -15,6 +15,7 @@ mod accounts;
 mod api_keys;
 mod previews;
 mod runs;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,6 +27,9 @@ pub use api_keys::{CredentialCursor, credential, credentials};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 pub use previews::{GuardPreview, PathChange, preview_budget_deletion, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};
+pub use usage::{
+    Dimension, UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage,
+};
 
 use crate::active_halts::{ActiveHalts, full_scope, stored_scope};
 use crate::command::Register;

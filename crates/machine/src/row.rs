@@ -35,6 +35,7 @@ pub mod run;
 pub mod scope_state;
 pub mod session;
 pub mod ticket;
+pub mod usage;
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -53,7 +54,7 @@ pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
     CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential, RevokedApiKey,
 };
-use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId};
+use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use decision::{HaltMode, Limit};
 pub use erasure::Erasure;
 pub use guard::{
@@ -73,6 +74,8 @@ pub use session::{
     Trip, WINDOWS_MAX,
 };
 pub use ticket::{Authorization, Ticket};
+use usage::{Interval, UsageName, UsageOwner};
+pub use usage::{UsageAgents, UsagePeriod, UsageTotals};
 
 pub use crate::encoding::bytes;
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
@@ -118,6 +121,12 @@ decision::stored! {
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
         18 ChannelCursor(ChannelCursor),
+        /// The usage of one agent, model and tool in the current hour.
+        50 UsageTotals(UsageTotals),
+        /// The usage of one agent in an hour or a day.
+        51 UsagePeriod(UsagePeriod),
+        /// The number of an organization's agents that have usage rows today.
+        52 UsageAgents(UsageAgents),
         /// The command-signing CAs.
         20 TrustStore(TrustStore),
         /// The run that a session ID belongs to.
@@ -295,6 +304,9 @@ tables! {
     Actor() by PendingAction: |action| Key::PendingAction(action.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
+    UsageTotals() by (UsageOwner, UsageName): |(owner, name)| Key::CurrentUsage(owner.clone(), name.clone());
+    UsagePeriod() by (Interval, Timestamp, UsageOwner): |(interval, start, owner)| Key::UsagePeriod(*interval, *start, owner.clone());
+    UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());
     TrustStore() by (): |()| Key::Authorities;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
     RevokedApiKey() by CredentialId: |id| Key::RevokedApiKey(id.clone());

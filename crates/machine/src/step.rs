@@ -20,4 +20,5 @@ pub(crate) mod retry;
 pub(crate) mod run_limits;
 pub(crate) mod runs;
 pub(crate) mod session;
+pub(crate) mod usage;
 pub(crate) mod verdict_audit;

@@ -187,6 +187,9 @@ fn funded_cluster() -> CountingRows {
 fn call_reads_and_writes_each_row_once() {
     let mut rows = funded_cluster();
     let session = rows.register();
+    // The first call of an hour also creates the rows and timers of the usage totals.
+    rows.apply(vec![call(&session, 1)]);
+    let session = rows.register();
     let (_, reads, encoded) = rows.apply(vec![call(&session, 1)]);
     println!("one call: {reads} reads, {encoded} rows encoded");
     assert!(reads <= MAX_ROWS_READ, "one call read {reads} rows");
@@ -212,12 +215,12 @@ fn long_session_does_not_scan_for_old_calls() {
 
 /// The rows that a call reads: the cluster, the audit chain, the session, the call, four guards
 /// (those of the agent and the organization, the default and the cluster operator's), three
-/// accounts, four halts, the nonces, the state that the agent's sessions share, and the
-/// organization's audit usage.
-const MAX_ROWS_READ: usize = 18;
+/// accounts, four halts, the nonces, the state that the agent's sessions share, the
+/// organization's audit usage, and the usage totals of the agent and tool.
+const MAX_ROWS_READ: usize = 19;
 /// The rows that a call writes: the cluster, the chain, the session, the call, the hold, three
-/// accounts, the nonces, and the organization's audit usage.
-const ROWS_WRITTEN: usize = 10;
+/// accounts, the nonces, the organization's audit usage, and the usage totals.
+const ROWS_WRITTEN: usize = 11;
 
 /// The number of sessions that send a call in each batch, and the number of measured batches.
 const SESSIONS: u64 = 16;

@@ -4,7 +4,7 @@
 //!
 //! After every command, the runner also checks that the invariants in `machine::invariants` hold,
 //! that the audit entries form a valid chain and can be replayed, and that log time has not moved
-//! backward.
+//! backward. It also checks that the usage totals equal the sums over the audit log.
 //!
 //! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A seal is a set
 //! of signatures over a range of audit entries. Log time is the cluster's clock, which the leader
@@ -55,6 +55,8 @@ mod output;
 mod parse;
 #[path = "script_runner/restore_helpers.rs"]
 mod restore_helpers;
+#[path = "script_runner/usage.rs"]
+mod usage;
 
 test_each_path! { in "crates/machine/tests/scripts" as golden => run_script }
 
@@ -75,6 +77,7 @@ struct Script {
     entries: Vec<Entry>,
     /// Recomputes each verdict from its audit entry, and fails if the result differs.
     replayer: audit::verdict_replay::Replayer,
+    audited_usage: invariants::AuditedUsage,
     /// The IDs of sessions and approvals, in creation order. Scripts refer to them by number.
     sessions: Vec<SessionId>,
     approvals: Vec<ApprovalId>,
@@ -91,6 +94,7 @@ impl Default for Script {
             head: None,
             entries: Vec::new(),
             replayer: Default::default(),
+            audited_usage: Default::default(),
             sessions: Vec::new(),
             approvals: Vec::new(),
         }
@@ -120,6 +124,7 @@ impl goldenscript::Runner for Script {
             }
             "call-many" => self.send_many_calls(&mut args)?,
             "post-partials" => self.send_partial_reports(&mut args)?,
+            "usage" => self.usage(&mut args)?,
             "seal" => self.seal(&mut args)?,
             name => {
                 let command = self.command(name, &mut args)?;
@@ -503,6 +508,9 @@ impl Script {
         let old = self.head.take().ok_or("cannot restore before `init`")?;
         self.replayer = Default::default();
         chain.iter().try_for_each(|entry| self.replayer.push(entry))?;
+        chain
+            .iter()
+            .try_for_each(|entry| self.audited_usage.push(entry))?;
         self.head = chain.last().map(ChainHead::at);
         let output = chain.iter().map(|entry| format!("  {}\n", format_entry(entry)));
         let output = output
@@ -550,6 +558,7 @@ impl Script {
             }
             self.last_entry_at = entry.timestamp;
             self.replayer.push(entry)?;
+            self.audited_usage.push(entry)?;
             head = audit::link(&head, entry.clone()).head;
         }
         if let Some(Row::Chain(Chain { head: stored, .. })) = self.rows.get(&Key::Chain)
@@ -559,7 +568,8 @@ impl Script {
         }
         self.head = Some(head);
         self.entries.extend(applied.entries.iter().cloned());
-        let violations = invariants::violations(&self.rows);
+        let mut violations = invariants::violations(&self.rows);
+        violations.extend(self.audited_usage.differences(&self.rows));
         if violations.is_empty() {
             Ok(applied)
         } else {

@@ -32,6 +32,7 @@ pub struct Call<T> {
 impl<T: Transport> Call<T> {
     /// Returns the response for the client. Dropping the future cancels the call.
     pub async fn run(self) -> String {
+        let _timer = self.proxy.metrics.call_duration.start_timer();
         let (Ok(response) | Err(response)) = Box::pin(self.evaluate_and_forward()).await;
         response
     }

@@ -181,6 +181,9 @@ impl Listener {
             )
             .await;
         }
+        if head.method == Method::GET && head.uri.path() == "/metrics" {
+            return responder.send_metrics(self.proxy.metrics.render()).await;
+        }
         if !["/", "/mcp", "/mcp/", self.url.path()].contains(&head.uri.path()) {
             return reject(StatusCode::NOT_FOUND, "The MCP endpoint is /mcp.").await;
         }

@@ -15,6 +15,7 @@ mod continuations;
 pub mod http;
 mod id_scanner;
 mod message;
+mod metrics;
 pub mod pins;
 mod reply;
 mod state;

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::continuations::Continuations;
 use crate::message::{ClientMessage, REQUESTS_MAX};
+use crate::metrics::Metrics;
 use crate::pins::PinFile;
 use crate::reply::Outgoing;
 use crate::tool_list::CurrentTools;
@@ -62,12 +63,16 @@ pub struct Proxy {
     /// Canceled when the client has left, so that calls stop waiting for approval.
     pub(crate) closing: CancellationToken,
     pub(crate) reports: TaskTracker,
+    pub(crate) metrics: Metrics,
 }
 
 impl Proxy {
     /// Creates a proxy. It does not contact the cluster until a call needs a verdict.
-    pub fn new(config: Config, connect: Connect) -> Arc<Self> {
-        Arc::new(Self {
+    ///
+    /// # Errors
+    /// Fails if the metrics cannot be registered, which is a programming error.
+    pub fn new(config: Config, connect: Connect) -> prometheus::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
             config,
             connect,
             connection: Mutex::default(),
@@ -76,7 +81,8 @@ impl Proxy {
             watched_tasks: Arc::new(Semaphore::new(REQUESTS_MAX)),
             closing: CancellationToken::new(),
             reports: TaskTracker::new(),
-        })
+            metrics: Metrics::new()?,
+        }))
     }
 
     pub(crate) fn warn(&self, message: &str) {

@@ -86,10 +86,12 @@ impl Proxy {
     ) -> Result<Running, NotAllowed> {
         let call = self.describe_call(request, definition, transport.subagent());
         let tool = call.tool_name.clone();
-        let mut connection = self
-            .connection(None)
-            .await
-            .map_err(|error| outage(&tool, &error))?;
+        let count = |verdict: &str| self.metrics.calls.with_label_values(&[verdict]).inc();
+        let unavailable = |error: &str| {
+            count("none");
+            NotAllowed::Denied(outage_text(&tool, error))
+        };
+        let mut connection = self.connection(None).await.map_err(|error| unavailable(&error))?;
         let mut result = self
             .wait_for_verdict(&connection, call.clone(), request, transport)
             .await;
@@ -100,8 +102,14 @@ impl Proxy {
             connection = self
                 .connection(Some(&connection))
                 .await
-                .map_err(|error| outage(&tool, &error))?;
+                .map_err(|error| unavailable(&error))?;
             result = self.wait_for_verdict(&connection, call, request, transport).await;
+        }
+        match &result {
+            Ok(_) => count("ALLOW"),
+            Err(RunError::Hitl { .. }) => count("HITL"),
+            Err(RunError::Denied { reason, .. }) if reason != UNAVAILABLE => count("DENY"),
+            Err(_) => {}
         }
         match result {
             Ok(call) => Ok(Running {
@@ -122,13 +130,11 @@ impl Proxy {
                     .map(|url| format!("{url}/console/approvals/{approval_id}")),
                 approval_id,
             }),
-            Err(RunError::Denied { reason, message }) if reason == UNAVAILABLE => {
-                Err(outage(&tool, &message))
-            }
+            Err(RunError::Denied { reason, message }) if reason == UNAVAILABLE => Err(unavailable(&message)),
             Err(RunError::Denied { reason, message }) => Err(NotAllowed::Denied(format!(
                 "Haltgate denied the call to `{tool}` ({reason}), so it did not run. {message}"
             ))),
-            Err(error) => Err(outage(&tool, &error.to_string())),
+            Err(error) => Err(unavailable(&error.to_string())),
         }
     }
 
@@ -215,9 +221,10 @@ impl Proxy {
         let (sender, mut pending) = watch::channel(String::new());
         let on_pending = |id: &str| drop(sender.send_replace(id.to_owned()));
         let mut verdict = pin!(connection.session.authorize(call, wait, on_pending));
+        let timer = self.metrics.verdict_duration.start_timer();
         tokio::select! {
             result = &mut verdict => return result,
-            _ = pending.changed() => {}
+            _ = pending.changed() => timer.observe_duration(),
         }
         let (token, mut next, mut number) = (&request.params()["_meta"]["progressToken"], Instant::now(), 0);
         loop {
@@ -256,10 +263,6 @@ fn tags(definition: &Value) -> HashMap<String, String> {
         (name.to_owned(), hint(name).unwrap_or(default).to_string())
     };
     ANNOTATIONS.into_iter().map(tag).collect()
-}
-
-fn outage(tool: &str, error: &str) -> NotAllowed {
-    NotAllowed::Denied(outage_text(tool, error))
 }
 
 fn outage_text(tool: &str, error: &str) -> String {

@@ -28,4 +28,5 @@ pub use http::forwarder::{
     http_client,
 };
 pub use server::Proxy;
+pub use telemetry::metrics::LATENCY_BUCKETS;
 pub use telemetry::totals::{ModelTotals, Totals, TotalsHandle};

@@ -151,6 +151,7 @@ impl<'a> ModelCall<'a> {
             sessions: &state.sessions,
             reporter: &state.reporter,
             halt_watch: &state.halt_watch,
+            verdict_duration: &state.metrics.verdict_duration,
         };
         let result = holds
             .reserve(self.caller, session, &request.model, call, &mut self.interrupts)

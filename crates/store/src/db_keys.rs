@@ -16,6 +16,7 @@ use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, IdError, OrganizationId, RequestId, SessionId, SessionKey,
     Timestamp,
 };
+use machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use machine::row::{Key, PendingAction, Requester, Timer};
 use machine::{AccountId, GuardScope, RunId, Scope};
 
@@ -45,6 +46,9 @@ pub(crate) mod table {
     pub const CONSOLE_INDEX: u8 = 22;
     pub const CHANNEL: u8 = 23;
     pub const AUTHORITIES: u8 = 24;
+    pub const CURRENT_USAGE: u8 = 40;
+    pub const USAGE_PERIOD: u8 = 41;
+    pub const USAGE_AGENTS: u8 = 42;
     pub const RUN_INDEX: u8 = 60;
     pub const PENDING_ACTION: u8 = 61;
     pub const AUDIT_USAGE: u8 = 100;
@@ -146,6 +150,17 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
+        Key::CurrentUsage(owner, name) => writer
+            .byte(table::CURRENT_USAGE)
+            .usage_owner(owner)
+            .text(name.model.as_str())
+            .text(name.tool.as_str()),
+        Key::UsagePeriod(interval, start, owner) => writer
+            .byte(table::USAGE_PERIOD)
+            .interval(*interval)
+            .number(start.nanos())
+            .usage_owner(owner),
+        Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedApiKey(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
@@ -184,6 +199,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
         table::CHANNEL => Key::Channel(reader.text()?),
+        table::CURRENT_USAGE => Key::CurrentUsage(reader.usage_owner()?, reader.usage_name()?),
+        table::USAGE_PERIOD => Key::UsagePeriod(
+            reader.interval()?,
+            Timestamp::from_nanos(reader.number()?),
+            reader.usage_owner()?,
+        ),
+        table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
         table::AUTHORITIES => Key::Authorities,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_API_KEY => Key::RevokedApiKey(reader.credential()?),
@@ -273,6 +295,17 @@ impl Writer {
         }
     }
 
+    fn usage_owner(&mut self, owner: &UsageOwner) -> &mut Self {
+        self.text(owner.organization.as_str()).text(owner.agent.as_str())
+    }
+
+    fn interval(&mut self, interval: Interval) -> &mut Self {
+        match interval {
+            Interval::Hour => self.byte(0),
+            Interval::Day => self.byte(1),
+        }
+    }
+
     fn requester(&mut self, requester: &Requester) -> &mut Self {
         match requester {
             Requester::Session(id) => self.byte(0).text(id.as_str()),
@@ -297,6 +330,8 @@ impl Writer {
             Timer::RunExpiry(id) => self.byte(10).run(id),
             Timer::RestoredGuards => self.byte(13),
             Timer::PeriodEnd(id) => self.byte(14).account(id),
+            Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
+            Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
         }
     }
 }
@@ -411,6 +446,28 @@ impl Reader<'_> {
         }
     }
 
+    fn usage_owner(&mut self) -> Result<UsageOwner, KeyError> {
+        Ok(UsageOwner {
+            organization: self.organization()?,
+            agent: Label::new(&self.text()?),
+        })
+    }
+
+    fn usage_name(&mut self) -> Result<UsageName, KeyError> {
+        Ok(UsageName {
+            model: Label::new(&self.text()?),
+            tool: Label::new(&self.text()?),
+        })
+    }
+
+    fn interval(&mut self) -> Result<Interval, KeyError> {
+        match self.byte()? {
+            0 => Ok(Interval::Hour),
+            1 => Ok(Interval::Day),
+            _ => Err(KeyError::Malformed),
+        }
+    }
+
     fn requester(&mut self) -> Result<Requester, KeyError> {
         match self.byte()? {
             0 => Ok(Requester::Session(self.session()?)),
@@ -434,6 +491,11 @@ impl Reader<'_> {
             10 => Ok(Timer::RunExpiry(self.run()?)),
             13 => Ok(Timer::RestoredGuards),
             14 => Ok(Timer::PeriodEnd(self.account()?)),
+            20 => Ok(Timer::UsageHourEnd(self.usage_owner()?)),
+            21 => Ok(Timer::UsageExpiry(
+                self.interval()?,
+                Timestamp::from_nanos(self.number()?),
+            )),
             _ => Err(KeyError::Malformed),
         }
     }

@@ -24,6 +24,7 @@ pub mod recorded_arguments;
 pub mod run;
 #[cfg(feature = "grpc")]
 pub mod signed_command;
+pub mod usage;
 
 use std::str::FromStr;
 

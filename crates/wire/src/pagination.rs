@@ -40,10 +40,21 @@ fn parse<T>(
     token: &str,
     parse_token: impl FnOnce(&str) -> Option<T>,
 ) -> Result<Page<T>, ValidationError> {
+    parse_with_limits(size, PAGE_DEFAULT, PAGE_MAX, token, parse_token)
+}
+
+/// Parses a page size and a token for a list that has its own default and maximum page size.
+pub(crate) fn parse_with_limits<T>(
+    size: u32,
+    default: u32,
+    max: u32,
+    token: &str,
+    parse_token: impl FnOnce(&str) -> Option<T>,
+) -> Result<Page<T>, ValidationError> {
     let limit = match size {
-        0 => PAGE_DEFAULT,
-        1..=PAGE_MAX => size,
-        _ => return reject("page_size", format!("must be at most {PAGE_MAX}")),
+        0 => default,
+        _ if size <= max => size,
+        _ => return reject("page_size", format!("must be at most {max}")),
     };
     let after = match token {
         "" => None,

@@ -59,6 +59,9 @@ macro_rules! rpcs {
                 BudgetsDelete         Delete              delete(BudgetsDeleteRequest)                     BudgetsDeleteResponse         OPERATE         one
                 BudgetsPreviewDelete  PreviewDelete       preview_delete(BudgetsPreviewDeleteRequest)      BudgetsPreviewDeleteResponse  READ            one
             }
+            "haltgate.admin.v1.Usage" = admin_v1::usage_server::{Usage, UsageServer}, usage, Urgent {
+                UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
+            }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
                 GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import re
 import signal
@@ -411,6 +412,19 @@ def test_http_headers_that_contradict_the_body_or_the_listener_are_rejected(laun
     headers = {"origin": "http://localhost:6274", "mcp-name": "=?base64?ZWNobw==?="}
     headers |= {"mcp-method": "tools/call", "mcp-param-region": "eu"}
     assert b"region" in proxy.post(ECHO, headers).read()
+
+
+def test_http_listener_serves_metrics(launch: Start) -> None:
+    proxy = launch(HttpProxy)
+    assert b"region" in proxy.post(ECHO, {"mcp-param-region": "eu"}).read()
+    connection = http.client.HTTPConnection(proxy.address)
+    connection.request("GET", "/metrics")
+    response = connection.getresponse()
+    assert response.getheader("content-type", "").startswith("text/plain")
+    lines = response.read().decode().splitlines()
+    assert 'haltgate_mcp_calls_total{verdict="ALLOW"} 1' in lines
+    assert "haltgate_mcp_verdict_duration_seconds_count 1" in lines
+    assert "haltgate_mcp_call_duration_seconds_count 1" in lines
 
 
 def test_http_server_gets_only_the_configured_token(launch: Start, tmp_path: Path) -> None:

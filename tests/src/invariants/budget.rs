@@ -34,6 +34,21 @@ pub fn account_is_within_limit(reader: &StateReader, limit: NanoUsd, organizatio
     Ok(())
 }
 
+/// Checks that a node's usage totals equal the sums over the audit chain, for every agent, hour and
+/// day (invariant I18).
+pub fn usage_matches_the_chain(reader: &StateReader, chain: &[Entry]) -> SimResult {
+    let mut audited = machine::invariants::AuditedUsage::default();
+    chain.iter().try_for_each(|entry| audited.push(entry))?;
+    let differences = audited.differences(&reader.at(|view| machine::invariants::read_rows(view))??);
+    if !differences.is_empty() {
+        return violated(
+            "I18",
+            format!("the usage totals differ from the audit log: {differences:?}"),
+        );
+    }
+    Ok(())
+}
+
 /// Checks, using only the audit chain, that the total of holds and charges is within the limit
 /// after every ALLOW and settlement. Every hold is assumed to equal `price`. Returns the number of
 /// ALLOW verdicts.

@@ -205,6 +205,7 @@ impl Run {
             {
                 return Err(format!("the audit chain of {name} differs from the other members'").into());
             }
+            invariants::usage_matches_the_chain(reader, chain)?;
         }
         let history = &self.sim.shared.history();
         let mut counts = self.fault_injector.injected.clone();

@@ -27,7 +27,9 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ),
     (
         "Policies and budgets",
-        &["guard", "policy", "check", "breakers", "budget", "prices"],
+        &[
+            "guard", "policy", "check", "breakers", "budget", "usage", "prices",
+        ],
     ),
     ("Emergencies", &["kill", "emergency-stop"]),
     ("Auditing", &["audit", "explain", "witness"]),

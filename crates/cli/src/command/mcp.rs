@@ -63,7 +63,8 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
     if let Ok(Ok(result)) = tokio::time::timeout(FIRST_CONNECTION_WAIT, first).await {
         result?;
     }
-    let proxy = Proxy::new(config, Box::new(move || Arc::clone(&connector).connect().boxed()));
+    let proxy = Proxy::new(config, Box::new(move || Arc::clone(&connector).connect().boxed()))
+        .map_err(CliError::failure)?;
 
     let listen = |kind| signal(kind).map_err(CliError::failure);
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);

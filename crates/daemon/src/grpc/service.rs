@@ -18,6 +18,7 @@ pub mod identities;
 mod pre_exec_stream;
 pub mod sessions;
 mod tickets;
+pub mod usage;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -1,9 +1,14 @@
 //! The operational state that probes, metrics and `haltgate status` report.
 
-use std::time::Instant;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+/// The file in the data directory that contains the time of the last backup.
+const LAST_BACKUP_FILE: &str = "LAST_BACKUP";
 
 /// The readiness of the node and the times of its last drill and backup.
 pub struct Health {
@@ -13,17 +18,70 @@ pub struct Health {
     pub readiness_failures: Mutex<Vec<String>>,
     /// The time of the last successful drill (a test of the kill switch) that this node ran.
     pub last_drill: Mutex<Option<Instant>>,
-    /// The start time of the last backup that this node sent completely.
-    pub last_backup: Mutex<Option<Instant>>,
+    pub last_backup: LastBackup,
 }
 
 impl Health {
-    pub fn new(draining: watch::Receiver<bool>) -> Self {
+    /// `data_dir` is `None` for a node that keeps its state only in memory.
+    pub fn new(draining: watch::Receiver<bool>, data_dir: Option<&Path>) -> Self {
         Self {
             draining,
             readiness_failures: Mutex::new(vec!["starting".to_owned()]),
             last_drill: Mutex::default(),
-            last_backup: Mutex::default(),
+            last_backup: LastBackup::load(data_dir),
         }
+    }
+}
+
+/// The start time of the last backup that this node sent completely.
+///
+/// It is stored in a file instead of the replicated state, because a node without a quorum can
+/// also send a backup.
+pub struct LastBackup {
+    file: Option<PathBuf>,
+    unix_seconds: Mutex<u64>,
+}
+
+impl LastBackup {
+    /// Reads the stored time. A missing or damaged file means that there was no backup.
+    fn load(data_dir: Option<&Path>) -> Self {
+        let file = data_dir.map(|dir| dir.join(LAST_BACKUP_FILE));
+        let text = file.as_ref().and_then(|file| fs::read_to_string(file).ok());
+        let unix_seconds = Mutex::new(text.and_then(|text| text.trim().parse().ok()).unwrap_or(0));
+        Self { file, unix_seconds }
+    }
+
+    /// Returns the time in seconds since the Unix epoch, or 0 if there was no backup.
+    pub fn unix_seconds(&self) -> u64 {
+        *self.unix_seconds.lock()
+    }
+
+    /// Records a backup. The file is not synced, because losing it can only cause a false alert.
+    pub fn record(&self, started: SystemTime) {
+        let seconds = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        if let Some(Err(error)) = self
+            .file
+            .as_ref()
+            .map(|file| fs::write(file, format!("{seconds}\n")))
+        {
+            tracing::warn!(%error, "cannot store the time of the last backup");
+        }
+        *self.unix_seconds.lock() = seconds;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use super::LastBackup;
+
+    #[test]
+    fn time_of_the_last_backup_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = || LastBackup::load(Some(dir.path()));
+        assert_eq!(load().unix_seconds(), 0);
+        load().record(UNIX_EPOCH + Duration::from_secs(1_700_000_000));
+        assert_eq!(load().unix_seconds(), 1_700_000_000);
     }
 }

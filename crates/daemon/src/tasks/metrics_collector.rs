@@ -5,7 +5,7 @@
 //! the events of the state machine.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Node;
 use decision::{CredentialId, DurationNs, HaltMode, Timestamp};
@@ -13,7 +13,6 @@ use machine::Event;
 use machine::command::Principal;
 use machine::query::{self, Page};
 use machine::row::{Fault, Key, Rows as _};
-use parking_lot::Mutex;
 use store::StateView;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
@@ -79,9 +78,13 @@ pub fn refresh_gauges(state: &ServerState) {
             .with_label_values(&[cause])
             .inc_by(count);
     }
-    let age = |since: &Mutex<Option<Instant>>| since.lock().map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
-    metrics.drill_age_seconds.set(age(&state.health.last_drill));
-    metrics.backup_age_seconds.set(age(&state.health.last_backup));
+    let last_drill = *state.health.last_drill.lock();
+    metrics
+        .drill_age_seconds
+        .set(last_drill.map_or(f64::NAN, |at| at.elapsed().as_secs_f64()));
+    metrics
+        .last_backup_timestamp_seconds
+        .set(gauge(state.health.last_backup.unix_seconds()));
     metrics.halt_epoch.set(gauge(progress.halt_epoch));
     metrics.audit_sequence.set(gauge(progress.head_sequence));
     metrics.audit_missing_entries.set(gauge(node.missing_entries()));

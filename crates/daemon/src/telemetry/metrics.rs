@@ -1,13 +1,13 @@
 //! The definitions of all Prometheus metrics (docs/reference/metrics.md).
 //!
-//! Label values come from fixed sets to bound the cardinality. They never include session, agent,
-//! tool or organization names.
+//! Label values come from fixed sets to bound the cardinality. The exception is a limited number of
+//! organization and model names in the usage metrics. No label has a session, agent or tool name.
 
 use std::fmt;
 
 use prometheus::{
-    Counter, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
-    IntGaugeVec, Opts, Registry, TextEncoder,
+    Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
+    IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
 /// The TLS port on which a connection arrived.
@@ -91,6 +91,8 @@ families! {
 
     verdicts_total: IntCounterVec "haltgate_verdicts_total"
         "Number of verdicts returned by this node, including replayed ones." ["verdict", "reason"];
+    verdict_seconds: Histogram "haltgate_verdict_seconds"
+        "Time that this node took to return a verdict over any transport, in seconds.";
     replays_total: IntCounter "haltgate_replays_total" "Number of stored verdicts that this node returned again for retried requests.";
     inspector_faults_total: IntCounter "haltgate_inspector_faults_total"
         "Number of inspector panics. The affected arguments are treated as unresolved.";
@@ -105,6 +107,12 @@ families! {
     sessions_closed_total: IntCounter "haltgate_sessions_closed_total" "Number of sessions ended in the cluster.";
     circuit_trips_total: IntCounter "haltgate_circuit_trips_total" "Number of circuit breaker trips in the cluster.";
     holds_settled_total: IntCounter "haltgate_holds_settled_total" "Number of holds that agents settled.";
+    spend_usd_total: CounterVec "haltgate_spend_usd_total" "Cost in USD that was charged in the cluster." ["organization", "model"];
+    refunds_usd_total: CounterVec "haltgate_refunds_usd_total"
+        "Cost in USD that late reports and adjustments refunded in the cluster." ["organization", "model"];
+    tokens_total: IntCounterVec "haltgate_tokens_total" "Number of tokens that agents reported to the cluster." ["organization", "model", "type"];
+    budget_used_ratio: GaugeVec "haltgate_budget_used_ratio"
+        "Largest fraction of a budget or meter that is spent or held." ["organization", "kind", "period"];
     uncharged_usd_total: Counter "haltgate_uncharged_usd_total"
         "Reported cost in USD that was not charged because it exceeded the guard's limit for a single call.";
     fallback_priced_total: IntCounter "haltgate_fallback_priced_total"
@@ -124,8 +132,8 @@ families! {
         "Number of attempts by this node to deliver a message to a notification channel." ["channel", "outcome"];
     drill_age_seconds: Gauge "haltgate_drill_age_seconds"
         "Seconds since the last successful kill switch drill run by this node, or NaN if there was none since it started.";
-    backup_age_seconds: Gauge "haltgate_backup_age_seconds"
-        "Age of the last complete backup sent by this node, in seconds, or NaN if there was none since it started.";
+    last_backup_timestamp_seconds: IntGauge "haltgate_last_backup_timestamp_seconds"
+        "Start of the last complete backup sent by this node, in seconds since the Unix epoch, or 0 if there was none.";
     halt_epoch: IntGauge "haltgate_halt_epoch" "Halt epoch that this node has applied.";
 
     audit_sequence: IntGauge "haltgate_audit_sequence" "Sequence number of the newest audit entry on this node.";
@@ -213,7 +221,7 @@ macro_rules! impl_family {
 }
 
 impl_family!(Counter, IntCounter, Gauge, IntGauge => |opts, _| Self::with_opts(opts));
-impl_family!(GaugeVec, IntCounterVec, IntGaugeVec => Self::new);
+impl_family!(CounterVec, GaugeVec, IntCounterVec, IntGaugeVec => Self::new);
 impl_family!(Histogram => |opts, _| Self::with_opts(with_buckets(opts)));
 impl_family!(HistogramVec => |opts, labels| Self::new(with_buckets(opts), labels));
 

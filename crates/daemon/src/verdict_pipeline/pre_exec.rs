@@ -47,6 +47,7 @@ pub async fn pre_exec(
     ctx: &RequestContext,
     message: proto::PreExecRequest,
 ) -> Result<proto::PreExecResponse, RpcError> {
+    let started = Instant::now();
     state.emergency.check()?;
     // Check the size first, so that an oversized request reserves no memory.
     wire::agent::check_params_size(&message.params_json)?;
@@ -81,6 +82,10 @@ pub async fn pre_exec(
         ..signed_response(&state.cluster, &reply)?
     };
     count(&state.metrics, &reply);
+    state
+        .metrics
+        .verdict_seconds
+        .observe(started.elapsed().as_secs_f64());
     otlp::record_verdict(&response);
     Ok(response)
 }

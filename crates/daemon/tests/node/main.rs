@@ -33,3 +33,4 @@ mod secret_params;
 mod signed_commands;
 mod stopped_runs;
 mod tenant_isolation;
+mod usage;

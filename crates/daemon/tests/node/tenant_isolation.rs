@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 45] = [
+const LOOKUPS: [&str; 46] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -118,6 +118,7 @@ const LOOKUPS: [&str; 45] = [
     "Budgets.Grant, session",
     "Budgets.Adjust, session",
     "Budgets.List",
+    "Usage.Get",
     "Budgets.Allocate, session",
     "Budgets.Return, session",
     "Budgets.Delete, session",
@@ -400,6 +401,16 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 ..Default::default()
             };
             budgets.r#return(request).await.map(drop)
+        }
+        "Usage.Get" => {
+            let request = admin::UsageGetRequest {
+                scope,
+                ..Default::default()
+            };
+            admin::usage_client::UsageClient::new(channel.clone())
+                .get(request)
+                .await
+                .map(drop)
         }
         "Budgets.List" => {
             let list = admin::BudgetsListRequest {

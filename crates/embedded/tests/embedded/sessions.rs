@@ -32,6 +32,28 @@ async fn sessions_share_the_budget() {
     );
 }
 
+#[tokio::test]
+async fn usage_outlives_sessions_and_expires() {
+    let clock = TestClock::default();
+    let (haltgate, session) = start(clock.builder().budget("1".parse().unwrap())).await;
+    run(&session, call(1, "0.60")).await.unwrap();
+    run(&session, call(2, "0.60")).await.unwrap_err();
+    session.end().await.unwrap();
+    let request = haltgate_embedded::UsageGetRequest {
+        group_by: vec![haltgate_embedded::UsageGroup::Tool.into()],
+        ..Default::default()
+    };
+    clock.advance(399 * 86_400);
+    let rows = haltgate.usage(&request).unwrap().rows;
+    let totals = Vec::from_iter(
+        rows.iter()
+            .map(|row| (row.tool.as_str(), row.cost_nanos, row.allowed, row.denied)),
+    );
+    assert_eq!(totals, [("pay", 600_000_000, 1, 1)]);
+    clock.advance(3 * 86_400);
+    assert_eq!(haltgate.usage(&request).unwrap().rows, []);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn concurrent_calls_cannot_overspend() {
     let haltgate = Haltgate::builder().budget("1".parse().unwrap()).build().unwrap();

@@ -14,7 +14,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};
-use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters, runs};
+use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters, runs, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let first = Key::Timer(Timestamp::ZERO, Timer::first());
@@ -47,6 +47,8 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::SessionRemoval(id) => return remove(ctx, id, row_budget),
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
         Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
+        Timer::UsageHourEnd(owner) => return usage::end_hours(ctx, &owner),
+        Timer::UsageExpiry(interval, start) => return usage::expire(ctx, interval, start, row_budget),
         Timer::HoldExpiry(id, number) => {
             let hold = ctx.find::<Hold>(&(id.clone(), number))?;
             let metered = hold.and_then(|hold| hold.row.metered).unwrap_or_default();

@@ -32,8 +32,9 @@ use crate::refusal::{ConflictError, InvalidError, NotFoundError, PreconditionErr
 use crate::row::guard::{DEFAULT_MAX_OVERDRAFT, Setting, not_negative_or_unset};
 use crate::row::price::Quote;
 use crate::row::reply::{Reply, ReportWarning, Settled};
+use crate::row::usage::UsageName;
 use crate::row::{
-    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session,
+    Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
 use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
@@ -42,7 +43,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters};
+use crate::step::{labels, meters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -215,6 +216,7 @@ fn settle_call(
         facts: Some(usage.bytes()),
         ..ctx.session_entry(Kind::Settlement, &session)
     });
+    count_usage(ctx, &session, &call, &hold, &usage, amount, charge.replaced)?;
     let is_fallback = charge.price_source == Some(PriceSource::Fallback);
     ctx.emit(Event::Settled {
         uncharged,
@@ -237,6 +239,41 @@ fn settle_call(
     save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
     Ok(settled)
+}
+
+/// Adds a report to the usage totals. `amount` is what the report charged, after subtracting
+/// `replaced`, the part of the charge at expiry that it replaces.
+fn count_usage(
+    ctx: &mut ApplyContext<'_>,
+    session: &Session,
+    call: &Call,
+    hold: &Hold,
+    reported: &Usage<'_>,
+    amount: NanoUsd,
+    replaced: NanoUsd,
+) -> Result<(), Fault> {
+    let requested_model = hold.model.as_deref();
+    // The charge at expiry was counted before the report could name a model.
+    if replaced != NanoUsd::ZERO {
+        let refund = UsageTotals {
+            cost: NanoUsd::ZERO.saturating_sub(replaced),
+            ..UsageTotals::default()
+        };
+        usage::count(
+            ctx,
+            session,
+            UsageName::for_call(&call.tool, requested_model),
+            refund,
+        )?;
+    }
+    let totals = UsageTotals {
+        cost: amount.saturating_add(replaced),
+        input_tokens: reported.tokens_in,
+        output_tokens: reported.tokens_out,
+        ..UsageTotals::default()
+    };
+    let model = requested_model.or(Some(reported.model));
+    usage::count(ctx, session, UsageName::for_call(&call.tool, model), totals)
 }
 
 fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) -> Vec<ReportWarning> {

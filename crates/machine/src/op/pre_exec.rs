@@ -52,7 +52,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels};
+use crate::step::{approval, labels, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
@@ -261,6 +261,7 @@ impl UnappliedDecision<'_> {
             ..verdict_audit::entry(ctx, &session, call, self.path, inputs)
         };
         let sequence = ctx.record(entry.decided(&self.decision));
+        usage::count_verdict(ctx, &session, call, verdict)?;
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
         if !outcome.stays_pending {

@@ -10,6 +10,7 @@ use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, Ses
 
 use crate::principal::Principal;
 use crate::row::pending_action::PendingAction;
+use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 decision::stored! {
@@ -68,6 +69,12 @@ decision::stored! {
         22 Channel(String),
         /// The command-signing CAs.
         23 Authorities,
+        /// The usage of an agent in the current hour, for one model and tool.
+        50 CurrentUsage(UsageOwner, UsageName),
+        /// The usage of an agent in the period that starts at this time.
+        51 UsagePeriod(Interval, Timestamp, UsageOwner),
+        /// The number of an organization's agents that have usage rows today.
+        52 UsageAgents(OrganizationId),
         /// An index of runs by the IDs of their sessions.
         24 RunIndex(SessionId),
         /// An action of a user that has not taken effect yet.
@@ -121,6 +128,10 @@ decision::stored! {
         13 RestoredGuards,
         /// Closes the periods of the account's meters that have ended.
         14 PeriodEnd(AccountId),
+        /// Adds an agent's current usage to the rows for its hour and its day.
+        20 UsageHourEnd(UsageOwner),
+        /// Deletes the usage rows of the period that starts at this time.
+        21 UsageExpiry(Interval, Timestamp),
     }
 }
 
@@ -132,6 +143,30 @@ pub(crate) fn session_index_range(organization: &OrganizationId, agent: Option<&
     let first = Key::SessionIndex(organization.clone(), first_agent, SessionId::below_all());
     let last = Key::SessionIndex(organization.clone(), last_agent, SessionId::above_all());
     (first, last)
+}
+
+/// Returns the bounds for scanning the current usage of one agent, of one organization, or of all
+/// organizations.
+pub(crate) fn current_usage_range(
+    organization: Option<&OrganizationId>,
+    agent: Option<&Label>,
+) -> (Key, Key) {
+    let (first, until) = UsageOwner::range(organization, agent);
+    let key = |owner| Key::CurrentUsage(owner, UsageName::default());
+    (key(first), key(until))
+}
+
+/// Returns the bounds for scanning the usage in one period of one agent, of one organization, or of
+/// all organizations.
+pub(crate) fn usage_period_range(
+    interval: Interval,
+    start: Timestamp,
+    organization: Option<&OrganizationId>,
+    agent: Option<&Label>,
+) -> (Key, Key) {
+    let (first, until) = UsageOwner::range(organization, agent);
+    let key = |owner| Key::UsagePeriod(interval, start, owner);
+    (key(first), key(until))
 }
 
 /// Returns the bounds for scanning all pending actions.

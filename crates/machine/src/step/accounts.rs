@@ -37,6 +37,7 @@ use crate::row::{
 };
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
+use crate::step::usage;
 
 /// The accounts that a call is charged to, innermost first, and the result of checking whether they
 /// cover it.
@@ -760,7 +761,7 @@ impl AccountCommand<'_> {
         ctx: &mut ApplyContext<'_>,
         change: impl FnOnce(Option<Account>) -> Result<Account, Refusal>,
     ) -> ApplyResult {
-        self.run_once(ctx, |ctx, entry| {
+        self.run_once(ctx, |ctx, mut entry| {
             let before = ctx.rows.account(self.account)?;
             // Changing an allocation would create money that its source never gave, or destroy
             // money that it should get back.
@@ -777,6 +778,10 @@ impl AccountCommand<'_> {
             let was_unlimited = ctx.cluster.allow_unbudgeted_organizations;
             if is_tenant && is_raised(before.as_ref(), &after, was_unlimited) {
                 return Err(ctx.permission_denied(self.by, AccessError::RaisesBudget(self.account.clone())));
+            }
+            if let (Kind::Adjustment, Some(before)) = (self.kind, &before) {
+                let amount = after.spent.saturating_sub(before.spent);
+                usage::count_adjustment(ctx, self.account, amount, &mut entry)?;
             }
             let detail = Detail::AccountLimit {
                 account: self.account.to_string(),

@@ -8,12 +8,13 @@ use decision::{DurationNs, NanoUsd, SessionId};
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled};
+use crate::row::usage::UsageName;
+use crate::row::{Call, Fault, Hold, Phase, Record, Session, Timer, Unsettled, UsageTotals};
 use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
-use crate::step::meters;
 use crate::step::run_limits::BeforeSettlement;
+use crate::step::{meters, usage};
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
 /// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
@@ -70,6 +71,12 @@ pub(crate) fn expire_hold(
     ctx.emit(Event::HoldExpired);
     cancel_timer(ctx, &hold);
     let charged = hold.charged.saturating_sub(partial_charges);
+    let totals = UsageTotals {
+        cost: charged,
+        ..UsageTotals::default()
+    };
+    let name = UsageName::for_call(&call.tool, hold.model.as_deref());
+    usage::count(ctx, &session, name, totals)?;
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
     trip_if_over_limit(ctx, &mut session, path.effective(), number)?;

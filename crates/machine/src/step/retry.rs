@@ -24,6 +24,7 @@ use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::{BlockingAccounts, own_available};
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
+use crate::step::usage;
 use crate::step::verdict_audit::{self, blocked_by};
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
@@ -90,6 +91,7 @@ pub(crate) fn answer_retry(
         ..verdict_audit::entry(ctx, session, call, &path, facts)
     };
     let sequence = ctx.record(entry.decided(&decision));
+    usage::count_verdict(ctx, session, call, decision.verdict)?;
     // Rule R4 denies a call because of its approval. For a canceled call, that denial is final,
     // whereas a denial by a halt is not.
     let is_by_approval = decision.rule == Rule::R4;

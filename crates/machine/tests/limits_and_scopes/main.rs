@@ -21,3 +21,4 @@ mod scopes;
 mod session_limits;
 mod storage_faults;
 mod trip_policies;
+mod usage_limits;

@@ -29,6 +29,7 @@ pub struct Harness {
     now: u64,
     generator: Generator,
     pub oracle: Oracle,
+    audited_usage: invariants::AuditedUsage,
 }
 
 impl Harness {
@@ -126,6 +127,9 @@ impl Harness {
             self.now += 75 * 3_600 * 1_000_000_000;
             self.commit(vec![Command::FireTimers])?;
         }
+        // The daily usage totals are kept for 400 days.
+        self.now += 401 * 24 * 3_600 * 1_000_000_000;
+        self.commit(vec![Command::FireTimers])?;
         // Only allocations (sub-budgets) may still reserve money, and no temporary row may remain.
         for (key, row) in &self.rows {
             match (key, row) {
@@ -138,6 +142,7 @@ impl Harness {
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
                 | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)
+                | (Key::CurrentUsage(..) | Key::UsagePeriod(..), _)
                 | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {
                     return Err(format!("row {key:?} was never deleted"));
                 }
@@ -172,7 +177,12 @@ impl Harness {
     }
 
     fn check(&mut self, before: &Rows, batch: &Batch, applied: &Applied) -> Checked {
-        let violations = invariants::violations(&self.rows);
+        let mut violations = invariants::violations(&self.rows);
+        applied
+            .entries
+            .iter()
+            .try_for_each(|entry| self.audited_usage.push(entry))?;
+        violations.extend(self.audited_usage.differences(&self.rows));
         ensure(violations.is_empty(), || violations.join("; "))?;
         ensure(applied.replies.len() == batch.commands.len(), || {
             "the number of replies differs from the number of commands".into()

@@ -9,6 +9,8 @@ use machine::command::Limit;
 use machine::reply::{Reply, VerdictReply};
 use machine::row::{Account, Cluster, Key, Requester, Row};
 
+use super::usage::{format_usage_key, is_usage};
+
 pub fn format_reply(reply: &Reply) -> String {
     match reply {
         Reply::Done(_) => "done".to_owned(),
@@ -155,10 +157,10 @@ pub fn seconds(time: Timestamp) -> String {
     }
 }
 
-/// Formats the number of rows in each nonempty table.
+/// Formats the number of rows in each nonempty table, except for the usage totals.
 pub fn tables(rows: &BTreeMap<Key, Row>) -> String {
     let mut counts = BTreeMap::<String, u64>::new();
-    for key in rows.keys() {
+    for key in rows.keys().filter(|key| !is_usage(key)) {
         let name = format!("{key:?}");
         let name = name.split('(').next().unwrap_or_default().to_owned();
         *counts.entry(name).or_default() += 1;
@@ -239,7 +241,10 @@ impl super::Script {
                 ("channels", Key::Channel(name), Row::ChannelCursor(channel)) => {
                     format!("{name}: delivered to {}", channel.delivered_to)
                 }
-                ("timers", Key::Timer(at, timer), _) => format!("{}: {timer:?}", seconds(*at)),
+                ("usage", key, _) if is_usage(key) => format_usage_key(key),
+                ("timers", Key::Timer(at, timer), _) if !is_usage(key) => {
+                    format!("{}: {timer:?}", seconds(*at))
+                }
                 ("requests", Key::Request(Requester::Session(_), id), _) => format!("{id}"),
                 _ => continue,
             };

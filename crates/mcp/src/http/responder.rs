@@ -121,6 +121,18 @@ impl Responder {
         }
     }
 
+    /// Responds with metrics in the Prometheus text format.
+    pub async fn send_metrics(&self, text: String) {
+        let body = {
+            let mut state = self.state.lock();
+            state.send_head(prometheus::TEXT_FORMAT);
+            state.body.take()
+        };
+        if let Some(body) = body {
+            let _ = body.send(text.into()).await;
+        }
+    }
+
     pub async fn reject(&self, status: StatusCode, message: String) {
         self.set_head(status, HeaderMap::new());
         self.finish(message).await;

@@ -68,6 +68,7 @@ pub struct Holds<'a> {
     pub sessions: &'a Sessions,
     pub reporter: &'a Reporter,
     pub halt_watch: &'a HaltWatch,
+    pub verdict_duration: &'a prometheus::Histogram,
 }
 
 impl Holds<'_> {
@@ -95,7 +96,10 @@ impl Holds<'_> {
         let mut has_registered = false;
         loop {
             interrupts.check()?;
-            let failure = match verdicts::request(&session, self.reporter, &call).await {
+            let timer = self.verdict_duration.start_timer();
+            let result = verdicts::request(&session, self.reporter, &call).await;
+            timer.observe_duration();
+            let failure = match result {
                 Ok(verdict) if verdict.verdict() == sp::Verdict::Allow && !verdict.replayed => {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);
                     return Ok(Hold {

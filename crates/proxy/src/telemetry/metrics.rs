@@ -19,8 +19,9 @@ use crate::failure::Failure;
 
 /// The number of models that have their own label value. Further ones are counted as `other`.
 const MODELS_MAX: usize = 100;
-const BUCKETS: [f64; 12] = [
-    0.001, 0.0025, 0.005, 0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 180.0, 600.0,
+/// The buckets of a proxy's latency histograms in seconds, from a fast verdict to a long response.
+pub const LATENCY_BUCKETS: [f64; 14] = [
+    0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0, 60.0, 180.0, 600.0,
 ];
 
 pub struct Metrics {
@@ -33,6 +34,7 @@ pub struct Metrics {
     tool_calls: IntCounterVec,
     pub open_requests: IntGauge,
     pub hold_duration: Histogram,
+    pub verdict_duration: Histogram,
     pub lost_reports: IntCounter,
     models: Mutex<HashSet<String>>,
 }
@@ -50,7 +52,7 @@ impl Metrics {
             registry.register(Box::new(metric.clone())).map(|()| metric)
         }
         let opts = |name: &str, help: &str| Opts::new(format!("haltgate_proxy_{name}"), help);
-        let histogram = |name, help| HistogramOpts::from(opts(name, help)).buckets(BUCKETS.into());
+        let histogram = |name, help| HistogramOpts::from(opts(name, help)).buckets(LATENCY_BUCKETS.into());
         let requests = opts("requests_total", "Requests that have ended, by outcome.");
         let request_duration = histogram("request_duration_seconds", "Time until a request ended.");
         let tokens = opts("tokens_total", "Tokens that were charged, by type.");
@@ -61,6 +63,10 @@ impl Metrics {
         let hold_duration = histogram(
             "hold_duration_seconds",
             "Time that a request waited for its verdict.",
+        );
+        let verdict_duration = histogram(
+            "verdict_duration_seconds",
+            "Time that the cluster took to answer one request for a model call's verdict.",
         );
         let lost_reports = opts(
             "lost_reports_total",
@@ -85,6 +91,7 @@ impl Metrics {
             tool_calls: add(&registry, IntCounterVec::new(tool_calls, &["verdict"])?)?,
             open_requests: add(&registry, IntGauge::with_opts(open_requests)?)?,
             hold_duration: add(&registry, Histogram::with_opts(hold_duration)?)?,
+            verdict_duration: add(&registry, Histogram::with_opts(verdict_duration)?)?,
             lost_reports: add(&registry, IntCounter::with_opts(lost_reports)?)?,
             models: Mutex::default(),
             registry,

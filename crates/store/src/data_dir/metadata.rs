@@ -5,6 +5,7 @@
 //!   IDENTITY    storage format, cluster ID, Raft ID and creation time; created last
 //!   CURRENT     the name of the active state database
 //!   RESTORING   exists while a restore is incomplete
+//!   LAST_BACKUP the time of the last backup; the server writes it for its metrics
 //!   log/        the Raft log database
 //!   state-N/    the state database; installing a snapshot creates state-(N+1)
 //!   archive/    the database of old audit entries

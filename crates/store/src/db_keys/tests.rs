@@ -1,6 +1,7 @@
 //! Tests that keys survive a round trip, keep their order and keep their encoding on disk.
 
 use decision::{AgentId, CredentialId, OrganizationId, RequestId, SessionId, SessionKey, Timestamp};
+use machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use machine::row::{Key, PendingAction, Requester, Timer};
 use machine::{AccountId, GuardScope, Scope};
 use proptest::prelude::*;
@@ -60,6 +61,21 @@ fn requester() -> impl Strategy<Value = Requester> {
     ]
 }
 
+fn label() -> impl Strategy<Value = Label> {
+    "[\u{0}a(]{0,2}".prop_map(|text| Label::new(&text))
+}
+
+fn usage_owner() -> impl Strategy<Value = UsageOwner> {
+    (organization(), label()).prop_map(|(organization, agent)| UsageOwner { organization, agent })
+}
+
+fn usage_period() -> impl Strategy<Value = (Interval, Timestamp)> {
+    (
+        proptest::sample::select(Interval::ALL),
+        number().prop_map(Timestamp::from_nanos),
+    )
+}
+
 fn timer() -> impl Strategy<Value = Timer> {
     prop_oneof![
         (session(), number()).prop_map(|(id, number)| Timer::HoldExpiry(id, number)),
@@ -70,6 +86,8 @@ fn timer() -> impl Strategy<Value = Timer> {
         credential().prop_map(Timer::CredentialExpiry),
         (organization(), agent()).prop_map(|(org, agent)| Timer::LabelsExpiry(org, agent)),
         run().prop_map(Timer::RunExpiry),
+        usage_owner().prop_map(Timer::UsageHourEnd),
+        usage_period().prop_map(|(interval, start)| Timer::UsageExpiry(interval, start)),
         Just(Timer::RestoredGuards),
         session().prop_map(|id| Timer::PeriodEnd(AccountId::Session(id))),
     ]
@@ -100,6 +118,11 @@ fn key() -> impl Strategy<Value = Key> {
         (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
+        (usage_owner(), label(), label())
+            .prop_map(|(owner, model, tool)| Key::CurrentUsage(owner, UsageName { model, tool })),
+        (usage_period(), usage_owner())
+            .prop_map(|((interval, start), owner)| Key::UsagePeriod(interval, start, owner)),
+        organization().prop_map(Key::UsageAgents),
         run().prop_map(Key::Run),
         run().prop_map(|id| Key::Halt(Scope::Run(id))),
         session().prop_map(Key::RunIndex),

@@ -14,14 +14,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use audit::Kind;
-use decision::{SessionId, Verdict};
+use decision::{SessionId, Timestamp, Verdict};
+use machine::command::Principal;
+use machine::query::{self, Dimension, UsageFilter};
+use machine::row::usage::Interval;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorageExt;
 use store::{Entry, Store};
 use tempfile::TempDir;
 
 use crate::archive::seal_all;
-use crate::fixture::{Backend, Rng, apply, calls, entries, register_agents};
+use crate::fixture::{Backend, Rng, apply, calls, day_of_calls, entries, register_agents};
 use crate::snapshots::build;
 
 const ENTRIES: u32 = 20_000;
@@ -56,6 +59,56 @@ async fn measure_append_apply_and_hash() {
         let start = Instant::now();
         store.reader.state_hash().await.unwrap();
         println!("{name}: state hash: {:?}", start.elapsed());
+    }
+}
+
+/// Times usage queries over 30 days in which each of 300 agents uses 12 models and tools.
+#[tokio::test]
+#[ignore = "a benchmark that prints timings"]
+async fn measure_usage_queries() {
+    const DAY_NANOS: u64 = 86_400_000_000_000;
+
+    let backend = Backend::Rocks(TempDir::new().unwrap());
+    let mut store = backend.open();
+    apply(&mut store, entries(0..3)).await;
+    let before = head(&store);
+    apply(&mut store, vec![register_agents(3, 0..300)]).await;
+    let opened = store.reader.entries(before + 1, 300).unwrap();
+    let sessions = opened
+        .iter()
+        .map(|entry| SessionId::parse(&entry.session_id).unwrap());
+    let (sessions, start) = (BTreeSet::from_iter(sessions), opened[0].timestamp.nanos());
+    let day = |number: u64| Timestamp::from_nanos(start + number * DAY_NANOS);
+    for number in 0..30 {
+        apply(&mut store, vec![day_of_calls(4 + number, day(number), &sessions)]).await;
+    }
+    let (agent, model) = (Dimension::Agent, Dimension::Model);
+    for (days, interval, group_by) in [
+        (28..29, None, vec![agent, model]),
+        (0..30, None, vec![agent, model]),
+        (0..30, Some(Interval::Day), vec![agent]),
+    ] {
+        let filter = UsageFilter {
+            organization: None,
+            agent: None,
+            range: Interval::Day.start(day(days.start))..Interval::Day.start(day(days.end)),
+            interval,
+            group_by,
+        };
+        let (by, started) = (Principal::cluster_wide("benchmark"), Instant::now());
+        let report = store
+            .reader
+            .at(|view| query::usage(view, &by, &filter))
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        let (elapsed, groups) = (started.elapsed(), report.groups.len());
+        let calls: u64 = report.groups.values().map(|totals| totals.calls()).sum();
+        assert_eq!(calls, (days.end - days.start) * 300 * 12);
+        println!(
+            "days {days:?} per {interval:?} by {:?}: {groups} rows in {elapsed:?}",
+            filter.group_by
+        );
     }
 }
 

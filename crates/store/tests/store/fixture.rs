@@ -187,6 +187,35 @@ pub fn calls(index: u64, sessions: &BTreeSet<SessionId>) -> Entry {
     entry_with_commands(index, sessions.iter().map(call_in).collect())
 }
 
+/// Returns an entry at `time` in which each session calls three models and nine tools.
+pub fn day_of_calls(index: u64, time: Timestamp, sessions: &BTreeSet<SessionId>) -> Entry {
+    let call = |session: &SessionId, number: u64| {
+        let tool = match number {
+            0..3 => ToolName::for_model_call(&format!("model-{number}")),
+            _ => ToolName::parse(&format!("tool-{number}")).unwrap(),
+        };
+        Command::PreExec(PreExec::new(
+            sidecar_identity(),
+            session.clone(),
+            index * 12 + number,
+            tool,
+            None,
+        ))
+    };
+    let calls = sessions
+        .iter()
+        .flat_map(|session| (0..12).map(move |number| call(session, number)));
+    let batch = Batch {
+        proposed: time,
+        commands: calls.collect(),
+        ..batch(index)
+    };
+    Entry {
+        log_id: log_id(index),
+        payload: EntryPayload::Normal(Payload::encode(&batch)),
+    }
+}
+
 fn init() -> Command {
     Command::Init(Init {
         chain_id: "cluster-a".to_owned(),

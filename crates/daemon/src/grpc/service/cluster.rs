@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime};
 
 use cluster::{BootstrapConfig, Force, MemberStatus, Node, Role, Unavailable};
 use machine::command::Principal;
@@ -308,7 +308,7 @@ async fn send_backup(
     caller: &Arc<Caller>,
     sender: &Sender<proto::ClusterBackupResponse>,
 ) -> Result<(), RpcError> {
-    let started = Instant::now();
+    let started = SystemTime::now();
     let built = state.node.snapshots().backup().await;
     for data in built.map_err(|error| state.cluster.unavailable(&error))?.file() {
         state.admission.authenticate(caller)?;
@@ -319,7 +319,7 @@ async fn send_backup(
             return Ok(());
         }
     }
-    *state.health.last_backup.lock() = Some(started);
+    state.health.last_backup.record(started);
     Ok(())
 }
 

@@ -1,0 +1,52 @@
+//! Arguments of `usage`.
+
+use clap::{Args, ValueEnum};
+
+use super::RemoteArgs;
+use super::time::parse_time;
+
+#[derive(Debug, Args)]
+pub struct Usage {
+    /// Organization or agent, such as `org/acme` or `org/acme/agent/bot-1`. The default is all
+    /// organizations that you can access.
+    pub scope: Option<String>,
+    /// Comma-separated properties to group by.
+    #[arg(
+        long,
+        value_enum,
+        value_name = "PROPERTY",
+        value_delimiter = ',',
+        default_value = "agent"
+    )]
+    pub by: Vec<UsageProperty>,
+    /// Show a separate row for each hour or each day.
+    #[arg(long, value_enum, value_name = "PERIOD")]
+    pub per: Option<UsagePeriod>,
+    /// Start of the time range: an age such as `24h` or `30d`, `today`, `yesterday`, a date such
+    /// as `2026-03-01`, or a time such as `2026-03-01T14:00:00Z`. Days begin at midnight UTC.
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_time)]
+    pub since: i64,
+    /// End of the time range, which is excluded, in the same formats. The default is now.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub until: Option<i64>,
+    /// Print comma-separated values.
+    #[arg(long)]
+    pub csv: bool,
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum UsageProperty {
+    #[value(alias = "org")]
+    Organization,
+    Agent,
+    Model,
+    Tool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum UsagePeriod {
+    Hour,
+    Day,
+}

@@ -1,0 +1,216 @@
+//! `haltgate usage`: shows cost, tokens and verdicts by agent, model or tool.
+
+use std::cmp::Reverse;
+
+use decision::NanoUsd;
+use serde_json::{Map, Value, json};
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::{Output, Usage, UsagePeriod, UsageProperty};
+use crate::error::CliError;
+use crate::output::{self, outln};
+
+/// The columns that follow those of the groups.
+const TABLE_TOTALS: &str = "cost input_tokens output_tokens allowed denied approval_requests";
+const CSV_TOTALS: &str =
+    "cost adjustments input_tokens output_tokens calls allowed denied approval_requests last_activity";
+
+pub async fn run(args: Usage, output: Output) -> Result<(), CliError> {
+    if args.csv && output == Output::Json {
+        return Err(CliError::usage("--csv cannot be used with --output json"));
+    }
+    if args.until.is_some_and(|until| until <= args.since) {
+        let error = CliError::usage("--until must be later than --since");
+        return Err(error.with_hint("--since is 30 days ago unless you set it"));
+    }
+    let (mut rows, summary) = fetch(&args).await?;
+    rows.sort_by_key(|row| (row.start_ns, Reverse(row.cost_nanos), Reverse(row.calls)));
+    let groups = group_columns(&args);
+    if summary.since_ns > args.since && args.per == Some(UsagePeriod::Hour) {
+        let start = output::utc(summary.since_ns);
+        output::note(&format!(
+            "hourly usage is kept for 14 days, so the rows begin at {start}"
+        ));
+    }
+    match output {
+        Output::Table if args.csv => outln!(
+            "{}",
+            to_csv(&rows, &groups).map_err(CliError::failure)?.trim_end()
+        ),
+        Output::Table => print_table(&rows, &groups, &summary),
+        Output::Json => outln!(
+            "{}",
+            Value::from_iter(rows.iter().map(|row| to_json(row, &groups)))
+        ),
+    }
+    Ok(())
+}
+
+/// Returns the rows of all pages, and the last response for its total and its time range.
+async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetResponse), CliError> {
+    let properties = [
+        (UsageProperty::Organization, admin::UsageGroup::Organization),
+        (UsageProperty::Agent, admin::UsageGroup::Agent),
+        (UsageProperty::Model, admin::UsageGroup::Model),
+        (UsageProperty::Tool, admin::UsageGroup::Tool),
+    ];
+    let selected = properties
+        .iter()
+        .filter(|(property, _)| args.by.contains(property));
+    let interval = match args.per {
+        None => admin::UsageInterval::Total,
+        Some(UsagePeriod::Hour) => admin::UsageInterval::Hour,
+        Some(UsagePeriod::Day) => admin::UsageInterval::Day,
+    };
+    let mut request = admin::UsageGetRequest {
+        scope: args.scope.clone().unwrap_or_default(),
+        since_ns: args.since,
+        until_ns: args.until.unwrap_or(0),
+        interval: interval.into(),
+        group_by: selected.map(|(_, group)| i32::from(*group)).collect(),
+        page_size: wire::admin::usage::PAGE_MAX,
+        page_token: String::new(),
+    };
+    let (remote, mut rows) = (args.remote.connect()?, Vec::new());
+    loop {
+        let mut page = remote.call(request.clone()).await?;
+        rows.append(&mut page.rows);
+        if page.next_page_token.is_empty() {
+            return Ok((rows, page));
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+/// Returns the names of the columns that identify a row.
+fn group_columns(args: &Usage) -> Vec<&'static str> {
+    let by = |property| args.by.contains(&property);
+    let columns = [
+        ("start", args.per.is_some()),
+        (
+            "organization",
+            by(UsageProperty::Organization) || by(UsageProperty::Agent),
+        ),
+        ("agent", by(UsageProperty::Agent)),
+        ("model", by(UsageProperty::Model)),
+        ("tool", by(UsageProperty::Tool)),
+    ];
+    Vec::from_iter(
+        columns
+            .into_iter()
+            .filter_map(|(name, is_shown)| is_shown.then_some(name)),
+    )
+}
+
+fn to_json(row: &admin::UsageRow, groups: &[&str]) -> Value {
+    let mut fields = Map::new();
+    if groups.contains(&"start") {
+        fields.insert("start_ns".to_owned(), row.start_ns.into());
+    }
+    for (column, name) in [
+        ("organization", &row.organization_id),
+        ("agent", &row.agent_id),
+        ("model", &row.model),
+        ("tool", &row.tool),
+    ] {
+        if groups.contains(&column) {
+            fields.insert(column.to_owned(), name.as_str().into());
+        }
+    }
+    let mut value = Value::Object(fields);
+    let totals = json!({
+        "cost": NanoUsd::new(row.cost_nanos).to_string(),
+        "adjustments": NanoUsd::new(row.adjustment_nanos).to_string(),
+        "input_tokens": row.input_tokens,
+        "output_tokens": row.output_tokens,
+        "calls": row.calls,
+        "allowed": row.allowed,
+        "denied": row.denied,
+        "approval_requests": row.approval_requests,
+        "last_activity_ns": row.last_activity_ns,
+    });
+    output::add_fields(&mut value, totals);
+    value
+}
+
+/// Prints the rows with their costs rounded and aligned, followed by the exact total.
+fn print_table(rows: &[admin::UsageRow], groups: &[&str], summary: &admin::UsageGetResponse) {
+    let range = format!(
+        "from {} to {}",
+        output::utc(summary.since_ns),
+        output::utc(summary.until_ns)
+    );
+    let Some(total) = summary.total.as_ref().filter(|_| !rows.is_empty()) else {
+        return outln!("no usage {range}");
+    };
+    let cost =
+        |row: &admin::UsageRow| format!("{:.4}", wire::money::to_dollars(NanoUsd::new(row.cost_nanos)));
+    let width = rows.iter().map(|row| cost(row).len()).max().unwrap_or(0);
+    let table = Vec::from_iter(rows.iter().map(|row| {
+        let mut value = to_json(row, groups);
+        output::add_fields(&mut value, json!({ "cost": format!("{:>width$}", cost(row)) }));
+        value
+    }));
+    output::table(&table, &format!("{} {TABLE_TOTALS}", groups.join(" ")));
+    let adjustments = match total.adjustment_nanos {
+        0 => String::new(),
+        nanos => format!(", including adjustments of {} USD", NanoUsd::new(nanos)),
+    };
+    outln!(
+        "\nTotal: {} USD {range}{adjustments}",
+        NanoUsd::new(total.cost_nanos)
+    );
+}
+
+fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Error> {
+    let columns = Vec::from_iter(groups.iter().copied().chain(CSV_TOTALS.split(' ')));
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    writer.write_record(&columns)?;
+    for row in rows {
+        let value = to_json(row, groups);
+        writer.write_record(columns.iter().map(|column| match (*column, value.get(column)) {
+            ("start", _) => output::utc(row.start_ns),
+            ("last_activity", _) => output::utc(row.last_activity_ns),
+            (_, Some(Value::String(name))) if groups.contains(column) => name_cell(name),
+            (_, Some(Value::String(amount))) => amount.clone(),
+            (_, count) => count.map(Value::to_string).unwrap_or_default(),
+        }))?;
+    }
+    writer.flush()?;
+    Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())
+}
+
+/// Formats a name that an agent chose, so that a spreadsheet does not evaluate it as a formula.
+fn name_cell(name: &str) -> String {
+    let name = output::one_line(name);
+    match name.trim_start().starts_with(['=', '+', '-', '@']) {
+        true => format!("'{name}"),
+        false => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::proto::haltgate::admin::v1::UsageRow;
+
+    use super::to_csv;
+
+    #[test]
+    fn csv_has_exact_amounts_and_no_formulas() {
+        let row = UsageRow {
+            start_ns: 86_400_000_000_000,
+            model: "a,\"b\"\nc".to_owned(),
+            tool: "=SUM(A1)".to_owned(),
+            cost_nanos: -1_000_000_001,
+            input_tokens: 7,
+            last_activity_ns: 90_000_000_000_000,
+            ..UsageRow::default()
+        };
+        let csv = to_csv(&[row], &["start", "model", "tool"]).unwrap();
+        let expected = [
+            "start,model,tool,cost,adjustments,input_tokens,output_tokens,calls,allowed,denied,approval_requests,last_activity",
+            r#"1970-01-02T00:00:00Z,"a,""b""\u000ac",'=SUM(A1),-1.000000001,0.00,7,0,0,0,0,0,1970-01-02T01:00:00Z"#,
+        ];
+        assert_eq!(Vec::from_iter(csv.lines()), expected);
+    }
+}

@@ -1,0 +1,159 @@
+//! Conversion of the messages of `Usage.Get`.
+
+use std::ops::Bound;
+
+use decision::{OrganizationId, Timestamp};
+use machine::Scope;
+use machine::query::{Dimension, Page, UsageFilter, UsageGroup, UsageLimitError, UsageReport};
+use machine::row::UsageTotals;
+use machine::row::usage::{Interval, Label, UsageName};
+use prost::Message as _;
+
+use crate::agent::{nanoseconds, text_or_empty};
+use crate::proto::haltgate::admin::v1 as proto;
+use crate::validate::{ValidationError, max_items, parse_enum, reject};
+
+/// Usage has larger pages than other lists, because each page adds up the whole time range again.
+const PAGE_DEFAULT: u32 = 1_000;
+/// The maximum number of rows in a page.
+pub const PAGE_MAX: u32 = 10_000;
+/// The size at which a page ends early, so that it fits gRPC's default limit of 4 MiB.
+const PAGE_BYTES_MAX: usize = 3 << 20;
+/// The number of different properties to group by.
+const GROUP_BY_MAX: usize = 4;
+
+/// Parses the scope, the time range and the grouping of a request.
+pub fn filter(message: &proto::UsageGetRequest) -> Result<UsageFilter, ValidationError> {
+    let (organization, agent) = match (message.scope.as_str(), message.scope.parse()) {
+        ("", _) => (None, None),
+        (_, Ok(Scope::Organization(organization))) => (Some(organization), None),
+        (_, Ok(Scope::Agent(organization, agent))) => (Some(organization), Some(agent)),
+        _ => {
+            return reject(
+                "scope",
+                "must be empty, org/ORGANIZATION or org/ORGANIZATION/agent/AGENT",
+            );
+        }
+    };
+    let time = |field, nanos| match u64::try_from(nanos) {
+        Ok(nanos) => Ok(Timestamp::from_nanos(nanos)),
+        Err(_) => reject(field, "must not be negative"),
+    };
+    let since = time("since_ns", message.since_ns)?;
+    let until = match message.until_ns {
+        0 => Timestamp::MAX,
+        nanos => time("until_ns", nanos)?,
+    };
+    if until <= since {
+        return reject(
+            "until_ns",
+            "must be later than since_ns, or 0 to include the present",
+        );
+    }
+    let interval = match parse_enum("interval", message.interval)? {
+        proto::UsageInterval::Unspecified | proto::UsageInterval::Total => None,
+        proto::UsageInterval::Hour => Some(Interval::Hour),
+        proto::UsageInterval::Day => Some(Interval::Day),
+    };
+    max_items("group_by", message.group_by.len(), GROUP_BY_MAX)?;
+    let group_by = message.group_by.iter().copied().map(dimension);
+    Ok(UsageFilter {
+        organization,
+        agent,
+        range: since..until,
+        interval,
+        group_by: group_by.collect::<Result<_, _>>()?,
+    })
+}
+
+fn dimension(number: i32) -> Result<Dimension, ValidationError> {
+    match parse_enum("group_by", number)? {
+        proto::UsageGroup::Organization => Ok(Dimension::Organization),
+        proto::UsageGroup::Agent => Ok(Dimension::Agent),
+        proto::UsageGroup::Model => Ok(Dimension::Model),
+        proto::UsageGroup::Tool => Ok(Dimension::Tool),
+        proto::UsageGroup::Unspecified => reject("group_by", "must be ORGANIZATION, AGENT, MODEL or TOOL"),
+    }
+}
+
+/// Parses the page size and the page token of a request.
+pub fn page(message: &proto::UsageGetRequest) -> Result<Page<UsageGroup>, ValidationError> {
+    let (size, token) = (message.page_size, &message.page_token);
+    crate::pagination::parse_with_limits(size, PAGE_DEFAULT, PAGE_MAX, token, parse_token)
+}
+
+/// Encodes a group as lines. The model is last, because only its name may contain a line break.
+fn token(group: &UsageGroup) -> String {
+    let (organization, name) = (text_or_empty(group.organization.as_ref()), &group.name);
+    format!(
+        "{}\n{organization}\n{}\n{}\n{}",
+        group.start, group.agent, name.tool, name.model
+    )
+}
+
+fn parse_token(token: &str) -> Option<UsageGroup> {
+    let [start, organization, agent, tool, model] = Vec::from_iter(token.splitn(5, '\n')).try_into().ok()?;
+    Some(UsageGroup {
+        start: Timestamp::from_nanos(start.parse().ok()?),
+        organization: OrganizationId::parse(organization).ok(),
+        agent: Label::new(agent),
+        name: UsageName {
+            model: Label::new(model),
+            tool: Label::new(tool),
+        },
+    })
+}
+
+/// Converts the error for a query that is too large. A later start is the most common remedy.
+pub fn limit_error(error: UsageLimitError) -> ValidationError {
+    ValidationError::new("since_ns", error.to_string())
+}
+
+/// Builds the response that contains one page of a report.
+pub fn response(report: &UsageReport, page: &Page<UsageGroup>, log_index: u64) -> proto::UsageGetResponse {
+    let after = page.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    let mut remaining = report.groups.range((after, Bound::Unbounded)).peekable();
+    let (mut rows, mut bytes, mut next_page_token) = (Vec::new(), 0_usize, String::new());
+    while let Some((group, totals)) = remaining.next() {
+        let row = row(group, totals);
+        bytes = bytes.saturating_add(row.encoded_len());
+        rows.push(row);
+        if (rows.len() >= page.limit || bytes >= PAGE_BYTES_MAX) && remaining.peek().is_some() {
+            next_page_token = token(group);
+            break;
+        }
+    }
+    let mut total = UsageTotals::default();
+    report.groups.values().for_each(|totals| total.add(totals));
+    let whole_range = UsageGroup {
+        start: report.range.start,
+        ..UsageGroup::default()
+    };
+    proto::UsageGetResponse {
+        rows,
+        next_page_token,
+        total: Some(row(&whole_range, &total)),
+        since_ns: nanoseconds(report.range.start),
+        until_ns: nanoseconds(report.range.end),
+        log_index,
+    }
+}
+
+fn row(group: &UsageGroup, totals: &UsageTotals) -> proto::UsageRow {
+    proto::UsageRow {
+        start_ns: nanoseconds(group.start),
+        organization_id: text_or_empty(group.organization.as_ref()),
+        agent_id: group.agent.to_string(),
+        model: group.name.model.to_string(),
+        tool: group.name.tool.to_string(),
+        cost_nanos: totals.cost.nanos(),
+        input_tokens: totals.input_tokens,
+        output_tokens: totals.output_tokens,
+        calls: totals.calls(),
+        allowed: totals.allowed,
+        denied: totals.denied,
+        approval_requests: totals.approval_requests,
+        last_activity_ns: nanoseconds(totals.last_activity),
+        adjustment_nanos: totals.adjusted.nanos(),
+    }
+}
