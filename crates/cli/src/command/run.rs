@@ -38,8 +38,7 @@ use self::opencode::OpenCode;
 use crate::args::Run;
 use crate::command::agent_connection::{AgentConnection, EnclosingRun, RunRecord, is_agent, variable};
 use crate::command::guard;
-use crate::connection::dollars_to_nanos;
-use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE};
+use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, dollars_to_nanos};
 use crate::error::CliError;
 use crate::output;
 
