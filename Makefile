@@ -73,6 +73,10 @@ fmt: setup-test ## Format the Rust and protobuf sources.
 	@cargo fmt --all
 	@cd proto && buf format -w
 
+.PHONY: dashboards
+dashboards: ## Regenerate the Grafana dashboards after a change to deploy/grafana.
+	@scripts/test-monitoring generate
+
 .PHONY: proto-baseline
 proto-baseline: setup-test ## Update the protobuf baseline after a change to proto/.
 	@cd proto && buf lint && buf build --exclude-source-info -o $(PROTO_BASELINE)
@@ -141,6 +145,10 @@ test-llama: build-tests ## Compare recorded tokens with those of llama-server. N
 .PHONY: test-console
 test-console: build-tests ## Test the web console in Chromium.
 	@$(STEP) console scripts/test-console
+
+.PHONY: test-dashboards
+test-dashboards: build-tests ## Run every dashboard query on a live Prometheus, and check the spend.
+	@$(STEP) dashboards scripts/test-monitoring dashboards
 
 .PHONY: test-monitoring
 test-monitoring: build-tests ## Trigger every alert on real nodes and follow its runbook (an hour).

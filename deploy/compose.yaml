@@ -59,14 +59,21 @@ services:
 
   prometheus:
     image: docker.io/prom/prometheus:v3.5.0
+    # The last two options make Prometheus serve the runbooks that the alerts link to.
+    command:
+      - --config.file=/etc/prometheus/prometheus.yml
+      - --storage.tsdb.path=/prometheus
+      - --web.external-url=http://localhost:9090
+      - --web.user-assets=/docs
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./prometheus:/etc/prometheus:ro"]
+    volumes: ["./prometheus:/etc/prometheus:ro", "../docs:/docs:ro"]
   alertmanager:
     image: docker.io/prom/alertmanager:v0.28.1
     ports: ["127.0.0.1:9093:9093"]
     volumes: ["./prometheus:/etc/alertmanager:ro"]
   grafana:
     image: docker.io/grafana/grafana:12.1.1
+    environment: { GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/haltgate/overview.json }
     ports: ["127.0.0.1:3000:3000"]
     volumes: ["./grafana:/etc/haltgate:ro", "./grafana/provisioning:/etc/grafana/provisioning:ro"]
 

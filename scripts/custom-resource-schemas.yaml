@@ -65,7 +65,14 @@ monitoring.coreos.com/v1/ServiceMonitor:
       minItems: 1
       items:
         additionalProperties: false
-        properties: { port: *text }
+        properties:
+          port: *text
+          relabelings:
+            type: array
+            items:
+              additionalProperties: false
+              required: [targetLabel]
+              properties: { targetLabel: *text, replacement: *text, sourceLabels: { type: array, items: *text } }
 
 monitoring.coreos.com/v1/PrometheusRule:
   additionalProperties: false

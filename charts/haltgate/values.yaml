@@ -85,9 +85,15 @@ networkPolicy:
 
 monitoring:
   # Creates a ServiceMonitor and a PrometheusRule with the alerts, for the Prometheus Operator.
+  # The metrics and alerts of this release have the label cluster="NAMESPACE/RELEASE".
   enabled: false
   # The labels by which your Prometheus selects these resources, such as release: prometheus.
   labels: {}
+  # The URL at which your team reads docs/runbooks, for the links in the alerts, such as
+  # https://git.example.com/haltgate/blob/main/docs/runbooks. If it is empty, the links point to
+  # /user/runbooks on Prometheus, which works only if Prometheus serves the runbooks.
+  runbookUrl: ""
   # Creates a ConfigMap with the dashboards, labeled grafana_dashboard: "1". Grafana's sidecar must
-  # be configured to search this namespace.
+  # be configured to search this namespace. The dashboards can show any release, so enable this for
+  # only one release.
   dashboards: false

@@ -1,157 +1,675 @@
 #!/usr/bin/env python3
 """Generates the Grafana dashboards in this directory.
 
-To change a dashboard, edit DASHBOARDS, run this script and commit the generated JSON files too.
-Each panel is a tuple of a title, a unit and a mapping from legends to PromQL expressions. In a
-legend, {{instance}} is replaced with the value of that label.
+To change a dashboard, edit this file, run `make dashboards` and commit the generated files too.
+Where a panel has a corresponding alert, its thresholds are those of the alert.
 """
 import json
-import re
 from pathlib import Path
 
-PRE_EXEC = 'haltgate_rpc_seconds_bucket{rpc="shackle.v1.ShackleDaemon/PreExec"}'
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.models.dashboard import Dashboard
 
-# `or vector(0)` is needed because a labeled counter has no series before its first increment.
-DASHBOARDS = {
-    "overview": [
-        ("Ready nodes", "none", {"ready": "sum(haltgate_ready)", "members": "max(sum by (instance) (haltgate_raft_members))"}),
-        ("Availability (objective: 99.95%)", "percentunit", {
-            "last hour": "cluster:haltgate_answered:ratio_rate1h",
-            "last day": "cluster:haltgate_answered:ratio_rate1d",
-        }),
-        ("Verdict latency (objective: p99 under 25 ms)", "s", {
-            "p99": "cluster:haltgate_verdict_seconds:p99_rate5m",
-            "p50": f"histogram_quantile(0.5, sum by (le) (rate({PRE_EXEC}[5m])))",
-        }),
-        ("Verdicts", "ops", {"{{verdict}}": "sum by (verdict) (rate(haltgate_verdicts_total[5m]))"}),
-        ("DENY and HITL verdicts by reason", "ops", {
-            "{{reason}}": 'sum by (reason) (rate(haltgate_verdicts_total{verdict!="ALLOW"}[5m])) or vector(0)',
-        }),
-        ("Unavailable responses by reason", "ops", {"{{reason}}": "sum by (reason) (rate(haltgate_unavailable_total[5m])) or vector(0)"}),
-        ("gRPC requests by status", "ops", {"{{status}}": "sum by (status) (rate(haltgate_rpc_total[5m]))"}),
-        ("Calls in flight", "none", {"{{instance}}": "haltgate_calls_in_flight"}),
-        ("Connections", "none", {"{{port}}": "sum by (port) (haltgate_connections)"}),
-        ("Rate-limited requests", "ops", {"{{limit}}": "sum by (limit) (rate(haltgate_rate_limited_total[5m])) or vector(0)"}),
-        ("Handshake failures", "ops", {
-            "{{port}} {{reason}}": "sum by (port, reason) (rate(haltgate_handshake_failures_total[5m])) or vector(0)",
-        }),
-        ("Verdicts by adapter", "ops", {
-            "{{adapter}} {{verdict}}": "sum by (adapter, verdict) (rate(haltgate_adapter_verdicts_total[5m])) or vector(0)",
-        }),
-        ("Nodes by version", "none", {"{{version}}": "count by (version) (haltgate_build_info)"}),
-    ],
-    "raft": [
-        ("Leader", "none", {"{{instance}}": "haltgate_raft_is_leader"}),
-        ("Leader changes per hour", "none", {"{{instance}}": "increase(haltgate_raft_leader_changes_total[1h])"}),
-        ("Members", "none", {"{{kind}}": "max by (kind) (haltgate_raft_members)"}),
-        ("Age of the oldest uncommitted entry", "s", {"{{instance}}": "haltgate_raft_uncommitted_seconds"}),
-        ("Log entries appended", "ops", {"{{instance}}": "deriv(haltgate_raft_last_log_index[5m])"}),
-        ("Committed entries not yet applied", "none", {"{{instance}}": "haltgate_raft_committed_index - haltgate_raft_applied_index"}),
-        ("Entries retained in the log", "none", {"{{instance}}": "haltgate_raft_last_log_index - haltgate_raft_purged_index"}),
-        ("Entries since the last snapshot", "none", {"{{instance}}": "haltgate_raft_applied_index - haltgate_raft_snapshot_index"}),
-        ("Snapshot failures", "none", {"{{instance}}": "haltgate_snapshot_failures"}),
-        ("Free disk space", "bytes", {
-            "{{instance}} free": "haltgate_disk_free_bytes",
-            "{{instance}} required minimum": "haltgate_disk_min_free_bytes",
-        }),
-        ("RocksDB write stalls", "none", {"{{instance}} {{database}}": "haltgate_storage_stalled"}),
-        ("RocksDB pending compaction", "bytes", {"{{instance}} {{database}}": "haltgate_storage_compaction_pending_bytes"}),
-        ("Clock skew", "s", {
-            "{{instance}} ahead of the others": "haltgate_clock_skew_seconds",
-            "log time ahead of the clocks": "max(haltgate_log_time_ahead_seconds)",
-        }),
-        ("Time until certificate expiry", "s", {"{{instance}}": "haltgate_certificate_expiry_seconds - time()"}),
-    ],
-    "governance": [
-        ("Calls denied by the kill switch", "ops", {
-            "calls": 'sum(rate(haltgate_verdicts_total{reason="run_halted"}[5m])) or vector(0)',
-        }),
-        ("Kill switch changes per hour, including drills", "none", {
-            "engaged": "max(increase(haltgate_halts_engaged_total[1h]))",
-            "released": "max(increase(haltgate_halts_released_total[1h]))",
-        }),
-        ("Active halts", "none", {"{{mode}}": "max by (mode) (haltgate_halts_active)"}),
-        ("Applied halt epoch", "none", {"{{instance}}": "haltgate_halt_epoch"}),
-        ("Unconfirmed kill switch changes", "none", {"{{instance}}": "haltgate_halt_lag_epochs"}),
-        ("Time since the last successful drill", "s", {"last drill": "min(haltgate_drill_age_seconds)"}),
-        ("Halt confirmation latency", "s", {
-            "p99": "histogram_quantile(0.99, sum by (le) (increase(haltgate_halt_confirm_seconds_bucket[1d])))",
-        }),
-        ("Emergency stops", "none", {"{{instance}}": "haltgate_emergency_stop"}),
-        ("Open approval requests", "none", {"open": "max(haltgate_approvals_open)"}),
-        ("Age of the oldest approval request", "s", {"oldest": "max(haltgate_approvals_oldest_seconds)"}),
-        ("Approval decisions per hour", "none", {"{{decision}}": "sum by (decision) (increase(haltgate_approvals_decided_total[1h]))"}),
-        ("Console sessions", "none", {"signed in": "max(haltgate_console_sessions)"}),
-        ("Duration of notification channel failures", "s", {"{{channel}}": "max by (channel) (haltgate_channel_failing_seconds)"}),
-        ("Calls that require approval", "ops", {"calls": 'sum(rate(haltgate_verdicts_total{verdict="HITL"}[5m])) or vector(0)'}),
-        ("Sessions per hour", "none", {
-            "opened": "max(increase(haltgate_sessions_opened_total[1h]))",
-            "ended": "max(increase(haltgate_sessions_closed_total[1h]))",
-            "circuit breaker tripped": "max(increase(haltgate_circuit_trips_total[1h]))",
-        }),
-        ("Allowed calls per hour", "none", {
-            "outcome reported": "max(increase(haltgate_holds_settled_total[1h]))",
-            "outcome not reported": "max(increase(haltgate_holds_expired_total[1h]))",
-        }),
-        ("Reported cost that was not charged", "currencyUSD", {"last day": "max(increase(haltgate_uncharged_usd_total[1d]))"}),
-        ("Audit entries", "ops", {"entries": "max(deriv(haltgate_audit_sequence[5m]))"}),
-        ("Unsigned and missing audit entries", "none", {
-            "unsigned": "max(haltgate_audit_sequence) - max(haltgate_audit_sealed_sequence)",
-            "{{instance}} missing": "haltgate_audit_missing_entries",
-        }),
-        ("Authentication and authorization failures", "ops", {"{{reason}}": "sum by (reason) (rate(haltgate_auth_failures_total[5m])) or vector(0)"}),
-    ],
-}
+from panels import Panel, build_dashboard, graph, label_variable, ranking, tile
 
-SOURCE = {"type": "prometheus", "uid": "${source}"}
+HOUR, DAY = 3600, 86400
+USD = "currencyUSD"
+
+LATENCY = ("green", (0.025, "orange"), (0.25, "red"))
+PROXY_LATENCY = ("green", (0.25, "red"))
+BUDGET = ("green", (0.8, "orange"), (1, "red"))
+VERDICT_COLORS = {"ALLOW": "green", "DENY": "red", "HITL": "orange", "none": "purple"}
+
+NO_TRAFFIC = ("No calls", "text")
+NO_PROXY = "No requests, or the proxy is not scraped"
+NO_SPEND = "No spend in this time range"
 
 
-def filter_by_cluster(expression: str) -> str:
-    """Restricts every selector in the expression to the cluster selected on the dashboard."""
-    matcher = 'cluster=~"$cluster"'
-    # First extend the selectors that already have braces, and then add braces to the others.
-    filtered = re.sub(r"\b((?:cluster:)?haltgate_[\w:]+)\{", rf"\1{{{matcher},", expression)
-    return re.sub(r"\b((?:cluster:)?haltgate_[\w:]+)(?![\w:{])", rf"\1{{{matcher}}}", filtered)
+def rate_by(labels: str, counter: str) -> str:
+    """Returns the rate of a counter for which each process counts only its own events."""
+    return f"sum by ({labels}) (rate({counter}[$__rate_interval]))"
 
 
-def panel(number: int, title: str, unit: str, queries: dict[str, str]) -> dict:
-    """Returns a time series panel. Panels are numbered from 0 and placed three to a row."""
-    return {
-        "id": number + 1,
-        "type": "timeseries",
-        "title": title,
-        "datasource": SOURCE,
-        "gridPos": {"x": number % 3 * 8, "y": number // 3 * 8, "w": 8, "h": 8},
-        "fieldConfig": {"defaults": {"unit": unit}, "overrides": []},
-        "targets": [
-            {"refId": chr(ord("A") + index), "datasource": SOURCE, "expr": filter_by_cluster(expression), "legendFormat": legend}
-            for index, (legend, expression) in enumerate(queries.items())
+def quantile(fraction: float, histogram: str, by: str = "", matchers: str = "") -> str:
+    buckets = f"{histogram}_bucket{matchers}"
+    return f"histogram_quantile({fraction}, {rate_by(f'{by}, le' if by else 'le', buckets)})"
+
+
+def cluster_wide(change: str, by: str = "") -> str:
+    """Aggregates the rate or the increase of a counter that every node reports for the cluster.
+
+    A sum over the nodes would count each event once per node. The maximum is taken last, because
+    the nodes' counters start at different times.
+    """
+    if not by:
+        return f"max(sum by (instance) ({change}))"
+    return f"max by ({by}) (sum by (instance, {by}) ({change}))"
+
+
+def per_hour(counter: str, by: str = "") -> str:
+    """Returns the hourly rate of a cluster-wide counter."""
+    return f"3600 * {cluster_wide(f'rate({counter}[$__rate_interval])', by)}"
+
+
+def in_range(counter: str, by: str = "") -> str:
+    """Returns the increase of a cluster-wide counter during the dashboard's time range."""
+    return cluster_wide(f"increase({counter}[$__range])", by)
+
+
+def overview() -> Dashboard:
+    rows = {
+        "Status": status_tiles(),
+        "Verdicts": verdict_panels(),
+        "Latency": latency_panels(),
+        "Proxies": proxy_panels(),
+        "Kill switch and approvals": control_panels(),
+    }
+    return build_dashboard("overview", "overview", "Whether the cluster is healthy and how it answers agents.", rows)
+
+
+def status_tiles() -> list[list[Panel]]:
+    return [
+        [
+            tile(
+                "Leader",
+                "The node that leads the cluster. Without a leader, no call receives a verdict.",
+                # A leader that is cut off from the others may still report that it leads.
+                "topk(1, haltgate_raft_term and haltgate_raft_is_leader == 1)",
+                label="instance", thresholds=("green",), missing=("No leader", "red"),
+            ),
+            tile(
+                "Ready nodes",
+                "The share of the cluster's members that are ready to decide calls.",
+                "sum(haltgate_ready) / max(sum by (instance) (haltgate_raft_members))",
+                unit="percentunit", decimals=0, thresholds=("red", (0.51, "orange"), (1, "green")), missing=("None", "red"),
+            ),
+            tile(
+                "Active halts",
+                "The number of engaged kill switches, in any mode. `haltgate kill list` lists them.",
+                "max(sum by (instance) (haltgate_halts_active))",
+                thresholds=("green", (1, "red")),
+            ),
+            tile(
+                "Pending approvals",
+                "The number of calls that are waiting for an approver. `haltgate approvals list` shows them.",
+                "max(haltgate_approvals_open)",
+                thresholds=("green", (1, "orange")),
+            ),
+            tile(
+                "Firing alerts",
+                "The number of Haltgate alerts that are firing for this cluster. Prometheus lists them with their runbooks.",
+                'count(ALERTS{alertname=~"Haltgate.*",alertstate="firing"})',
+                thresholds=("green", (1, "red")), missing=("0", "green"),
+            ),
+            tile(
+                "Backup age",
+                "The time since the last complete backup was started.",
+                "time() - (max(max_over_time(haltgate_last_backup_timestamp_seconds[2d])) > 0)",
+                unit="s", decimals=0, thresholds=("green", (26 * HOUR, "red")), missing=("No backup", "orange"),
+            ),
         ],
-    }
+        [
+            tile(
+                "Verdicts",
+                "The number of verdicts per second during the last five minutes.",
+                "sum(rate(haltgate_verdicts_total[5m]))",
+                unit="reqps", missing=NO_TRAFFIC,
+            ),
+            tile(
+                "Availability (24 h)",
+                "The share of the calls that received a verdict. The objective is 99.95%.",
+                "cluster:haltgate_answered:ratio_rate1d",
+                unit="percentunit", decimals=2, thresholds=("red", (0.9985, "orange"), (0.9995, "green")), missing=NO_TRAFFIC,
+            ),
+            tile(
+                "p99 latency",
+                "The 99th percentile of the time to decide a call during the last five minutes. The objective is 25 ms.",
+                "cluster:haltgate_verdict_seconds:p99_rate5m",
+                unit="s", thresholds=LATENCY, missing=NO_TRAFFIC,
+            ),
+            tile(
+                "Spend (24 h)",
+                "The amount that was charged during the last 24 hours. The spend dashboard has the details.",
+                cluster_wide("increase(haltgate_spend_usd_total[1d])"),
+                unit=USD, decimals=2, missing=("$0.00", "blue"),
+            ),
+            fullest_budget_tile("haltgate_budget_used_ratio"),
+            tile(
+                "Drill age",
+                "The time since the last successful `haltgate kill drill`. A node forgets its drills when it restarts.",
+                "min(haltgate_drill_age_seconds)",
+                unit="s", decimals=0, missing=("No drill", "text"),
+            ),
+        ],
+    ]
 
 
-def dashboard(name: str) -> dict:
-    clusters = "label_values(haltgate_build_info, cluster)"
-    return {
-        "uid": f"haltgate-{name}",
-        "title": f"Haltgate: {name}",
-        "tags": ["haltgate"],
-        "schemaVersion": 39,
-        "refresh": "30s",
-        "time": {"from": "now-3h", "to": "now"},
-        "templating": {"list": [
-            {"name": "source", "label": "Prometheus", "type": "datasource", "query": "prometheus"},
-            # "All" also matches targets that have no `cluster` label.
-            {"name": "cluster", "type": "query", "datasource": SOURCE, "query": clusters, "refresh": 2,
-             "includeAll": True, "allValue": ".*", "current": {"text": "All", "value": "$__all"}},
-        ]},
-        "panels": [panel(number, *row) for number, row in enumerate(DASHBOARDS[name])],
+def fullest_budget_tile(selector: str) -> Panel:
+    return tile(
+        "Fullest budget",
+        "The largest share of a budget or a meter that is spent or held. Above 100%, it is overdrawn.",
+        f"max({selector})",
+        unit="percentunit", decimals=0, thresholds=BUDGET, missing=("No limits", "text"),
+    )
+
+
+def verdict_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "Verdicts",
+                "The verdicts that the nodes returned. HITL means that the call needs approval.",
+                {"{{verdict}}": rate_by("verdict", "haltgate_verdicts_total")},
+                unit="reqps", stacked=True, colors=VERDICT_COLORS, missing="No calls",
+            ),
+            graph(
+                "Denials by reason",
+                "The reasons of the DENY verdicts. `run_halted` means that the kill switch denied the call.",
+                {"{{reason}}": rate_by("reason", 'haltgate_verdicts_total{verdict="DENY"}')},
+                unit="reqps", stacked=True, missing="No denials",
+            ),
+        ],
+        [
+            graph(
+                "Availability",
+                "The share of the calls that received a verdict. A denial is a verdict. The objective is 99.95%.",
+                {"preceding hour": "cluster:haltgate_answered:ratio_rate1h", "preceding day": "cluster:haltgate_answered:ratio_rate1d"},
+                unit="percentunit", thresholds=("red", (0.9995, "green")), missing="No calls",
+            ).axis_soft_min(0.999).max(1),
+            graph(
+                "Unavailable responses by reason",
+                "The requests that failed because the cluster was unavailable or overloaded.",
+                {"{{reason}}": rate_by("reason", "haltgate_unavailable_total")},
+                unit="reqps", stacked=True, missing="No failures",
+            ),
+            graph(
+                "Verdicts by adapter",
+                "The calls that arrived through the endpoints for Claude Code, LiteLLM and AuthZEN.",
+                {"{{adapter}} {{verdict}}": rate_by("adapter, verdict", "haltgate_adapter_verdicts_total")},
+                unit="reqps", stacked=True, missing="No calls through an adapter",
+            ),
+        ],
+    ]
+
+
+def latency_panels() -> list[list[Panel]]:
+    return [[
+        graph(
+            "Verdict latency",
+            "The time that a node takes to decide a call from gRPC, HTTP, a hook or a proxy. It excludes waiting for an approver. "
+            "The objective is a p99 of 25 ms, and clients time out after 250 ms.",
+            {"p99": quantile(0.99, "haltgate_verdict_seconds"), "p50": quantile(0.5, "haltgate_verdict_seconds")},
+            unit="s", thresholds=LATENCY, missing="No calls",
+        ),
+        graph(
+            "HTTP latency (p99)",
+            "The time until the response headers of the HTTP API. For calls, hooks and approvals, it includes any wait for an approver.",
+            {"{{route}}": quantile(0.99, "haltgate_http_seconds", "route", '{route=~"/(v1|beta|access)/.*"}')},
+            unit="s", missing="No HTTP requests",
+        ),
+        graph(
+            "gRPC latency (p99)",
+            "The time until the response of each RPC that agents and proxies use. For a stream, it is the time until the stream opens.",
+            {"{{rpc}}": quantile(0.99, "haltgate_rpc_seconds", "rpc", '{rpc=~"shackle.*"}')},
+            unit="s", missing="No gRPC requests",
+        ),
+    ]]
+
+
+def proxy_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "Model proxy: requests",
+                "The requests to `haltgate proxy` that have ended, by outcome.",
+                {"{{outcome}}": rate_by("outcome", "haltgate_proxy_requests_total")},
+                unit="reqps", stacked=True, colors={"completed": "green", "denied": "red"}, missing=NO_PROXY,
+            ),
+            graph(
+                "Model proxy: added latency (p99)",
+                "The time that each proxy waits for a verdict, including the network. "
+                "The time until the hold also includes waiting for budget or for an approver.",
+                {
+                    "{{instance}} verdict": quantile(0.99, "haltgate_proxy_verdict_duration_seconds", "instance"),
+                    "{{instance}} hold": quantile(0.99, "haltgate_proxy_hold_duration_seconds", "instance"),
+                },
+                unit="s", thresholds=PROXY_LATENCY, missing=NO_PROXY,
+            ),
+            graph(
+                "Model proxy: request duration (p99)",
+                "The duration of the whole request, most of which is the provider's time.",
+                {"{{upstream}}": quantile(0.99, "haltgate_proxy_request_duration_seconds", "upstream", '{upstream!=""}')},
+                unit="s", missing=NO_PROXY,
+            ),
+        ],
+        [
+            graph(
+                "MCP proxy: calls",
+                "The tool calls through `haltgate mcp --listen`, by final verdict. `none` means that the cluster was unavailable.",
+                {"{{verdict}}": rate_by("verdict", "haltgate_mcp_calls_total")},
+                unit="reqps", stacked=True, colors=VERDICT_COLORS, missing=NO_PROXY,
+            ),
+            graph(
+                "MCP proxy: added latency (p99)",
+                "The time that each proxy waits for a verdict, including the network. It excludes waiting for an approver.",
+                {"{{instance}}": quantile(0.99, "haltgate_mcp_verdict_duration_seconds", "instance")},
+                unit="s", thresholds=PROXY_LATENCY, missing=NO_PROXY,
+            ),
+            graph(
+                "MCP proxy: call duration (p99)",
+                "The duration of the whole call, including approval and the MCP server's time.",
+                {"{{instance}}": quantile(0.99, "haltgate_mcp_call_duration_seconds", "instance")},
+                unit="s", missing=NO_PROXY,
+            ),
+        ],
+    ]
+
+
+def control_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "Halts and emergency stops",
+                "The engaged kill switches by mode, and the nodes whose emergency stop is engaged.",
+                {"{{mode}}": "max by (mode) (haltgate_halts_active)", "emergency stop": "sum(haltgate_emergency_stop)"},
+                colors={"halt": "red", "pause": "orange", "drain": "yellow", "emergency stop": "purple"},
+            ).decimals(0).axis_soft_max(1),
+            graph(
+                "Unconfirmed kill switch changes",
+                "The number of changes that a node has not applied. A node that stays above zero may have missed a halt.",
+                {"{{instance}}": "haltgate_halt_lag_epochs"},
+                thresholds=("green", (1, "red")),
+            ).decimals(0).axis_soft_max(1),
+            graph(
+                "Halt confirmation latency",
+                "The time until every reachable node has applied a halt, for the halts of the preceding day.",
+                {"p99": "histogram_quantile(0.99, sum by (le) (increase(haltgate_halt_confirm_seconds_bucket[1d])))"},
+                unit="s", thresholds=("green", (2.5, "red")), missing="No halts",
+            ),
+        ],
+        [
+            graph(
+                "Approval waiting time",
+                "The age of the oldest pending request, and of the oldest message that each notification channel has failed to deliver.",
+                {
+                    "oldest request": "max(haltgate_approvals_oldest_seconds)",
+                    "channel {{channel}}": "max by (channel) (haltgate_channel_failing_seconds)",
+                },
+                unit="s", thresholds=("green", (180, "red")),
+            ),
+            graph(
+                "Approval decisions",
+                "The decisions that approvers made during the preceding hour.",
+                {"{{decision}}": "sum by (decision) (increase(haltgate_approvals_decided_total[1h]))"},
+                stacked=True, colors={"approve": "green", "reject": "red"},
+            ).decimals(0),
+            graph(
+                "Sessions",
+                "The sessions that were opened, ended or stopped by a circuit breaker during the preceding hour.",
+                {
+                    "opened": "max(increase(haltgate_sessions_opened_total[1h]))",
+                    "ended": "max(increase(haltgate_sessions_closed_total[1h]))",
+                    "circuit breaker tripped": "max(increase(haltgate_circuit_trips_total[1h]))",
+                },
+                colors={"circuit breaker tripped": "red"},
+            ).decimals(0),
+        ],
+    ]
+
+
+def spend() -> Dashboard:
+    selected = 'organization=~"$organization"'
+    charged = f"haltgate_spend_usd_total{{{selected}}}"
+    tokens = f"haltgate_tokens_total{{{selected}}}"
+    budgets = f"haltgate_budget_used_ratio{{{selected}}}"
+    budget_legend = "{{organization}}: {{kind}}, {{period}}"
+    fullest_budgets = f"max by (organization, kind, period) ({budgets})"
+    no_model = "The model `(none)` stands for tool calls and adjustments."
+    no_dollars, no_tokens = ("$0.00", "blue"), ("0", "blue")
+    rows = {
+        "Totals": [[
+            tile(
+                "Spend",
+                "The amount that was charged during the time range, before refunds. "
+                "Prometheus estimates it from samples, and `haltgate usage` has the exact amount.",
+                in_range(charged), unit=USD, decimals=2, missing=no_dollars,
+            ),
+            tile(
+                "Refunds",
+                "The amount that late reports and negative adjustments gave back during the time range.",
+                in_range(f"haltgate_refunds_usd_total{{{selected}}}"), unit=USD, decimals=2, missing=no_dollars,
+            ),
+            tile(
+                "Spend (1 h)",
+                "The amount that was charged during the last hour of the time range.",
+                cluster_wide(f"increase({charged}[1h])"), unit=USD, decimals=2, missing=no_dollars,
+            ),
+            tile(
+                "Input tokens",
+                "The input tokens that were reported during the time range.",
+                in_range(f'haltgate_tokens_total{{{selected},type="input"}}'), missing=no_tokens,
+            ),
+            tile(
+                "Output tokens",
+                "The output tokens that were reported during the time range.",
+                in_range(f'haltgate_tokens_total{{{selected},type="output"}}'), missing=no_tokens,
+            ),
+            fullest_budget_tile(budgets),
+        ]],
+        "Spend": [
+            [
+                graph(
+                    "Spend per hour by organization",
+                    "The rate of spending. To see the spend of each agent, use the console or `haltgate usage --by agent`.",
+                    {"{{organization}}": per_hour(charged, "organization")},
+                    unit=USD, stacked=True, missing=NO_SPEND,
+                ).interval("5m"),
+                ranking(
+                    "Top organizations",
+                    "The ten organizations that spent the most during the time range.",
+                    "{{organization}}", in_range(charged, "organization"), unit=USD, missing=NO_SPEND,
+                ).decimals(2),
+            ],
+            [
+                graph(
+                    "Spend per hour by model",
+                    f"The rate of spending. {no_model}",
+                    {"{{model}}": per_hour(charged, "model")},
+                    unit=USD, stacked=True, missing=NO_SPEND,
+                ).interval("5m"),
+                ranking(
+                    "Top models",
+                    f"The ten models that cost the most during the time range. {no_model}",
+                    "{{model}}", in_range(charged, "model"), unit=USD, missing=NO_SPEND,
+                ).decimals(2),
+            ],
+        ],
+        "Budgets": [[
+            graph(
+                "Budget use",
+                "The share of the limit that is spent or held, for each organization's fullest budget of each kind and period.",
+                {budget_legend: fullest_budgets},
+                unit="percentunit", thresholds=BUDGET, missing="No budget has a limit",
+            ).axis_soft_max(1),
+            ranking(
+                "Budgets closest to their limit",
+                "The current share of the limit that is spent or held. `haltgate budget list` names the agent or the guard.",
+                budget_legend, fullest_budgets, unit="percentunit", thresholds=BUDGET, maximum=1, missing="No budget has a limit",
+            ),
+        ]],
+        "Tokens": [[
+            graph(
+                "Tokens per hour by model",
+                "The rate of input and output tokens together.",
+                {"{{model}}": per_hour(tokens, "model")},
+                stacked=True, missing="No tokens in this time range",
+            ).interval("5m"),
+            graph(
+                "Tokens per hour by type",
+                "The rates of input and output tokens. Input includes cached tokens.",
+                {"{{type}}": per_hour(tokens, "type")},
+                stacked=True, missing="No tokens in this time range",
+            ).interval("5m"),
+        ]],
+        "Accuracy of the charges (all organizations)": [[
+            graph(
+                "Reported outcomes",
+                "The allowed calls of the preceding hour. A call whose outcome is not reported is charged at its estimate by default.",
+                {
+                    "reported": "max(increase(haltgate_holds_settled_total[1h]))",
+                    "not reported": "max(increase(haltgate_holds_expired_total[1h]))",
+                },
+                colors={"reported": "green", "not reported": "red"},
+            ).decimals(0),
+            graph(
+                "Inexact charges",
+                "The calls of the preceding hour whose model has no price, or whose usage the model proxy had to estimate.",
+                {
+                    "fallback price": "max(increase(haltgate_fallback_priced_total[1h]))",
+                    "estimated usage": "sum(increase(haltgate_proxy_estimated_calls_total[1h]))",
+                },
+            ).decimals(0),
+            graph(
+                "Reported cost that was not charged",
+                "The cost of the preceding hour that exceeded a call's hold by more than the guard's `max_overdraft_usd`.",
+                {"not charged": "max(increase(haltgate_uncharged_usd_total[1h]))"},
+                unit=USD, colors={"not charged": "red"},
+            ),
+        ]],
     }
+    description = "Spend, tokens and budget use by organization and model."
+    organization = label_variable("organization", "haltgate_spend_usd_total")
+    return build_dashboard("spend", "spend", description, rows, since="now-24h", variables=(organization,))
+
+
+def internals() -> Dashboard:
+    rows = {
+        "Raft": raft_panels(),
+        "Requests and connections": request_panels(),
+        "Storage": storage_panels(),
+        "Audit log": audit_panels(),
+        "Nodes": node_panels(),
+    }
+    return build_dashboard("internals", "cluster internals", "Replication, storage and resources of each node.", rows)
+
+
+def raft_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "Leader",
+                "The value is 1 for the node that leads the cluster.",
+                {"{{instance}}": "haltgate_raft_is_leader"},
+            ).decimals(0),
+            graph(
+                "Leader changes",
+                "The leader changes that each node observed during the preceding 30 minutes. Each change delays calls.",
+                {"{{instance}}": "increase(haltgate_raft_leader_changes_total[30m])"},
+                thresholds=("green", (8, "red")),
+            ).decimals(0),
+            graph(
+                "Members",
+                "The voting members, and the learners that are still copying the data.",
+                {"{{kind}}": "max by (kind) (haltgate_raft_members)"},
+            ).decimals(0),
+        ],
+        [
+            graph(
+                "Log entries appended",
+                "The rate at which each node's Raft log grows. One entry can contain many commands.",
+                {"{{instance}}": "deriv(haltgate_raft_last_log_index[$__rate_interval])"},
+                unit="ops",
+            ),
+            graph(
+                "Age of the oldest uncommitted entry",
+                "This grows when the leader cannot write to a majority of the nodes.",
+                {"{{instance}}": "haltgate_raft_uncommitted_seconds"},
+                unit="s", thresholds=LATENCY,
+            ),
+            graph(
+                "Entries not yet applied",
+                "The committed entries that each node has yet to apply. A node that stays above zero is falling behind.",
+                {"{{instance}}": "scalar(max(haltgate_raft_committed_index)) - haltgate_raft_applied_index"},
+            ).decimals(0),
+        ],
+    ]
+
+
+def request_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "gRPC requests by status",
+                "The completed gRPC requests. A denial has the status OK.",
+                {"{{status}}": rate_by("status", "haltgate_rpc_total")},
+                unit="reqps", stacked=True, missing="No gRPC requests",
+            ),
+            graph(
+                "HTTP requests by status",
+                "The completed requests to the HTTP API and the console.",
+                {"{{code}}": rate_by("code", "haltgate_http_total")},
+                unit="reqps", stacked=True, missing="No HTTP requests",
+            ),
+            graph(
+                "Verdict latency by node (p99)",
+                "The time that each node takes to decide a call. If all nodes are slow, examine the leader.",
+                {"{{instance}}": quantile(0.99, "haltgate_verdict_seconds", "instance")},
+                unit="s", thresholds=LATENCY, missing="No calls",
+            ),
+            graph(
+                "Calls in flight",
+                "The agent requests that each node is processing.",
+                {"{{instance}}": "haltgate_calls_in_flight"},
+            ).decimals(0),
+        ],
+        [
+            graph(
+                "Connections",
+                "The open connections to all nodes, by port.",
+                {"{{port}}": "sum by (port) (haltgate_connections)"},
+                stacked=True,
+            ).decimals(0),
+            graph(
+                "Rate-limited requests",
+                "The requests that a rate limit or the audit quota rejected.",
+                {"{{limit}}": rate_by("limit", "haltgate_rate_limited_total")},
+                unit="reqps", missing="No rejections",
+            ),
+            graph(
+                "Handshake failures",
+                "The connections that were closed before their first request.",
+                {"{{port}} {{reason}}": rate_by("port, reason", "haltgate_handshake_failures_total")},
+                unit="ops", thresholds=("green", (1, "red")), missing="No failures",
+            ),
+            graph(
+                "Rejected credentials and permissions",
+                "The requests that failed authentication or authorization, by the check that failed.",
+                {"{{reason}}": rate_by("reason", "haltgate_auth_failures_total")},
+                unit="reqps", thresholds=("green", (1, "red")), missing="No failures",
+            ),
+        ],
+    ]
+
+
+def storage_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "Free disk space",
+                "A node rejects agent calls when its free space falls below the required minimum.",
+                {"{{instance}}": "haltgate_disk_free_bytes", "required minimum": "max(haltgate_disk_min_free_bytes)"},
+                unit="bytes", colors={"required minimum": "red"},
+            ),
+            graph(
+                "RocksDB pending compaction",
+                "The data that RocksDB has yet to compact. If it keeps growing, the disk is too slow.",
+                {"{{instance}} {{database}}": "haltgate_storage_compaction_pending_bytes"},
+                unit="bytes",
+            ),
+            graph(
+                "RocksDB write stalls",
+                "The share of the preceding ten minutes during which RocksDB delayed writes.",
+                {"{{instance}} {{database}}": "avg_over_time(haltgate_storage_stalled[10m])"},
+                unit="percentunit", thresholds=("green", (0.25, "red")),
+            ).axis_soft_max(1),
+        ],
+        [
+            graph(
+                "Entries in the Raft log",
+                "The entries that each node retains. It purges old entries after a snapshot.",
+                {"{{instance}}": "haltgate_raft_last_log_index - haltgate_raft_purged_index"},
+            ),
+            graph(
+                "Entries since the last snapshot",
+                "This drops each time that a node completes a snapshot.",
+                {"{{instance}}": "haltgate_raft_applied_index - haltgate_raft_snapshot_index"},
+            ),
+            graph(
+                "Snapshot failures",
+                "The failed attempts to build a snapshot since each node started.",
+                {"{{instance}}": "haltgate_snapshot_failures"},
+                thresholds=("green", (1, "red")),
+            ).decimals(0).axis_soft_max(1),
+        ],
+    ]
+
+
+def audit_panels() -> list[list[Panel]]:
+    return [[
+        graph(
+            "Audit entries",
+            "The rate at which the audit log grows.",
+            {"entries": "max(deriv(haltgate_audit_sequence[$__rate_interval]))"},
+            unit="ops",
+        ),
+        graph(
+            "Unsigned and missing audit entries",
+            "The newest entries that are not signed yet, and the old entries that each node has yet to fetch from its peers.",
+            {
+                "unsigned": "max(haltgate_audit_sequence) - max(haltgate_audit_sealed_sequence)",
+                "missing on {{instance}}": "haltgate_audit_missing_entries",
+            },
+        ).decimals(0),
+        graph(
+            "Audit quota use",
+            "The largest share of a daily audit log quota that any organization has used. At 100%, its requests are rejected.",
+            {"{{quota}}": "max by (quota) (haltgate_audit_quota_used_ratio)"},
+            unit="percentunit", thresholds=BUDGET,
+        ).axis_soft_max(1),
+    ]]
+
+
+def node_panels() -> list[list[Panel]]:
+    return [
+        [
+            graph(
+                "CPU",
+                "The CPU time that each node uses. 100% is one core.",
+                {"{{instance}}": 'rate(process_cpu_seconds_total{job="haltgate"}[$__rate_interval])'},
+                unit="percentunit",
+            ),
+            graph(
+                "Memory",
+                "The resident memory of each node.",
+                {"{{instance}}": 'process_resident_memory_bytes{job="haltgate"}'},
+                unit="bytes",
+            ),
+            graph(
+                "Open files",
+                "The file descriptors of each node, including its connections.",
+                {"{{instance}}": 'process_open_fds{job="haltgate"}'},
+            ),
+        ],
+        [
+            graph(
+                "Clock skew",
+                "How far each node's clock is ahead of the others, and how far log time is ahead of the clocks.",
+                {"{{instance}}": "haltgate_clock_skew_seconds", "log time": "max(haltgate_log_time_ahead_seconds)"},
+                unit="s", thresholds=("red", (-1, "green"), (1, "red")),
+            ).axis_soft_min(-1).axis_soft_max(1),
+            graph(
+                "Time until certificate expiry",
+                "A node cannot serve clients or reach its peers after its certificate expires.",
+                {"{{instance}}": "(haltgate_certificate_expiry_seconds > 0) - time()"},
+                unit="s", thresholds=("red", (DAY, "orange"), (7 * DAY, "green")),
+            ),
+            graph(
+                "Nodes by version",
+                "More than one version should appear only during an upgrade.",
+                {"{{version}}": "count by (version) (haltgate_build_info)"},
+                stacked=True,
+            ).decimals(0),
+        ],
+    ]
 
 
 def files() -> dict[Path, str]:
+    """Returns the path and the text of each dashboard's JSON file."""
     directory = Path(__file__).parent
-    return {directory / f"{name}.json": json.dumps(dashboard(name), indent=1) + "\n" for name in DASHBOARDS}
+    return {
+        directory / f"{build.__name__}.json": json.dumps(build(), cls=JSONEncoder, indent=1) + "\n"
+        for build in (overview, spend, internals)
+    }
 
 
 if __name__ == "__main__":

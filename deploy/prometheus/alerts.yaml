@@ -1,11 +1,12 @@
-# Recording rules and alerts for Haltgate. docs/reference/metrics.md describes the metrics.
+# Recording rules and alerts for Haltgate. docs/operations/monitoring.md explains how to use them.
 #
-# Name the scrape job `haltgate` and scrape every 15 to 30 seconds. If one Prometheus server
-# monitors several clusters, add a `cluster` label to their targets.
+# Name the nodes' scrape job `haltgate`, scrape the proxies in another job, and scrape every 15 to
+# 30 seconds. If one Prometheus server monitors several clusters, add a `cluster` label to their
+# targets. Every rule must keep that label.
 #
 # The severity `page` needs an immediate response, and `ticket` can wait for working hours. Each
-# `runbook_url` is a path in this repository; prefix it with the URL at which your team reads the
-# documentation.
+# `runbook_url` points to Prometheus itself, which serves the runbooks if it is started with
+# `--web.user-assets` set to the directory `docs`.
 groups:
   # Service level objectives: 99.95% of calls receive a verdict, and 99% receive it within 25 ms. A
   # denial is a verdict. Calls that exceed the caller's concurrency quota (in_flight) or the size
@@ -24,13 +25,11 @@ groups:
         expr: |
           sum by (cluster) (rate(haltgate_verdicts_total[1d]) or 0 * rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1d]))
           / sum by (cluster) (rate(haltgate_verdicts_total[1d]) or rate(haltgate_unavailable_total{reason!~"in_flight|too_large"}[1d]))
-      # Latency covers only the unary gRPC PreExec, not calls over HTTP or in a stream.
+      # Latency covers all calls: gRPC, streams, the HTTP API, the hooks and both proxies.
       - record: cluster:haltgate_verdict_seconds:rate5m
-        expr: sum by (cluster) (rate(haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec"}[5m]))
+        expr: sum by (cluster) (rate(haltgate_verdict_seconds_count[5m]))
       - record: cluster:haltgate_verdict_seconds:p99_rate5m
-        expr: |
-          histogram_quantile(0.99,
-            sum by (cluster, le) (rate(haltgate_rpc_seconds_bucket{rpc="shackle.v1.ShackleDaemon/PreExec"}[5m])))
+        expr: histogram_quantile(0.99, sum by (cluster, le) (rate(haltgate_verdict_seconds_bucket[5m])))
 
   - name: haltgate-verdicts
     rules:
@@ -41,7 +40,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: No Haltgate node is ready, so all guarded tool calls are blocked.
-          runbook_url: docs/runbooks/no-verdicts.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
       # A burn rate of 14.4 uses up the monthly error budget in two days. The short window resolves
       # the alert soon after the outage ends.
       - alert: HaltgateCallsUnanswered
@@ -51,7 +50,7 @@ groups:
         annotations:
           summary: >-
             Only {{ $value | humanizePercentage }} of the calls in the last hour received a verdict.
-          runbook_url: docs/runbooks/no-verdicts.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
       # A burn rate of 3 uses up the monthly error budget in ten days. `for` is longer than the
       # short window, so that a single bad minute does not fire the alert.
       - alert: HaltgateCallsOftenUnanswered
@@ -62,7 +61,7 @@ groups:
           summary: >-
             Calls fail intermittently. Only {{ $value | humanizePercentage }} of the calls in the
             last day received a verdict.
-          runbook_url: docs/runbooks/no-verdicts.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/no-verdicts.md"
       # 250 ms is the client library's timeout. The latency alerts require more than one call per
       # second, because with less traffic a single slow call would determine the 99th percentile.
       - alert: HaltgateVerdictsTooLate
@@ -73,7 +72,7 @@ groups:
           summary: >-
             The p99 verdict latency is {{ $value | humanizeDuration }}, which exceeds the client
             timeout of 250 ms.
-          runbook_url: docs/runbooks/slow.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       - alert: HaltgateVerdictsSlow
         expr: cluster:haltgate_verdict_seconds:p99_rate5m > 0.025 and cluster:haltgate_verdict_seconds:rate5m > 1
         for: 30m
@@ -82,7 +81,32 @@ groups:
           summary: >-
             The p99 verdict latency is {{ $value | humanizeDuration }}, which exceeds the objective
             of 25 ms.
-          runbook_url: docs/runbooks/slow.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
+      # The proxies measure the round trip, so these alerts also detect a slow network or an
+      # overloaded proxy. A proxy has less traffic than a cluster, so they require less traffic but
+      # a longer time.
+      - alert: HaltgateModelProxySlow
+        expr: |
+          histogram_quantile(0.99, sum by (cluster, instance, le) (rate(haltgate_proxy_verdict_duration_seconds_bucket[5m]))) > 0.25
+          and sum by (cluster, instance) (rate(haltgate_proxy_verdict_duration_seconds_count[5m])) > 0.1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            The p99 verdict latency at the model proxy {{ $labels.instance }} is
+            {{ $value | humanizeDuration }}.
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
+      - alert: HaltgateMcpProxySlow
+        expr: |
+          histogram_quantile(0.99, sum by (cluster, instance, le) (rate(haltgate_mcp_verdict_duration_seconds_bucket[5m]))) > 0.25
+          and sum by (cluster, instance) (rate(haltgate_mcp_verdict_duration_seconds_count[5m])) > 0.1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: >-
+            The p99 verdict latency at the MCP proxy {{ $labels.instance }} is
+            {{ $value | humanizeDuration }}.
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       # A rolling restart of five nodes causes at most five leader changes.
       - alert: HaltgateFrequentLeaderChanges
         expr: max by (cluster) (increase(haltgate_raft_leader_changes_total[30m])) > 8
@@ -91,7 +115,7 @@ groups:
           summary: >-
             The leader changed about {{ printf "%.0f" $value }} times in 30 minutes. Each change
             delays calls.
-          runbook_url: docs/runbooks/slow.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
 
   - name: haltgate-nodes
     rules:
@@ -101,7 +125,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Node {{ $labels.instance }} is unreachable.
-          runbook_url: docs/runbooks/node-down.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/node-down.md"
       # Emergency stops and low disk space are excluded because they have their own alerts.
       - alert: HaltgateNodeNotReady
         expr: haltgate_ready == 0 unless haltgate_emergency_stop == 1 unless haltgate_disk_space_low == 1
@@ -109,7 +133,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Node {{ $labels.instance }} is running but is not ready to decide calls.
-          runbook_url: docs/runbooks/node-down.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/node-down.md"
       # Fires when two of three voters, or three of five, are left. Clusters with fewer than three
       # voters are excluded because they never tolerate a failure.
       - alert: HaltgateQuorumAtRisk
@@ -120,7 +144,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: Only {{ $value }} nodes are up. One more failure will lose quorum.
-          runbook_url: docs/runbooks/node-down.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/node-down.md"
       # A removed node is also out of service, but that is intentional.
       - alert: HaltgateNodeDiverged
         expr: haltgate_out_of_service{reason!="removed"} == 1
@@ -130,35 +154,38 @@ groups:
           summary: >-
             Node {{ $labels.instance }} is out of service because its data is inconsistent with the
             cluster ({{ $labels.reason }}).
-          runbook_url: docs/runbooks/diverged.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/diverged.md"
       - alert: HaltgateLearnerNotPromoted
         expr: max by (cluster) (haltgate_raft_members{kind="learner"}) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
           summary: A node joined more than an hour ago and is still a learner.
-          runbook_url: docs/runbooks/members.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/members.md"
       - alert: HaltgateVersionsDiffer
         expr: count by (cluster) (count by (cluster, version) (haltgate_build_info)) > 1
         for: 1d
         labels: {severity: ticket}
         annotations:
           summary: Nodes have been running different versions for a day. Finish the upgrade.
-          runbook_url: docs/runbooks/members.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/members.md"
+      # `absent` alone would miss a cluster that disappears while another one is still scraped.
       - alert: HaltgateMetricsAbsent
-        expr: absent(up{job="haltgate"})
+        expr: |
+          (group by (cluster) (last_over_time(up{job="haltgate"}[1d])) unless group by (cluster) (up{job="haltgate"}))
+          or on () group by (cluster) (absent(up{job="haltgate"}))
         for: 10m
         labels: {severity: page}
         annotations:
-          summary: Prometheus has no Haltgate targets, so no other Haltgate alert can fire.
-          runbook_url: docs/runbooks/metrics-absent.md
+          summary: Prometheus has no targets for this cluster, so no other alert can fire for it.
+          runbook_url: "{{ $externalURL }}/user/runbooks/metrics-absent.md"
       - alert: HaltgateNodeMetricsAbsent
         expr: max by (cluster) (sum by (cluster, instance) (haltgate_raft_members)) > count by (cluster) (up{job="haltgate"})
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: The cluster has {{ $value }} members, but Prometheus does not scrape all of them.
-          runbook_url: docs/runbooks/metrics-absent.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/metrics-absent.md"
 
   - name: haltgate-halts
     rules:
@@ -176,7 +203,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: Node {{ $labels.instance }} has not confirmed the latest kill switch change.
-          runbook_url: docs/runbooks/halt-not-confirmed.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/halt-not-confirmed.md"
       - alert: HaltgateHaltSlow
         expr: |
           sum by (cluster) (increase(haltgate_halt_confirm_seconds_count[1h]))
@@ -184,14 +211,14 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: A halt took longer than 2.5 s to be applied on every reachable node.
-          runbook_url: docs/runbooks/halt-not-confirmed.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/halt-not-confirmed.md"
       - alert: HaltgateCallsHalted
         expr: sum by (cluster) (rate(haltgate_verdicts_total{reason="run_halted"}[5m])) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: The kill switch is engaged and is denying calls.
-          runbook_url: docs/runbooks/halted.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/halted.md"
       - alert: HaltgateEmergencyStop
         expr: haltgate_emergency_stop == 1
         for: 1m
@@ -200,7 +227,7 @@ groups:
           summary: >-
             The emergency stop is engaged on node {{ $labels.instance }}. The node allows no calls
             until it is lifted.
-          runbook_url: docs/runbooks/halted.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/halted.md"
 
   - name: haltgate-storage
     rules:
@@ -210,7 +237,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: Node {{ $labels.instance }} is rejecting agent calls because of low disk space.
-          runbook_url: docs/runbooks/disk.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
       - alert: HaltgateDiskNearlyFull
         expr: haltgate_disk_free_bytes < 1.5 * haltgate_disk_min_free_bytes
         for: 10m
@@ -219,7 +246,7 @@ groups:
           summary: >-
             Node {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space and
             will soon reject agent calls.
-          runbook_url: docs/runbooks/disk.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
       # Both alerts exclude the quota of halted agents, which would not be allowed to run anyway.
       - alert: HaltgateAuditQuotaNearlyUsed
         expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) > 0.8 < 1
@@ -229,7 +256,7 @@ groups:
           summary: >-
             The {{ $labels.quota }} of an organization have used {{ $value | humanizePercentage }}
             of their daily audit log quota.
-          runbook_url: docs/runbooks/disk.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
       - alert: HaltgateAuditQuotaUsedUp
         expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) >= 1
         for: 1m
@@ -238,7 +265,7 @@ groups:
           summary: >-
             The {{ $labels.quota }} of an organization have used up their daily audit log quota, and
             their requests are rejected until 00:00 UTC.
-          runbook_url: docs/runbooks/disk.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
       - alert: HaltgateWritesStall
         expr: avg_over_time(haltgate_storage_stalled[10m]) > 0.25
         for: 5m
@@ -247,7 +274,7 @@ groups:
           summary: >-
             RocksDB is stalling writes to the {{ $labels.database }} database on node
             {{ $labels.instance }} because the disk cannot keep up.
-          runbook_url: docs/runbooks/slow.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/slow.md"
       - alert: HaltgateSnapshotsFail
         expr: delta(haltgate_snapshot_failures[1h]) > 0
         labels: {severity: ticket}
@@ -255,7 +282,22 @@ groups:
           summary: >-
             Node {{ $labels.instance }} failed to build a snapshot. Its Raft log will grow until a
             snapshot succeeds.
-          runbook_url: docs/runbooks/disk.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
+      # Both backup alerts allow a daily backup to be two hours late. Only the node that sent a
+      # backup reports it, so they use a range in case that node is down or has been replaced.
+      - alert: HaltgateBackupOld
+        expr: time() - (max by (cluster) (max_over_time(haltgate_last_backup_timestamp_seconds[2d])) > 0) > 26 * 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: The last complete backup is {{ $value | humanizeDuration }} old.
+          runbook_url: "{{ $externalURL }}/user/runbooks/backup.md"
+      - alert: HaltgateBackupMissing
+        expr: max by (cluster) (max_over_time(haltgate_last_backup_timestamp_seconds[2d])) == 0
+        for: 26h
+        labels: {severity: ticket}
+        annotations:
+          summary: The cluster has been running for more than a day, and no node has sent a backup.
+          runbook_url: "{{ $externalURL }}/user/runbooks/backup.md"
       # Every entry that existed five minutes ago should be signed by now.
       - alert: HaltgateAuditLogUnsigned
         expr: max by (cluster) (haltgate_audit_sealed_sequence) < max by (cluster) (haltgate_audit_sequence offset 5m)
@@ -263,7 +305,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: New audit log entries are not being signed.
-          runbook_url: docs/runbooks/audit-log.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/audit-log.md"
       - alert: HaltgateAuditLogIncomplete
         expr: haltgate_audit_missing_entries > 0
         for: 1h
@@ -272,7 +314,7 @@ groups:
           summary: >-
             Node {{ $labels.instance }} is missing {{ $value }} old audit entries and has not been
             able to fetch them for an hour.
-          runbook_url: docs/runbooks/audit-log.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/audit-log.md"
 
   - name: haltgate-trust
     rules:
@@ -285,7 +327,7 @@ groups:
           summary: >-
             The certificate of node {{ $labels.instance }} expires in
             {{ $value | humanizeDuration }}.
-          runbook_url: docs/runbooks/certificate.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/certificate.md"
       - alert: HaltgateCertificateExpiresToday
         expr: (haltgate_certificate_expiry_seconds > 0) - time() < 86400
         labels: {severity: page}
@@ -294,7 +336,7 @@ groups:
             The certificate of node {{ $labels.instance }} expires in
             {{ $value | humanizeDuration }}. The node will then be unable to serve clients or reach
             its peers.
-          runbook_url: docs/runbooks/certificate.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/certificate.md"
       # This does not use `increase`, which would miss the first failure because the series does not
       # exist before it.
       - alert: HaltgateCertificateReloadFailed
@@ -306,7 +348,7 @@ groups:
           summary: >-
             Node {{ $labels.instance }} could not load its new certificate and is still using the
             old one.
-          runbook_url: docs/runbooks/certificate.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/certificate.md"
       - alert: HaltgateHandshakesFail
         expr: sum by (cluster, port, reason) (rate(haltgate_handshake_failures_total[5m])) > 1
         for: 10m
@@ -315,7 +357,7 @@ groups:
           summary: >-
             Connections to the `{{ $labels.port }}` port are failing before their first request
             ({{ $labels.reason }}).
-          runbook_url: docs/runbooks/auth-failures.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/auth-failures.md"
       - alert: HaltgateIdentitiesRefused
         expr: sum by (cluster, reason) (rate(haltgate_auth_failures_total[5m])) > 1
         for: 10m
@@ -323,7 +365,7 @@ groups:
         annotations:
           summary: >-
             Requests are repeatedly failing authentication or authorization ({{ $labels.reason }}).
-          runbook_url: docs/runbooks/auth-failures.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/auth-failures.md"
       # Network delay can only make the measured skew smaller, so the alert uses the largest skew of
       # the last two minutes.
       - alert: HaltgateClockWrong
@@ -333,7 +375,7 @@ groups:
         annotations:
           summary: >-
             The clock of node {{ $labels.instance }} is off by {{ $value | humanizeDuration }}.
-          runbook_url: docs/runbooks/clock.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/clock.md"
       - alert: HaltgateLogTimeAhead
         expr: max by (cluster) (haltgate_log_time_ahead_seconds) > 5
         for: 5m
@@ -342,7 +384,7 @@ groups:
           summary: >-
             Log time is {{ $value | humanizeDuration }} ahead of the nodes' clocks after a clock
             error. Leases and approval requests will expire late.
-          runbook_url: docs/runbooks/clock.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/clock.md"
 
   - name: haltgate-agents
     rules:
@@ -354,7 +396,7 @@ groups:
           summary: >-
             Circuit breakers stopped about {{ printf "%.0f" $value }} sessions in the last 15
             minutes.
-          runbook_url: docs/runbooks/circuits.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/circuits.md"
       # An approval request expires after five minutes, unless its guard sets another lifetime.
       - alert: HaltgateApprovalsUnanswered
         expr: max by (cluster) (haltgate_approvals_oldest_seconds) > 180
@@ -363,7 +405,7 @@ groups:
           summary: >-
             A call has been waiting for approval for {{ $value | humanizeDuration }}. It will not
             run if the request expires.
-          runbook_url: docs/runbooks/approvals.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/approvals.md"
       - alert: HaltgateChannelFails
         expr: max by (cluster, channel) (haltgate_channel_failing_seconds) > 120
         labels: {severity: ticket}
@@ -371,7 +413,7 @@ groups:
           summary: >-
             Notification channel `{{ $labels.channel }}` has been failing for
             {{ $value | humanizeDuration }}. Approvers are not being notified of pending calls.
-          runbook_url: docs/runbooks/channels.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/channels.md"
       - alert: HaltgateCostsNotBooked
         expr: max by (cluster) (increase(haltgate_uncharged_usd_total[1h])) > 0
         labels: {severity: ticket}
@@ -379,7 +421,7 @@ groups:
           summary: >-
             In the last hour, agents reported about {{ printf "%.0f" $value }} USD that was not
             charged to any budget.
-          runbook_url: docs/runbooks/costs.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/costs.md"
       - alert: HaltgateCallsNotReported
         expr: |
           max by (cluster) (increase(haltgate_holds_expired_total[1h])) > 20
@@ -389,4 +431,4 @@ groups:
           summary: >-
             Agents are not reporting the outcome of most allowed calls. These calls are charged at
             their estimated cost.
-          runbook_url: docs/runbooks/costs.md
+          runbook_url: "{{ $externalURL }}/user/runbooks/costs.md"

@@ -12,4 +12,11 @@ alerting:
 
 scrape_configs:
   - job_name: haltgate
-    static_configs: [{ targets: ["node-1:9091", "node-2:9091", "node-3:9091"] }]
+    static_configs:
+      - targets: ["node-1:9091", "node-2:9091", "node-3:9091"]
+        labels: { cluster: compose }
+  # Add the listen address of each `haltgate proxy` and `haltgate mcp --listen` here.
+  - job_name: haltgate-proxies
+    static_configs:
+      - targets: []
+        labels: { cluster: compose }

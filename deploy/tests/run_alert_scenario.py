@@ -3,8 +3,7 @@
 
 Usage: run_alert_scenario.py SCENARIO
 
-quiet    Checks that normal operation, a rolling restart and a leader change fire no alert, and
-         that every dashboard panel has data.
+quiet    Checks that normal operation, a rolling restart and a leader change fire no alert.
 day      Records an hour of normal operation, repeats it to fill a day and checks that no alert
          fires.
 RUNBOOK  Injects the runbook's fault, waits for its alerts, runs its commands and waits for the
@@ -18,7 +17,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import sys
@@ -34,12 +32,8 @@ from pathlib import Path
 
 import yaml
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "deploy/grafana"))
-sys.dont_write_bytecode = True
-import generate_dashboards as dashboards  # noqa: E402
+from monitoring_helpers import ROOT, RULES, free_address, wait_until
 
-RULES = ROOT / "deploy/prometheus/alerts.yaml"
 ALERTS = {rule["alert"]: rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"] if "alert" in rule}
 
 scratch = tempfile.TemporaryDirectory()
@@ -59,16 +53,6 @@ def run(command: str) -> str:
     if result.returncode:
         raise SystemExit(f"FAILED ({result.returncode}): {command}\n{result.stdout}{result.stderr}")
     return result.stdout
-
-
-def wait_until(description: str, seconds: float, condition) -> float:
-    """Polls the condition until it is true, and returns the elapsed time in seconds."""
-    started = time.monotonic()
-    while not condition():
-        if time.monotonic() - started > seconds:
-            raise SystemExit(f"FAILED: timed out after {seconds:.0f} s while waiting until {description}")
-        time.sleep(1)
-    return time.monotonic() - started
 
 
 # The cluster. Faults are injected into node 3.
@@ -166,12 +150,6 @@ class Receiver(BaseHTTPRequestHandler):
 
     def log_message(self, *_: object) -> None:
         pass
-
-
-def free_address() -> str:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{free.getsockname()[1]}"
 
 
 prometheus, alertmanager = free_address(), free_address()
@@ -294,6 +272,13 @@ def unsigned_audit_log() -> None:
     wait_until("an entry has been unsigned for five minutes", 360, lambda: has_result(ALERTS["HaltgateAuditLogUnsigned"]["expr"]))
 
 
+def old_backup() -> None:
+    """Restarts node 3 with the record of a backup that is two days old."""
+    stop(3)
+    (cluster_dir / "data-3/LAST_BACKUP").write_text(f"{int(time.time()) - 2 * 86400}\n")
+    start(3)
+
+
 def revoked_agent() -> None:
     """Revokes an agent that continues to send requests with its API key."""
     key = json.loads(run("haltgate api-key issue org/acme/agent/bot-2 --output json"))["key"]
@@ -372,6 +357,7 @@ SCENARIOS = {
     "channels": (failing_channel, ["HaltgateChannelFails"]),
     "auth-failures": (revoked_agent, ["HaltgateIdentitiesRefused"]),
     "slow": (frequent_leader_changes, ["HaltgateFrequentLeaderChanges"]),
+    "backup": (old_backup, ["HaltgateBackupOld"]),
     "audit-log": (unsigned_audit_log, ["HaltgateAuditLogUnsigned"]),
     "members": (unpromoted_learner, ["HaltgateLearnerNotPromoted"]),
     "metrics-absent": (no_targets, ["HaltgateMetricsAbsent"]),
@@ -391,6 +377,7 @@ examples = {
     "haltgate approvals reject": f"HALTGATE_CERT={approver['cert']} HALTGATE_KEY={approver['key']} haltgate approvals reject",
     "/etc/haltgate/node.toml": f"{cluster_dir}/node-3.toml",
     "/etc/haltgate": str(cluster_dir),
+    "/var/backups/haltgate": f"{workdir}/backups",
     "/var/lib/haltgate": f"{cluster_dir}/data-3",
     "10.0.0.3": "127.0.0.1",
     "127.0.0.1:9091": nodes[3]["http"],
@@ -450,7 +437,6 @@ def quiet() -> None:
     time.sleep(30)
     check_no_alert_fired()
     print("no alert fired during normal operation, a rolling restart and a leader change")
-    check_panels()
 
 
 def day(minutes: int = 60) -> None:
@@ -477,20 +463,6 @@ def day(minutes: int = 60) -> None:
     (workdir / "day.json").write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [test]}))
     run("promtool test rules day.json")
     print(f"no alert fired for {minutes} minutes of {len(series)} series, repeated to fill a day")
-
-
-def check_panels() -> None:
-    """Checks that every dashboard query returns data, and that promtool accepts the metrics."""
-    count = 0
-    for name in dashboards.DASHBOARDS:
-        for panel in dashboards.dashboard(name)["panels"]:
-            for target in panel["targets"]:
-                count += 1
-                if not prometheus_api("query", query=target["expr"].replace("$cluster", ".*"))["result"]:
-                    raise SystemExit(f"FAILED: no data for {name}, {panel['title']}: {target['expr']}")
-    print(f"all {count} dashboard queries returned data")
-    for node in nodes.values():
-        run(f"curl -s http://{node['http']}/metrics | promtool check metrics")
 
 
 def runbook_scenario(page: str) -> None:

@@ -1,5 +1,6 @@
 {{- if .Values.monitoring.enabled }}
 {{- $name := include "haltgate.name" . }}
+{{- $cluster := printf "%s/%s" .Release.Namespace .Release.Name }}
 {{- $labels := merge (include "haltgate.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
@@ -14,7 +15,29 @@ spec:
       {{- include "haltgate.nodes" . | nindent 6 }}
   endpoints:
     - port: http
-{{- with .Files.Get "files/alerts.yaml" }}
+      relabelings:
+        - targetLabel: cluster
+          replacement: {{ $cluster | quote }}
+        # The default instance is the pod's IP address, which changes when the pod is replaced. That
+        # would split each node's counters, and the dashboards would show too little spend.
+        - targetLabel: instance
+          sourceLabels: [__meta_kubernetes_pod_name]
+{{- /*
+Every release installs its own rules, so each selector is restricted to this release. Otherwise two
+releases would record every series twice and send every alert twice.
+*/}}
+{{- $alerts := .Files.Get "files/alerts.yaml" }}
+{{- with .Values.monitoring.runbookUrl }}
+{{- $alerts = replace "{{ $externalURL }}/user/runbooks" (trimSuffix "/" .) $alerts }}
+{{- end }}
+{{- $spec := fromYaml $alerts }}
+{{- $matcher := printf "{cluster=%q" $cluster }}
+{{- range $spec.groups }}
+{{- range .rules }}
+{{- $expression := regexReplaceAll `\b((cluster:)?haltgate_[\w:]+|up)\b` .expr (printf "${1}%s}" $matcher) }}
+{{- $_ := set . "expr" (replace (printf "%s}{" $matcher) (printf "%s," $matcher) $expression) }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -22,6 +45,5 @@ metadata:
   name: {{ $name }}
   labels: {{- $labels }}
 spec:
-  {{- . | trim | replace "\n\n" "\n" | nindent 2 }}
-{{- end }}
+  {{- toYaml $spec | nindent 2 }}
 {{- end }}

@@ -10,6 +10,19 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - name: HaltgateMetricsAbsent for one of two clusters
+    interval: 1m
+    input_series:
+      - {series: 'up{job="haltgate",cluster="bad"}', values: 1x20 _x20}
+      - {series: 'up{job="haltgate",cluster="good"}', values: 1x40}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateMetricsAbsent for a job that never existed
+    interval: 1m
+    input_series:
+      - {series: 'up{job="other"}', values: 1x20}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="HaltgateMetricsAbsent",alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{}', value: 1}]}
   # One node of `good` is ready.
   - name: HaltgateNoVerdicts
     interval: 1m
@@ -39,38 +52,74 @@ tests:
   - name: HaltgateVerdictsTooLate
     interval: 1m
     input_series:
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+68x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+70x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.25",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+1x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.5",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="bad"}', values: 0+68x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+70x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.25",cluster="idle"}', values: 0+1x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.5",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="idle"}', values: 0+50x15}
+      - {series: 'haltgate_verdict_seconds_count{cluster="idle"}', values: 0+50x15}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsTooLate",alertstate="firing"})', eval_time: 15m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # `good` is also slow, but it has only 50 calls per minute.
   - name: HaltgateVerdictsSlow
     interval: 1m
     input_series:
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+68x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="bad"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+1x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="good"}', values: 0+50x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.025",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="0.05",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_bucket{le="+Inf",rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
-      - {series: 'haltgate_rpc_seconds_count{rpc="shackle.v1.ShackleDaemon/PreExec",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.025",cluster="bad"}', values: 0+68x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.05",cluster="bad"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_count{cluster="bad"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.025",cluster="good"}', values: 0+1x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.05",cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_verdict_seconds_count{cluster="good"}', values: 0+50x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.025",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="0.05",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_bucket{le="+Inf",cluster="quick"}', values: 0+70x45}
+      - {series: 'haltgate_verdict_seconds_count{cluster="quick"}', values: 0+70x45}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateVerdictsSlow",alertstate="firing"})', eval_time: 45m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # `bad` has eight calls per minute. `idle` is also slow, but it has only four.
+  - name: HaltgateModelProxySlow
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.25",cluster="bad"}', values: 0+4x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.5",cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_count{cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.25",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.5",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="+Inf",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_count{cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.25",cluster="idle"}', values: 0+2x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="0.5",cluster="idle"}', values: 0+4x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_bucket{le="+Inf",cluster="idle"}', values: 0+4x25}
+      - {series: 'haltgate_proxy_verdict_duration_seconds_count{cluster="idle"}', values: 0+4x25}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateModelProxySlow",alertstate="firing"})', eval_time: 25m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # `bad` has eight calls per minute. `idle` is also slow, but it has only four.
+  - name: HaltgateMcpProxySlow
+    interval: 1m
+    input_series:
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.25",cluster="bad"}', values: 0+4x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.5",cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="+Inf",cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_count{cluster="bad"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.25",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.5",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="+Inf",cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_count{cluster="good"}', values: 0+8x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.25",cluster="idle"}', values: 0+2x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="0.5",cluster="idle"}', values: 0+4x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_bucket{le="+Inf",cluster="idle"}', values: 0+4x25}
+      - {series: 'haltgate_mcp_verdict_duration_seconds_count{cluster="idle"}', values: 0+4x25}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateMcpProxySlow",alertstate="firing"})', eval_time: 25m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # The leader changes nine times in `bad` and seven times in `good`.
   - name: HaltgateFrequentLeaderChanges
     interval: 1m

@@ -41,6 +41,29 @@ tests:
       - {series: 'haltgate_audit_missing_entries{cluster="good"}', values: 5000x3 0x6}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditLogIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # After 30 hours, the backup of `bad` is 27 hours old, and that of `good` is 25 hours old. Node 2
+  # of `good` sent the newer backup and has been down since then.
+  - name: HaltgateBackupOld
+    interval: 10m
+    input_series:
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="bad"}', values: 0x18 10800x162}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="2",cluster="bad"}', values: 0x180}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="good"}', values: 1x180}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="2",cluster="good"}', values: 0x30 18000x3 _x147}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="worse"}', values: 1x180}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="never"}', values: 0x180}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateBackupOld",alertstate="firing"})', eval_time: 30h, exp_samples: [{labels: '{cluster="bad"}', value: 1}, {labels: '{cluster="worse"}', value: 1}]}
+  # One node of `good` sends the first backup after a day.
+  - name: HaltgateBackupMissing
+    interval: 10m
+    input_series:
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="bad"}', values: 0x180}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="1",cluster="good"}', values: 0x180}
+      - {series: 'haltgate_last_backup_timestamp_seconds{instance="2",cluster="good"}', values: 0x144 86400x36}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateBackupMissing",alertstate="firing"})', eval_time: 25h, exp_samples: []}
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateBackupMissing",alertstate="firing"})', eval_time: 27h, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # Test time starts at 0, and a week is 604,800 seconds.
   - name: HaltgateCertificateExpiring
     interval: 10m
