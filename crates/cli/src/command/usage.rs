@@ -68,7 +68,7 @@ async fn fetch(args: &Usage) -> Result<(Vec<admin::UsageRow>, admin::UsageGetRes
         until_ns: args.until.unwrap_or(0),
         interval: interval.into(),
         group_by: selected.map(|(_, group)| i32::from(*group)).collect(),
-        page_size: wire::admin::usage::PAGE_MAX,
+        page_size: wire::admin::usage::USAGE_PAGE_MAX,
         page_token: String::new(),
     };
     let (remote, mut rows) = (args.remote.connect()?, Vec::new());

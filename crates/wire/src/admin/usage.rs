@@ -14,9 +14,9 @@ use crate::proto::haltgate::admin::v1 as proto;
 use crate::validate::{ValidationError, max_items, parse_enum, reject};
 
 /// Usage has larger pages than other lists, because each page adds up the whole time range again.
-const PAGE_DEFAULT: u32 = 1_000;
+const USAGE_PAGE_DEFAULT: u32 = 1_000;
 /// The maximum number of rows in a page.
-pub const PAGE_MAX: u32 = 10_000;
+pub const USAGE_PAGE_MAX: u32 = 10_000;
 /// The size at which a page ends early, so that it fits gRPC's default limit of 4 MiB.
 const PAGE_BYTES_MAX: usize = 3 << 20;
 /// The number of different properties to group by.
@@ -79,7 +79,7 @@ fn dimension(number: i32) -> Result<Dimension, ValidationError> {
 /// Parses the page size and the page token of a request.
 pub fn page(message: &proto::UsageGetRequest) -> Result<Page<UsageGroup>, ValidationError> {
     let (size, token) = (message.page_size, &message.page_token);
-    crate::pagination::parse_with_limits(size, PAGE_DEFAULT, PAGE_MAX, token, parse_token)
+    crate::pagination::parse_with_limits(size, USAGE_PAGE_DEFAULT, USAGE_PAGE_MAX, token, parse_token)
 }
 
 /// Encodes a group as lines. The model is last, because only its name may contain a line break.
