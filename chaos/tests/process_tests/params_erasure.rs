@@ -52,7 +52,7 @@ fn registration() -> Registration {
     }
 }
 
-pub async fn snapshot(cluster: &Cluster, node: usize) {
+async fn snapshot(cluster: &Cluster, node: usize) {
     let request = admin::ClusterSnapshotRequest {
         request_id: request_id(),
     };

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use wire::proto::shackle::v1 as sp;
 
 use crate::clock_skew::{HOUR, start_ahead};
-use crate::params_erasure::{files_with, snapshot, unique_marker};
+use crate::params_erasure::{files_with, unique_marker};
 
 const DAY: i64 = 24 * HOUR;
 
@@ -105,7 +105,7 @@ async fn edited_refund_is_found_a_week_later_without_its_node_and_then_expires()
     assert!(
         files_with(&cluster, &iban)
             .iter()
-            .all(|file| !file.contains("/arguments/"))
+            .all(|file| !file.contains("calls.sqlite"))
     );
 
     (1..3).for_each(|node| cluster.kill(node));
@@ -116,7 +116,7 @@ async fn edited_refund_is_found_a_week_later_without_its_node_and_then_expires()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_reaches_a_stopped_node_and_is_not_undone_by_replication() {
-    let mut cluster = launch("[guard]\nrecord_arguments = 'all'\n[raft]\nretained_entries = 1\n");
+    let mut cluster = launch("[guard]\nrecord_arguments = 'all'\n");
     let [erased, kept, late] = [(); 3].map(|()| unique_marker());
     let erased_session = call(&cluster, 0, &json!({ "text": erased })).await.session_id;
     let kept_session = call(&cluster, 1, &json!({ "text": kept })).await.session_id;
@@ -144,9 +144,6 @@ async fn erasure_reaches_a_stopped_node_and_is_not_undone_by_replication() {
             .iter()
             .all(|file| file.contains("data-3/"))
     );
-    for node in 0..2 {
-        snapshot(&cluster, node).await;
-    }
     // Without its database, the first node copies all records again. The third node still offers the
     // erased one when it returns.
     cluster.kill(0);

@@ -43,6 +43,7 @@ impl Fixture {
 
     fn request(&self, number: u64, tool: &str, params: &Value) -> shackle::PreExecRequest {
         shackle::PreExecRequest {
+            request_id: format!("call-{number}"),
             tool_name: tool.to_owned(),
             params_json: params.to_string().into_bytes(),
             estimated_cost_usd: 0.0,
@@ -208,7 +209,7 @@ async fn edited_refund_is_recorded_without_its_secrets() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn model_calls_are_never_recorded() {
-    let fixture = Fixture::start("", "record_arguments = 'all'\nhitl_mode = 'always'").await;
+    let fixture = Fixture::start("", "record_arguments = 'all'").await;
     let request = shackle::PreExecRequest {
         tool_name: String::new(),
         params_json: Vec::new(),
@@ -220,9 +221,13 @@ async fn model_calls_are_never_recorded() {
         }),
         ..fixture.request(1, "", &json!({}))
     };
-    let approval = fixture.send(request.clone()).await.approval_id;
-    let mut approver = ApprovalsClient::new(fixture.node.connect("org/acme/approver/ada").await.unwrap());
-    approve(&mut approver, &approval).await;
+    let with_prompt = shackle::PreExecRequest {
+        params_json: br#"{"prompt":"hello"}"#.to_vec(),
+        ..request.clone()
+    };
+    let mut agent = fixture.node.agent().await.unwrap();
+    let error = agent.pre_exec(with_prompt).await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
     assert_eq!(fixture.send(request).await.verdict(), shackle::Verdict::Allow);
     assert_eq!(fixture.recorded().await, []);
     fixture.node.stop().await;
