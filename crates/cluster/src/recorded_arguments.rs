@@ -331,15 +331,17 @@ impl ArgumentRecorder {
     }
 
     async fn run_cleanup_loop(self: Arc<Self>) {
-        let (mut attempted, mut next_expiry) = (None, Instant::now());
+        let (mut attempted, mut next_expiry) = ((None, false), Instant::now());
         loop {
             sleep(ERASURE_POLL_INTERVAL).await;
             let cluster = self.replica.reader.row::<Cluster>(&()).ok().flatten();
             let erasures = cluster.and_then(|cluster| cluster.erasures);
-            if erasures == attempted && Instant::now() < next_expiry {
+            // After a start, records can expire only once a majority has reported its clock.
+            let inputs = (erasures, self.clock.log_time().is_some());
+            if inputs == attempted && Instant::now() < next_expiry {
                 continue;
             }
-            (attempted, next_expiry) = (erasures, Instant::now() + EXPIRY_INTERVAL);
+            (attempted, next_expiry) = (inputs, Instant::now() + EXPIRY_INTERVAL);
             let cleanup = self.blocking(|recorder| {
                 let erased = recorder.erase();
                 add(&recorder.evicted, recorder.store.expire(recorder.now())?);
