@@ -55,6 +55,7 @@ async fn check(check: CheckPolicy, output: Output) -> Result<(), CliError> {
         project_dir: check.directories.project_dir.unwrap_or_default(),
         model: check.metered.model.unwrap_or_default(),
         estimated_tokens: check.metered.tokens.unwrap_or_default(),
+        drafts: Vec::new(),
     };
     let response = remote.call(request).await?;
     let verdict = response.verdict();

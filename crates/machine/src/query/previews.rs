@@ -42,16 +42,11 @@ pub type PathChange = (GuardScope, GuardPath, GuardPath);
 /// refused.
 pub fn preview_guards<R: Rows>(rows: &R, puts: &[PutGuard]) -> Result<Result<GuardPreview, Refusal>, Fault> {
     let mut changed = Overlay::over(rows);
+    if let Err(refusal) = overlay_guards(&mut changed, puts)? {
+        return Ok(Err(refusal));
+    }
     let (mut preview, mut lower) = (GuardPreview::default(), BTreeSet::new());
-    for put in puts {
-        let scope = &put.scope;
-        match put_guard::check(&changed, put, false) {
-            Ok(()) => {}
-            Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
-            Err(ApplyError::Fault(fault)) => return Err(fault),
-        }
-        let stored = put_guard::stored_form(put, rows.guard_or_deletion(scope)?.as_deref());
-        changed.put(Key::Guard(scope.clone()), Row::SharedGuard(stored.into()));
+    for PutGuard { scope, .. } in puts {
         let (scopes, is_truncated) = candidates(rows, scope)?;
         lower.extend(scopes);
         preview.is_truncated |= is_truncated;
@@ -78,6 +73,24 @@ pub fn preview_guards<R: Rows>(rows: &R, puts: &[PutGuard]) -> Result<Result<Gua
         }
     }
     Ok(Ok(preview))
+}
+
+/// Writes guards to an overlay, whose changes are discarded. Returns the reason if writing them to
+/// the state would be refused.
+pub fn overlay_guards<R: Rows>(
+    overlay: &mut Overlay<'_, R>,
+    puts: &[PutGuard],
+) -> Result<Result<(), Refusal>, Fault> {
+    for put in puts {
+        match put_guard::check(&*overlay, put, false) {
+            Ok(()) => {}
+            Err(ApplyError::Refused(refusal)) => return Ok(Err(refusal)),
+            Err(ApplyError::Fault(fault)) => return Err(fault),
+        }
+        let stored = put_guard::stored_form(put, overlay.guard_or_deletion(&put.scope)?.as_deref());
+        overlay.put(Key::Guard(put.scope.clone()), Row::SharedGuard(stored.into()));
+    }
+    Ok(Ok(()))
 }
 
 /// Returns the scopes of the other guards that might inherit from `scope`, and whether some were

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
-use machine::command::{PreExec, Principal, Register};
+use machine::command::{PreExec, Principal, PutGuard, Register};
 use machine::guard::evaluate::RuleEvaluation;
 use machine::row::{Read as _, Rows};
 use machine::{Guard, GuardPath, GuardScope, Overlay, Refusal, lint_warnings, query};
@@ -98,14 +98,7 @@ pub async fn preview(
     ctx: &RequestContext,
     message: proto::GuardsPreviewRequest,
 ) -> Result<proto::GuardsPreviewResponse, RpcError> {
-    let puts = admin::preview_guards(&message, ctx.principal())?;
-    // A preview of the default guard or the ceiling covers every organization, so it needs a
-    // cluster-wide role.
-    for put in &puts {
-        state
-            .admission
-            .check_role(ctx, rbac::guard_write_target(&put.scope))?;
-    }
+    let puts = authorized_drafts(state, ctx, &message)?;
     let (preview, log_index) = state
         .cluster
         .read_at(ctx, |view, _| query::preview_guards(view, &puts))
@@ -115,6 +108,23 @@ pub async fn preview(
     let response =
         tokio::task::spawn_blocking(move || effective_guard::preview_response(&preview, log_index));
     response.await.map_err(RpcError::internal)
+}
+
+/// Parses unsaved guards, and checks that the caller may try them out.
+fn authorized_drafts(
+    state: &ServerState,
+    ctx: &RequestContext,
+    message: &proto::GuardsPreviewRequest,
+) -> Result<Vec<PutGuard>, RpcError> {
+    let puts = admin::preview_guards(message, ctx.principal())?;
+    // A preview of the default guard or the ceiling covers every organization, so it needs a
+    // cluster-wide role.
+    for put in &puts {
+        state
+            .admission
+            .check_role(ctx, rbac::guard_write_target(&put.scope))?;
+    }
+    Ok(puts)
 }
 
 /// Returns the lint warnings about a guard that has just been stored.
@@ -198,15 +208,25 @@ pub async fn list(
 pub async fn check(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
-    message: proto::GuardsCheckRequest,
+    mut message: proto::GuardsCheckRequest,
 ) -> Result<proto::GuardsCheckResponse, RpcError> {
+    let drafts = match std::mem::take(&mut message.drafts) {
+        guards if guards.is_empty() => Vec::new(),
+        guards => {
+            let preview = proto::GuardsPreviewRequest {
+                guards,
+                ..Default::default()
+            };
+            authorized_drafts(state, ctx, &preview)?
+        }
+    };
     let (subject, call) = dry_run::check(message)?;
     if let Subject::Agent { organization, .. } = &subject {
         let target = Target::Organization(organization);
         state.admission.check_role(ctx, target)?;
     }
     let request = wire::agent::pre_exec(&call, ctx.principal())?;
-    let check = |view: &StateView<'_>| Ok(evaluate_check(state, view, ctx, &subject, &request));
+    let check = |view: &StateView<'_>| Ok(evaluate_check(state, view, ctx, &subject, &request, &drafts));
     let checked = state.cluster.read(ctx, check).await??;
     Ok(dry_run::check_response(&checked))
 }
@@ -219,10 +239,12 @@ fn evaluate_check(
     ctx: &RequestContext,
     subject: &Subject,
     request: &ParsedPreExec<'_>,
+    drafts: &[PutGuard],
 ) -> Result<CheckResult, RpcError> {
     let log_index = log_index(view);
-    // Find the session, or open a temporary one, and check that the caller may access it.
     let mut overlay = Overlay::over(view);
+    query::overlay_guards(&mut overlay, drafts).map_err(storage_error)??;
+    // Find the session, or open a temporary one, and check that the caller may access it.
     let id = subject_session(&mut overlay, subject, log_index.saturating_add(1))?;
     let session = overlay.session(&id).map_err(storage_error)?;
     let session = session.ok_or(Refusal::SessionNotFound)?;
