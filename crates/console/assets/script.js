@@ -129,8 +129,11 @@ function handleEvent(name) {
   lastEventAt = Date.now();
   if (isCurrent) showStatus("on");
   // Also refresh after reconnecting and after a failed refresh, because changes may have been
-  // missed. `data-on` names the event that makes this page outdated.
-  if (!isCurrent || name === "ready" || name === region().dataset.on) refresh();
+  // missed. `data-on` names the event that makes this page outdated. The page of an approval request
+  // loses its trigger once the request is decided, and then stops updating.
+  const { on, every } = region().dataset;
+  if (!on && every === "0") return;
+  if (!isCurrent || name === "ready" || name === on) refresh();
 }
 
 // Opens the event stream. "ready" is its first event, and "beat" is a heartbeat.
@@ -169,13 +172,20 @@ function requestStreamLock(lockOptions) {
 
 let elapsedSeconds = 0;
 
+function formatCountdown(seconds) {
+  const pad = (number) => String(number).padStart(2, "0");
+  const minutes = Math.floor(seconds / 60);
+  if (minutes >= 60) return `${Math.floor(minutes / 60)} h ${pad(minutes % 60)} min`;
+  if (minutes) return `${minutes} min ${pad(seconds % 60)} s`;
+  return seconds ? `${seconds} s` : "expired";
+}
+
 // Advances the countdowns, reconnects after missed heartbeats, and refreshes pages that poll.
 function everySecond() {
   for (const countdown of document.querySelectorAll("[data-left]")) {
     const remaining = Math.max(0, countdown.dataset.left - 1);
     countdown.dataset.left = remaining;
-    const minutes = remaining >= 60 ? Math.floor(remaining / 60) + " min " : "";
-    countdown.textContent = remaining ? minutes + String(remaining % 60).padStart(minutes ? 2 : 1, "0") + " s" : "expired";
+    countdown.textContent = formatCountdown(remaining);
   }
   if (!indicator) return;
   const now = Date.now();
@@ -213,10 +223,15 @@ document.addEventListener("change", (event) => {
   refresh();
 });
 
-// The j and k keys move the focus to the next and previous row.
+// The j and k keys move the focus to the next and previous row, and / moves it to the search box.
 document.addEventListener("keydown", (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches(FIELDS)) return;
+  if (event.key === "/" && document.getElementById("find")) {
+    event.preventDefault();
+    return document.getElementById("find").focus();
+  }
   const step = { j: 1, k: -1 }[event.key];
-  if (!step || event.ctrlKey || event.metaKey || event.altKey || event.target.matches(FIELDS)) return;
+  if (!step) return;
   const rows = [...document.querySelectorAll("a.name")];
   const next = rows[Math.max(0, rows.indexOf(document.activeElement) + step)];
   if (next) next.focus();

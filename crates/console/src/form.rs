@@ -37,6 +37,12 @@ impl CsrfForm {
         find_value(&self.0, name)
     }
 
+    /// Returns the values of all fields with this name, such as the selected checkboxes of a list.
+    pub fn values(&self, name: &str) -> Vec<&str> {
+        let fields = self.0.iter().filter(|(key, _)| key == name);
+        fields.map(|(_, value)| value.as_str()).collect()
+    }
+
     /// Returns whether a field is present. For a checkbox, this means that it is checked.
     pub fn has(&self, name: &str) -> bool {
         self.0.iter().any(|(key, _)| key == name)
@@ -63,8 +69,9 @@ impl FromRequest<RpcClient> for CsrfForm {
         let (mut parts, body) = request.into_parts();
         let Ok(ctx) = PageContext::from_request_parts(&mut parts, state).await;
         let reject = |code, message: &str| {
-            let notice = Notice::failed("The request was rejected.", &RpcError::new(code, message));
-            ctx.page("Request rejected", Refresh::Never, Some(notice), Ok("".into()))
+            let failure = RpcError::new(code, message);
+            let notice = Notice::failed("The request was rejected.", &failure);
+            ctx.page("Request rejected", Refresh::Never, Some(notice), Err(failure))
         };
         if is_cross_origin(&parts.headers) {
             let message = "CSRF check failed: the form was submitted from another site";

@@ -4,12 +4,15 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use maud::{DOCTYPE, Markup, Render, html};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext};
-use crate::html::{Html, Tag, Url, html, tag, url};
-use crate::widgets::{button, hidden, list_items, styled_link};
+use crate::view::icons::{self, icon};
+use crate::view::url::{Url, url};
+use crate::view::widgets::hidden;
+use crate::view::{format, invisible};
 use crate::{ICON, SCRIPT, STYLE};
 
 /// The security headers. The Content Security Policy (CSP) forbids inline and third-party resources
@@ -39,37 +42,44 @@ pub async fn security_headers(request: Request, next: Next) -> Response {
     response
 }
 
-/// The navigation links: the title, the path, and the RPC that a user must be permitted to call to
-/// see the link.
-const NAV_LINKS: [(&str, &str, Rpc); 7] = [
-    ("Approvals", "/console/approvals", Rpc::ApprovalsList),
-    ("Sessions", "/console/sessions", Rpc::SessionsList),
-    ("Budgets", "/console/budgets", Rpc::BudgetsList),
-    ("Guards", "/console/guards", Rpc::GuardsList),
-    ("Audit", "/console/audit", Rpc::AuditStream),
-    ("Cluster", "/console/cluster", Rpc::ClusterMembers),
-    ("API keys", "/console/keys", Rpc::CredentialsList),
+/// The sections of the sidebar: the title, the path, the icon, and the RPC that a user must be
+/// permitted to call to see the link.
+const SECTIONS: [(&str, &str, &str, Rpc); 9] = [
+    ("Overview", "/console", icons::OVERVIEW, Rpc::UsageGet),
+    ("Agents", "/console/agents", icons::AGENT, Rpc::UsageGet),
+    ("Sessions", "/console/sessions", icons::SESSION, Rpc::SessionsList),
+    (
+        "Approvals",
+        "/console/approvals",
+        icons::APPROVAL,
+        Rpc::ApprovalsList,
+    ),
+    ("Budgets", "/console/budgets", icons::BUDGET, Rpc::BudgetsList),
+    ("Guards", "/console/guards", icons::GUARD, Rpc::GuardsList),
+    ("Audit", "/console/audit", icons::AUDIT, Rpc::AuditSearch),
+    ("Cluster", "/console/cluster", icons::CLUSTER, Rpc::ClusterMembers),
+    ("API keys", "/console/keys", icons::KEY, Rpc::CredentialsList),
 ];
 
 /// A banner that reports the result of an action or an error in loading the page.
 #[derive(Debug)]
 pub struct Notice {
     status: StatusCode,
-    message: Html,
+    message: Markup,
     is_success: bool,
 }
 
 impl Notice {
-    pub fn success(message: impl Into<Html>) -> Self {
+    pub fn success(message: impl Render) -> Self {
         Self {
             status: StatusCode::OK,
-            message: message.into(),
+            message: message.render(),
             is_success: true,
         }
     }
 
     /// Creates a notice for an action that succeeded but needs the user's attention.
-    pub fn warning(message: impl Into<Html>) -> Self {
+    pub fn warning(message: impl Render) -> Self {
         Self {
             is_success: false,
             ..Self::success(message)
@@ -77,7 +87,7 @@ impl Notice {
     }
 
     /// Reports the result of a change. `failure_summary` introduces the error if the change failed.
-    pub fn for_change(result: Result<impl Into<Html>, RpcError>, failure_summary: &'static str) -> Self {
+    pub fn for_change(result: Result<impl Render, RpcError>, failure_summary: &'static str) -> Self {
         match result {
             Ok(message) => Self::success(message),
             Err(failure) => Self::change_failed(failure_summary, &failure),
@@ -99,17 +109,13 @@ impl Notice {
     /// Creates an error notice. `summary` states what failed and is followed by the RPC's error
     /// message.
     pub fn failed(summary: &'static str, failure: &RpcError) -> Self {
-        let code = format!(" ({})", failure.code.as_str());
         // Name the invalid field, unless the message already begins with its name.
-        let field =
-            Some(&failure.field).filter(|field| !field.is_empty() && !failure.message.starts_with(*field));
-        let message = html![
-            tag("strong").children(summary),
-            " ",
-            field.map(|field| format!("{field}: ")),
-            &failure.message,
-            tag("span").class("quiet").children(code),
-        ];
+        let needs_field = !failure.field.is_empty() && !failure.message.starts_with(&failure.field);
+        let message = html! {
+            strong { (summary) } " "
+            @if needs_field { (failure.field) ": " }
+            (failure.message) " (" (failure.code.as_str()) ")"
+        };
         Self {
             status: gateway::status(failure.code),
             message,
@@ -130,123 +136,138 @@ pub enum Refresh {
 }
 
 impl PageContext {
-    /// Renders a complete page. If `title` matches a navigation link, that link is marked as
-    /// current.
+    /// Renders a complete page. If `title` is that of a section, the section is marked as current in
+    /// the sidebar.
     pub fn page(
         &self,
         title: &'static str,
         refresh: Refresh,
         notice: Option<Notice>,
-        body: Result<Html, RpcError>,
+        body: Result<Markup, RpcError>,
     ) -> Response {
-        let (notice, body) = match (notice, body) {
-            (notice, Ok(body)) => (notice, body),
-            // The result of an action is more important than an error in loading the page.
-            (Some(notice), Err(_)) => (Some(notice), Html::default()),
-            (None, Err(failure)) => {
-                let notice = Notice::failed("This page could not be loaded.", &failure);
-                (Some(notice), Html::default())
+        let (notice, body) = match body {
+            Ok(body) => (notice, body),
+            Err(failure) => {
+                let summary = match failure.code {
+                    Code::PermissionDenied => "Your role cannot open this page.",
+                    _ => "This page could not be loaded.",
+                };
+                // The result of an action is more important than an error in loading the page.
+                let notice = notice.unwrap_or_else(|| Notice::failed(summary, &failure));
+                let body = html! { h1 { (title) } p { a href="/console" { "Go to the overview" } } };
+                (Some(notice), body)
             }
         };
         let status = notice.as_ref().map_or(StatusCode::OK, |notice| notice.status);
-        let banner = notice.map(|notice| {
-            let (role, class) = if notice.is_success {
-                ("status", "notice good")
-            } else {
-                ("alert", "notice bad")
-            };
-            tag("p").attr("role", role).class(class).children(notice.message)
-        });
         let (event, interval_secs) = match refresh {
             Refresh::OnApprovalChange => ("approvals", 0),
             Refresh::Every(seconds) => ("", seconds),
             Refresh::Never => ("", 0),
         };
-        // The script reads `data-on` and `data-every` to decide when to refresh this region. An
-        // empty event name and an interval of 0 disable the respective trigger.
-        let region = tag("div")
-            .attr("id", "live-region")
-            .attr("data-on", event)
-            .attr("data-every", interval_secs.to_string())
-            .children(body);
-        let main = tag("main")
-            .attr("id", "main")
-            .attr("tabindex", "-1")
-            .children(html![banner, region]);
-        let is_live = !matches!(refresh, Refresh::Never);
-        document(status, title, html![self.page_header(title, is_live), main])
+        let content = html! {
+            div.app {
+                (self.top_bar(title, !matches!(refresh, Refresh::Never)))
+                (self.sidebar(title))
+                main id="main" tabindex="-1" {
+                    @if let Some(notice) = notice {
+                        @if notice.is_success {
+                            p.notice.good role="status" { (notice.message) }
+                        } @else {
+                            p.notice.bad role="alert" { (notice.message) }
+                        }
+                    }
+                    // The script reads `data-on` and `data-every` to decide when to refresh this
+                    // region. An empty event name and an interval of 0 disable the respective trigger.
+                    div id="live-region" data-on=(event) data-every=(interval_secs) { (body) }
+                }
+            }
+        };
+        document(status, title, content)
     }
 
-    /// Renders the navigation bar and the user's name. If `is_live` is set, the page refreshes
-    /// itself, and the header also contains the connection indicator that the script updates.
-    fn page_header(&self, title: &str, is_live: bool) -> Html {
-        let nav_link = |link: Tag, name: &str, path| match name == title {
-            true => link.to(&url(path)).attr("aria-current", "page").children(name),
-            false => link.to(&url(path)).children(name),
-        };
-        let pages = NAV_LINKS.into_iter().filter(|(.., rpc)| self.can_call(*rpc));
-        let links = list_items(pages.map(|(name, path, _)| nav_link(tag("a"), name, path)));
-        let sign_out = (self.user.login == Login::Browser)
-            .then(|| self.form(&url("/console/sign-out"), button("plain", "Sign out")));
-        tag("header").children(html![
-            styled_link("skip", &url("#main"), "Skip to main content"),
-            tag("div").class("bar").children(html![
-                tag("span").class("brand").children("Haltgate"),
-                tag("nav")
-                    .attr("aria-label", "Pages")
-                    .children(tag("ul").children(links)),
-                nav_link(tag("a").class("to-stop"), STOP_TITLE, "/console/stop"),
-            ]),
-            tag("div").class("user").children(html![
-                tag("span").children(&self.user.name),
-                sign_out,
-                is_live.then(|| tag("span")
-                    .attr("id", "live")
-                    .attr("data-state", "off")
-                    .children("Reload to see changes")),
-            ]),
-            tag("p")
-                .attr("id", "announcer")
-                .class("visually-hidden")
-                .attr("role", "status")
-                .children(""),
-        ])
+    /// Renders the search box and the link to the kill switch. If `is_live` is set, the page
+    /// refreshes itself, and the bar also contains the connection indicator that the script updates.
+    fn top_bar(&self, title: &str, is_live: bool) -> Markup {
+        html! {
+            header {
+                a.skip href="#main" { "Skip to main content" }
+                // On a phone, the sidebar is a popover, which needs no script.
+                button.menu type="button" popovertarget="sidebar" aria-label="Menu" { (icon(icons::MENU)) }
+                (brand())
+                form.find role="search" aria-label="Sessions by name" action="/console/search" {
+                    (icon(icons::SEARCH))
+                    input type="search" name="q" id="find" aria-label="Find a session"
+                        placeholder="Find a session by name or ID" autocomplete="off" required;
+                }
+                @if is_live { span id="live" data-state="off" { "Reload to update" } }
+                a.button.danger href="/console/stop" aria-current=[(title == STOP_TITLE).then_some("page")] {
+                    (icon(icons::STOP)) (STOP_TITLE)
+                }
+                p.visually-hidden id="announcer" role="status" {}
+            }
+        }
+    }
+
+    fn sidebar(&self, title: &str) -> Markup {
+        html! {
+            nav id="sidebar" popover aria-label="Pages" {
+                ul {
+                    @for (name, path, symbol, rpc) in SECTIONS {
+                        @if self.can_call(rpc) {
+                            li { a href=(path) aria-current=[(name == title).then_some("page")] { (icon(symbol)) (name) } }
+                        }
+                    }
+                }
+                div.user {
+                    (format::identity(&self.user.name))
+                    @if self.user.login == Login::Browser {
+                        (self.form(&url("/console/sign-out"), html! { button { "Sign out" } }))
+                    }
+                }
+            }
+        }
     }
 
     /// Renders a POST form with the CSRF token and an idempotency key, so that submitting it twice
     /// has the effect only once.
-    pub fn form(&self, action: &Url, content: impl Into<Html>) -> Html {
-        let form = tag("form").attr("method", "post").to(action);
-        form.children(html![
-            hidden("form", &self.csrf_token),
-            hidden("request_id", uuid::Uuid::new_v4().simple().to_string()),
-            content.into(),
-        ])
+    pub fn form(&self, action: &Url, content: Markup) -> Markup {
+        html! {
+            form method="post" action=(action) {
+                (hidden("form", &self.csrf_token))
+                (hidden("request_id", &uuid::Uuid::new_v4().simple().to_string()))
+                (content)
+            }
+        }
     }
 }
 
 /// The title of the kill switch page and of the links to it.
 pub const STOP_TITLE: &str = "Stop agents";
 
-/// Wraps a body in an HTML document.
-pub fn document(status: StatusCode, title: &str, body: Html) -> Response {
-    let meta = |name, content| tag("meta").attr("name", name).attr("content", content).void();
-    let head = html![
-        tag("meta").attr("charset", "utf-8").void(),
-        meta("viewport", "width=device-width, initial-scale=1"),
-        meta("color-scheme", "light dark"),
-        tag("title").children(format!("{title} · Haltgate")),
-        tag("link").attr("rel", "stylesheet").to(&url(STYLE)).void(),
-        tag("link").attr("rel", "icon").to(&url(ICON)).void(),
-        tag("script")
-            .attr("src", SCRIPT)
-            .bool_attr("defer", true)
-            .children(""),
-    ];
-    let root = tag("html")
-        .attr("lang", "en")
-        .children(html![tag("head").children(head), tag("body").children(body)]);
-    let page = format!("<!doctype html>{}", root.into_string());
+/// Renders the logo and the name of the product.
+pub fn brand() -> Markup {
+    html! { span.brand { img src=(ICON) alt="" width="20" height="20"; "Haltgate" } }
+}
+
+/// Wraps a body in an HTML document. Every page must be sent through this function, because it makes
+/// invisible characters visible.
+pub fn document(status: StatusCode, title: &str, body: Markup) -> Response {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) " · Haltgate" }
+                link rel="stylesheet" href=(STYLE);
+                link rel="icon" href=(ICON);
+                script src=(SCRIPT) defer {}
+            }
+            body { (body) }
+        }
+    };
+    let page = invisible::reveal(&page.into_string());
     (status, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], page).into_response()
 }
 

@@ -1,10 +1,10 @@
-//! The web console, in which users decide approval requests, operate the kill switch and inspect
-//! the cluster (docs/how-to/use-the-console.md).
+//! The web console, in which users see what agents spend and do, decide approval requests and
+//! operate the kill switch (docs/how-to/use-the-console.md).
 //!
 //! ```text
 //!   request  ─► authentication (server) ─► CSRF token (auth) ─► CSRF check (form) ─► handler (pages)
 //!                                                                                     │ RPCs
-//!   response ◄─ CSP and other headers ◄─ page layout (layout) ◄─ XSS escaping (html) ◄┘
+//!   response ◄─ CSP and other headers ◄─ page layout (layout) ◄─ XSS escaping (maud) ◄┘
 //! ```
 //!
 //! The console calls the same RPCs as the CLI, and those RPCs perform all authorization and
@@ -14,20 +14,18 @@
 #![deny(missing_docs)]
 
 mod auth;
+mod data;
 mod form;
-mod html;
 mod layout;
 mod pages;
-mod params_view;
 mod refresh_events;
-mod widgets;
+mod view;
 
 pub use auth::{AuthenticatedUser, Login, SESSION_COOKIE, login_cookie, session_cookie, set_login_cookie};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
-use axum::response::Redirect;
 use axum::routing::{get, post};
 use gateway::RpcClient;
 pub use layout::security_headers;
@@ -35,8 +33,8 @@ pub use pages::sign_in::{
     OIDC_PATH, SIGN_IN_PATH, continue_sign_in, link_secret, reload_cross_site, sign_in_page,
 };
 
-use crate::pages::{api_keys, approval_detail, approvals, audit, budgets, cluster};
-use crate::pages::{guards, kill_switch, sessions, sign_in};
+use crate::pages::{agents, api_keys, approval_detail, approvals, audit, audit_entry, budgets, cluster};
+use crate::pages::{guard_editor, guards, kill_switch, overview, session_detail, sessions, sign_in};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 4 << 20;
@@ -59,11 +57,15 @@ pub fn router(client: RpcClient) -> Router {
     let style = include_str!("../assets/style.css");
     let script = include_str!("../assets/script.js");
     Router::new()
-        .route("/console", get(|| async { Redirect::to("/console/approvals") }))
+        .route("/console", get(overview::show))
+        .route("/console/search", get(sessions::find))
+        .route("/console/agents", get(agents::list))
+        .route("/console/agents/{organization}/{agent}", get(agents::show))
         .route(SIGN_IN_PATH, get(sign_in::open_link))
         .route("/console/sign-out", post(sign_in::sign_out))
         .route("/console/events", get(refresh_events::stream))
-        .route("/console/approvals", get(approvals::list))
+        .route("/console/approvals", get(approvals::list).post(approvals::reject_selected))
+        .route("/console/approvals/history", get(approvals::history))
         .route(
             "/console/approvals/{id}",
             get(approval_detail::show).post(approval_detail::decide),
@@ -72,12 +74,14 @@ pub fn router(client: RpcClient) -> Router {
         .route("/console/sessions", get(sessions::list))
         .route(
             "/console/sessions/{id}",
-            get(sessions::show).post(sessions::submit),
+            get(session_detail::show).post(session_detail::submit),
         )
         .route("/console/budgets", get(budgets::list).post(budgets::change))
-        .route("/console/guards", get(guards::list).post(guards::submit))
+        .route("/console/guards", get(guards::list))
+        .route("/console/guards/edit", get(guard_editor::show).post(guard_editor::submit))
         .route("/console/audit", get(audit::list).post(audit::verify))
-        .route("/console/audit/{sequence}", get(audit::show))
+        .route("/console/audit/export", get(audit::export))
+        .route("/console/audit/{sequence}", get(audit_entry::show))
         .route("/console/cluster", get(cluster::show))
         .route("/console/keys", get(api_keys::list).post(api_keys::submit))
         .route("/console/{*unknown}", get(sign_in::not_found))

@@ -1,17 +1,19 @@
 //! Lists, issues and revokes API keys, which authenticate agents that have no client certificate.
 
 use axum::response::Response;
+use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh};
-use crate::widgets::{
-    button, collapsible, field, hidden, labeled, next_page_link, property_list, reason_input, rows, select,
-    text_input, time,
+use crate::view::format::{identity, relative_time};
+use crate::view::table::{Column, table};
+use crate::view::url::url;
+use crate::view::widgets::{
+    card, collapsible, empty_state, heading, hidden, next_page_link, required_field, select, text_field,
 };
 
 const PAGE_SIZE: u32 = 50;
@@ -30,7 +32,7 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     page(&ctx, String::new(), Some(notice)).await
 }
 
-async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
+async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Markup, RpcError> {
     let days: u32 = fields
         .text("days")
         .parse()
@@ -44,8 +46,8 @@ async fn issue(ctx: &PageContext, fields: &CsrfForm) -> Result<Html, RpcError> {
         ttl_seconds: days.saturating_mul(SECONDS_PER_DAY),
         shared_sessions: fields.text("shared_sessions") == "yes",
     };
-    let key = tag("code").children(ctx.call(request).await?.key);
-    Ok(html!["Copy this key now. It will not be shown again: ", key])
+    let key = ctx.call(request).await?.key;
+    Ok(html! { "Copy this key now. It will not be shown again: " code { (key) } })
 }
 
 async fn revoke(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
@@ -64,60 +66,60 @@ async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> 
         page_token,
     };
     let body = ctx.call(request).await.map(|response| {
-        let keys = response.credentials.iter().map(|key| row(ctx, key));
-        html![
-            tag("h1").children("API keys"),
-            rows(keys, "No API keys have been issued."),
-            next_page_link(url("/console/keys"), &response.next_page_token),
-            ctx.can_call(Rpc::CredentialsIssue)
-                .then(|| collapsible("Issue a key…", issue_form(ctx))),
-        ]
+        let columns = [
+            Column::primary("Acts as"),
+            Column::text("Key ID"),
+            Column::text("Issued by"),
+            Column::number("Issued"),
+            Column::number("Expires"),
+            Column::text("Actions"),
+        ];
+        let rows = response.credentials.iter().map(|key| row(ctx, key));
+        let empty = empty_state("No API keys have been issued.", "Agents that have a client certificate need no key.");
+        html! {
+            (heading("API keys", "A key authenticates an agent, a hook or a gateway over HTTP.", Markup::default()))
+            div.card { (table(columns, rows, empty)) }
+            (next_page_link(url("/console/keys"), &response.next_page_token))
+            @if ctx.can_call(Rpc::CredentialsIssue) { (card("Issue a key", Markup::default(), issue_form(ctx))) }
+        }
     });
     ctx.page("API keys", Refresh::Never, notice, body)
 }
 
-fn row(ctx: &PageContext, key: &admin::Credential) -> Html {
-    let label = format!("Revoke {}", key.key_id);
-    let revoke_form = || {
-        let content = html![
-            hidden("key", &key.key_id),
-            field("Reason", reason_input("reason")),
-            button("bad", &label)
-        ];
-        collapsible(format!("{label}…"), ctx.form(&url("/console/keys"), content))
+fn row(ctx: &PageContext, key: &admin::Credential) -> [Markup; 6] {
+    let revoke_fields = html! {
+        (hidden("key", &key.key_id))
+        (required_field("Reason", "reason", "", "Recorded in the audit log"))
+        button.danger { "Revoke this key" }
     };
-    html![
-        tag("span").class("name").children(&key.identity),
-        property_list()
-            .row("Key ID", &key.key_id)
-            .row("Agents", key.agents.join(", "))
-            .row(
-                "Shared sessions",
-                if key.shared_sessions { "permitted" } else { "" }
-            )
-            .row("Expires", time(key.expires_at_ns))
-            .row("Issued by", &key.issued_by),
-        ctx.can_call(Rpc::CredentialsRevoke).then(revoke_form),
+    [
+        html! {
+            (identity(&key.identity))
+            @if !key.agents.is_empty() { span.note { "For the agents " (key.agents.join(", ")) } }
+            @if key.shared_sessions { span.note { "May open shared sessions" } }
+        },
+        html! { code { (key.key_id) } },
+        identity(&key.issued_by),
+        relative_time(key.issued_at_ns),
+        relative_time(key.expires_at_ns),
+        html! {
+            @if ctx.can_call(Rpc::CredentialsRevoke) {
+                (collapsible("Revoke…", ctx.form(&url("/console/keys"), revoke_fields)))
+            }
+        },
     ]
 }
 
-fn issue_form(ctx: &PageContext) -> Html {
-    let identity = text_input("identity").attr("placeholder", "org/acme/agent/bot-1");
-    let agents = text_input("agents");
-    let days = text_input("days").attr("value", "30");
-    let content = html![
-        field("Identity", identity.required()),
-        field("Agents (for a sidecar key, separated by commas)", agents),
-        field("Validity in days", days.attr("inputmode", "numeric").required()),
-        labeled(
-            "Shared sessions (for a gateway that cannot tell runs apart)",
-            select(
-                "shared_sessions",
-                &[("no", "Not permitted"), ("yes", "Permitted")],
-                "no"
-            )
-        ),
-        button("good", "Issue this key"),
-    ];
+fn issue_form(ctx: &PageContext) -> Markup {
+    let sharing = [("no", "Not permitted"), ("yes", "Permitted, for a gateway")];
+    let content = html! {
+        div.fields {
+            (required_field("Identity", "identity", "", "org/acme/agent/bot-1"))
+            (text_field("Agents (for a sidecar key)", "agents", "", "bot-1, bot-2"))
+            (required_field("Validity in days", "days", "30", ""))
+            (select("Sessions that several runs share", "shared_sessions", &sharing, "no"))
+        }
+        button.primary { "Issue this key" }
+    };
     ctx.form(&url("/console/keys"), content)
 }

@@ -6,23 +6,32 @@
 
 use axum::extract::Path;
 use axum::response::Response;
-use decision::{hex, unhex};
+use decision::{ToolName, hex, unhex};
+use futures::FutureExt as _;
+use maud::{Markup, html};
 use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
-use wire::proto::shackle::v1::Successor;
+use wire::proto::haltgate::audit::v1::AuditSearchRequest;
+use wire::proto::shackle::v1::{SessionState, Successor, Verdict};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
+use crate::data::arguments::RecordedArguments;
+use crate::data::search::{index_warning, rule_messages};
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh, incomplete_response};
-use crate::pages::approvals::{is_open, reason_text, status, time_left};
-use crate::params_view;
-use crate::widgets::{
-    button, code_editor, collapsible, dollars, field, form_section, hidden, labeled, link, paragraph,
-    property_list, text_area, text_input, time,
+use crate::pages::approvals::{is_open, reason, status, status_badge};
+use crate::view::format::{
+    self, absolute_time, agent_link, dollars, identity, number, session_label, time_left,
+};
+use crate::view::params;
+use crate::view::url::{approval_url, session_url, url};
+use crate::view::verdict::{call_name, called_model, decision_badge, explanation};
+use crate::view::widgets::{
+    PropertyList, Tone, badge, banner, breadcrumb, card, code_editor, collapsible, heading, hidden, labeled,
+    text_field,
 };
 
 /// The phrase that an approver must type to approve a call whose arguments are unavailable.
@@ -30,16 +39,14 @@ const WITHOUT_PARAMS_PHRASE: &str = "approve without reviewing";
 
 pub async fn show(Path(id): Path<String>, query: QueryParams, ctx: PageContext) -> Response {
     let show_secrets = query_param(&query, "secrets") == "show";
-    let body = body(&ctx, &id, "", show_secrets).await;
-    ctx.page("Approval", Refresh::OnApprovalChange, None, body)
+    page(&ctx, &id, "", show_secrets, None).await
 }
 
 pub async fn decide(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) -> Response {
     let result = submit_decision(&ctx, &id, &fields).await;
     let notice = Notice::for_change(result, "Your decision was not recorded.");
     // Keep the edited arguments in the form, so that the approver can correct them after an error.
-    let body = body(&ctx, &id, &fields.text("params"), false).await;
-    ctx.page("Approval", Refresh::OnApprovalChange, Some(notice), body)
+    page(&ctx, &id, &fields.text("params"), false, Some(notice)).await
 }
 
 async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
@@ -118,193 +125,310 @@ async fn fetch(ctx: &PageContext, id: &str, show_secrets: bool) -> Result<admin:
 
 /// Renders the approval request. `edited_params` is the text to put back into the editor after a
 /// failed submission, or empty.
-async fn body(
+async fn page(
     ctx: &PageContext,
     id: &str,
     edited_params: &str,
     show_secrets: bool,
-) -> Result<Html, RpcError> {
-    let approval = fetch(ctx, id, show_secrets).await?;
-    let open = is_open(&approval);
+    notice: Option<Notice>,
+) -> Response {
+    let (refresh, body) = match fetch(ctx, id, show_secrets).await {
+        Ok(approval) if is_open(&approval) => {
+            let body = open_request(ctx, &approval, edited_params, show_secrets)
+                .boxed()
+                .await;
+            (Refresh::OnApprovalChange, body)
+        }
+        Ok(approval) => (Refresh::Never, Ok(closed_request(ctx, &approval).boxed().await)),
+        Err(failure) if failure.code == Code::NotFound => {
+            (Refresh::Never, past_request(ctx, id, failure).boxed().await)
+        }
+        Err(failure) => (Refresh::OnApprovalChange, Err(failure)),
+    };
+    ctx.page("Approvals", refresh, notice, body)
+}
+
+async fn open_request(
+    ctx: &PageContext,
+    approval: &admin::Approval,
+    edited_params: &str,
+    show_secrets: bool,
+) -> Result<Markup, RpcError> {
     // Recompute the digest, so that the form confirms exactly the values that this page displays.
     let digest = match show_secrets {
-        true => info_digest(&approval),
-        false => masked_info_digest(&approval),
+        true => info_digest(approval)?,
+        false => masked_info_digest(approval)?,
     };
-    if open && digest?.as_bytes() != approval.info_digest.as_slice() {
+    if digest.as_bytes() != approval.info_digest.as_slice() {
         let message = "the approval request that the node returned does not match its hash (info_digest); do not decide this request";
         return Err(RpcError::new(Code::Internal, message));
     }
-    let approval = &approval;
-    let announcement = format!("{}: {}", approval.tool_name, status(approval));
-    let session_url = url("/console/sessions").segment(&approval.session_id);
-    let tokens = (approval.estimated_tokens > 0).then_some(approval.estimated_tokens);
+    let session = fetch_session(ctx, approval).await;
+    let budget = lowest_budget(ctx, approval, &session).await;
+    let properties = properties(approval, &session).optional("Budget with the least money left", budget);
+    let may_decide = ctx.can_call(Rpc::ApprovalsDecide) && ctx.user.name != approval.requested_by;
+    let arguments = html! {
+        (secrets_notice(approval, show_secrets, may_decide))
+        @if approval.params_json.is_empty() {
+            (banner(Tone::Bad, "The parameters of this call cannot be shown because no reachable node has them."))
+            p { "SHA-256 digest of the parameters: " code { (hex(&approval.params_hash)) } }
+        } @else {
+            (params::render(&approval.params_json))
+        }
+    };
+    let decision = match may_decide {
+        true => decision_forms(ctx, approval, edited_params),
+        false => html! { p.quiet { "You can view this request, but you are not permitted to decide it." } },
+    };
+    Ok(html! {
+        (request_heading(approval))
+        (banner(Tone::Warning, reason(approval)))
+        div.columns.detail {
+            div {
+                (card("Arguments", Markup::default(), arguments))
+                (card("Decide", Markup::default(), decision))
+            }
+            (card("Details", Markup::default(), html! { (properties) }))
+        }
+    })
+}
+
+/// Renders a request that has been decided or has ended within the last hour.
+async fn closed_request(ctx: &PageContext, approval: &admin::Approval) -> Markup {
+    let session = fetch_session(ctx, approval).await;
+    let arguments = RecordedArguments::for_approvals(ctx, vec![approval.approval_id.clone()]).await;
+    let properties = properties(approval, &session).row("Why it needed approval", reason(approval));
+    html! {
+        (request_heading(approval))
+        div.columns.detail {
+            (card("Arguments", Markup::default(), arguments.details()))
+            (card("Details", Markup::default(), html! { (properties) }))
+        }
+    }
+}
+
+/// Renders a request that the cluster has removed, from its entries in the audit log. Returns
+/// `not_found` if there are none.
+async fn past_request(ctx: &PageContext, id: &str, not_found: RpcError) -> Result<Markup, RpcError> {
+    let request = AuditSearchRequest {
+        approval_id: id.to_owned(),
+        oldest_first: true,
+        ..Default::default()
+    };
+    let response = ctx.call(request).await.unwrap_or_default();
+    let entries = Vec::from_iter(response.hits.iter().filter_map(|hit| hit.entry.as_ref()));
+    let (first_hit, first) = response.hits.first().zip(entries.first()).ok_or(not_found)?;
+    let decisions = Vec::from_iter(entries.iter().filter(|entry| entry.kind == "approval_decided"));
+    let has_run = entries.iter().any(|entry| entry.verdict() == Verdict::Allow);
+    let arguments = RecordedArguments::for_approvals(ctx, vec![id.to_owned()]).await;
+    let messages = rule_messages(ctx, &first.organization_id, &first.agent_id).await;
+    let description = html! {
+        "Request from " (agent_link(&first.organization_id, &first.agent_id)) " in " (first.organization_id) " "
+        @if let Some(last) = decisions.last() { (decision_badge(&last.reason)) } @else { (badge(Tone::Neutral, "Never decided")) }
+    };
+    let session = session_label(&first_hit.session_name, &first.session_id);
+    let properties = PropertyList::default()
+        .row("Why it needed approval", explanation(first, &messages))
+        .row(
+            "Session",
+            html! { a href=(session_url(&first.session_id).at_entry(first.sequence)) { (session) } },
+        )
+        .row("Requested at", absolute_time(first.timestamp_ns))
+        .row(
+            "Outcome",
+            if has_run {
+                "The call was allowed to run."
+            } else {
+                "The call did not run."
+            },
+        );
+    Ok(html! {
+        (breadcrumb(&url("/console/approvals/history"), "Past decisions"))
+        (heading(call_name(&first.tool_name), description, Markup::default()))
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &entry.detail)) }
+        div.columns.detail {
+            (card("Arguments", Markup::default(), arguments.details()))
+            (card("Details", Markup::default(), html! { (properties) }))
+        }
+    })
+}
+
+fn request_heading(approval: &admin::Approval) -> Markup {
+    let description = html! {
+        span data-announce={ (approval.tool_name) ": " (status(approval).1) } {
+            "Request from " (agent_link(&approval.organization_id, &approval.agent_id))
+            " in " (approval.organization_id) " " (status_badge(approval))
+            @if is_open(approval) { " " (time_left(approval.expires_at_ns)) " left" }
+        }
+    };
+    html! {
+        (breadcrumb(&url("/console/approvals"), "All approvals"))
+        (heading(call_name(&approval.tool_name), description, Markup::default()))
+        @if !approval.decided_by.is_empty() {
+            (decision_summary(&approval.decided_by, approval.decided_at_ns, &approval.note))
+        }
+    }
+}
+
+fn decision_summary(approver: &str, time: i64, note: &str) -> Markup {
+    let summary = html! {
+        "Decided by " (identity(approver)) ", " (absolute_time(time))
+        @if !note.is_empty() { ": " q { (note) } }
+    };
+    banner(Tone::Neutral, summary)
+}
+
+/// Returns the session that made the call, or an empty one if it no longer exists.
+async fn fetch_session(ctx: &PageContext, approval: &admin::Approval) -> SessionState {
+    let session_id = approval.session_id.clone();
+    let response = ctx.call(admin::SessionsGetRequest { session_id }).await;
+    response.unwrap_or_default().session.unwrap_or_default()
+}
+
+fn properties(approval: &admin::Approval, session: &SessionState) -> PropertyList {
+    let session_link = html! {
+        a href=(session_url(&approval.session_id)) { (session_label(&session.session_key, &approval.session_id)) }
+        @if session.total_calls > 0 {
+            span.note { (format::counted(session.total_calls, "call")) " so far, most recently " (call_name(&session.last_tool_name)) }
+        }
+    };
     // Signals are risks that were found in the call's arguments. Labels record what kind of data
     // the session has read, such as untrusted or private data.
-    let findings = wire::admin::approval::describe_findings(approval);
-    let properties = property_list()
+    PropertyList::default()
         .row("Estimated cost", dollars(approval.estimate_nanos))
+        .row(
+            "Signals and labels",
+            wire::admin::approval::describe_findings(approval),
+        )
         .row("Model", &approval.model)
-        .row("Tokens", tokens)
-        .row("Approval reason", reason_text(&approval.reason))
-        .row("Rule message", &approval.rule_message)
-        .row("Meter exceeded", &approval.exceeded_meter)
-        .row("Signals and labels", findings)
-        .row("Remaining budget", remaining_budget(ctx, approval).await)
-        .row("Requested by", &approval.requested_by)
+        .optional(
+            "Tokens",
+            (approval.estimated_tokens > 0).then(|| number(approval.estimated_tokens)),
+        )
+        .row("Session", session_link)
+        .row("Requested by", identity(&approval.requested_by))
         .row("Subagent", &approval.subagent)
-        .row("Session", link(&session_url, &approval.session_id))
-        .row("Calls in this session", session_calls(ctx, approval).await)
-        .row("Requested at", time(approval.opened_at_ns));
-    let may_decide = ctx.can_call(Rpc::ApprovalsDecide) && ctx.user.name != approval.requested_by;
-    let read_only_note = "You can view this request, but you are not permitted to decide it.";
-    Ok(html![
-        paragraph("path", link(&url("/console/approvals"), "All approvals")),
-        tag("h1").children(&approval.tool_name),
-        tag("p")
-            .class("summary")
-            .attr("data-announce", &announcement)
-            .children(html![
-                format!(
-                    "Request from {} ({}): ",
-                    approval.agent_id, approval.organization_id
-                ),
-                tag("b").children(status(approval)),
-                open.then(|| html![", ", time_left(approval.expires_at_ns), " left"]),
-            ]),
-        decision_summary(approval),
-        properties,
-        open.then(|| arguments_section(approval, show_secrets, may_decide)),
-        open.then(|| match may_decide {
-            true => decision_forms(ctx, approval, edited_params),
-            false => paragraph("none", read_only_note),
-        }),
-    ])
+        .row("Requested at", absolute_time(approval.opened_at_ns))
 }
 
-fn decision_summary(approval: &admin::Approval) -> Option<Html> {
-    (!approval.decided_by.is_empty()).then(|| {
-        let note = (!approval.note.is_empty()).then(|| html![": ", tag("q").children(&approval.note)]);
-        tag("p").children(html![
-            "Decided by ",
-            tag("b").children(&approval.decided_by),
-            ", ",
-            time(approval.decided_at_ns),
-            note,
-        ])
+/// Renders the budget with the least money left among those that the call would be charged to.
+/// Returns `None` if none of them has a limit.
+async fn lowest_budget(
+    ctx: &PageContext,
+    approval: &admin::Approval,
+    session: &SessionState,
+) -> Option<Markup> {
+    let organization = format!("org/{}", approval.organization_id);
+    let mut scopes = vec![
+        format!("session/{}", approval.session_id),
+        format!("{organization}/agent/{}", approval.agent_id),
+        organization,
+    ];
+    scopes.extend(
+        session
+            .guard_path
+            .iter()
+            .filter(|scope| scope.contains("/guard/"))
+            .cloned(),
+    );
+    let mut accounts = Vec::new();
+    for scope in scopes {
+        let response = ctx.call(admin::BudgetsGetRequest { scope }).await;
+        accounts.extend(response.unwrap_or_default().account);
+    }
+    let tool = match called_model(&approval.tool_name) {
+        Some(model) => Some(ToolName::for_model_call(model)),
+        None => ToolName::parse(&approval.tool_name).ok(),
+    };
+    let mut candidates = Vec::new();
+    for account in &accounts {
+        // An allocation is charged instead of its source.
+        if !accounts.iter().any(|other| other.allocated_from == account.scope) {
+            let total = account.available_nanos;
+            candidates.extend(total.map(|available| (available, &account.scope, "total limit".to_owned())));
+        }
+        for (meter, state) in wire::admin::meter::account_meters(account) {
+            let is_money = wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
+            let counts_tool = tool.as_ref().is_none_or(|tool| meter.counts_tool(tool));
+            if is_money && counts_tool && meter.counts_model(&approval.model) {
+                candidates.push((state.available, &account.scope, format!("limit “{}”", meter.name)));
+            }
+        }
+    }
+    let (available, scope, limit) = candidates.into_iter().min()?;
+    let after_call = available.saturating_sub(approval.estimate_nanos);
+    Some(html! {
+        span.denied[after_call < 0] { (dollars(available)) " left, " (dollars(after_call)) " after this call" }
+        span.note { (format::scope(scope)) ", " (limit) }
     })
-}
-
-/// Renders the organization's remaining budget before and after this call.
-async fn remaining_budget(ctx: &PageContext, approval: &admin::Approval) -> Option<Html> {
-    let request = admin::BudgetsGetRequest {
-        scope: format!("org/{}", approval.organization_id),
-    };
-    // The value is omitted if the organization has no account or no limit.
-    let remaining = ctx.call(request).await.ok()?.account?.available_nanos?;
-    let after_call = dollars(remaining.saturating_sub(approval.estimate_nanos));
-    is_open(approval).then(|| html![dollars(remaining), " (", after_call, " after this call)"])
-}
-
-/// Describes the calls that the session has made so far.
-async fn session_calls(ctx: &PageContext, approval: &admin::Approval) -> Option<String> {
-    let request = admin::SessionsGetRequest {
-        session_id: approval.session_id.clone(),
-    };
-    let session = ctx.call(request).await.ok()?.session?;
-    Some(match session.last_tool_name.as_str() {
-        "" => session.total_calls.to_string(),
-        tool => format!("{} (last tool: {tool})", session.total_calls),
-    })
-}
-
-/// Renders the call's arguments, which the node has verified against their digest.
-fn arguments_section(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Html {
-    let content = match approval.params_json.is_empty() {
-        false => params_view::render(&approval.params_json),
-        true => html![
-            tag("p")
-                .class("notice bad")
-                .children("The parameters of this call cannot be shown because no reachable node has them."),
-            tag("p").children(html![
-                "SHA-256 digest of the parameters: ",
-                tag("code").children(hex(&approval.params_hash))
-            ]),
-        ],
-    };
-    tag("section").attr("aria-label", "Parameters").children(html![
-        tag("h2").children("Parameters"),
-        secrets_notice(approval, show_secrets, may_decide),
-        content
-    ])
 }
 
 /// Lists the secret parameters, with a link that reveals them or masks them again. The agent chooses
 /// which values are secret, so the page must warn the approver that some values are hidden.
-fn secrets_notice(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Option<Html> {
-    let page = url("/console/approvals").segment(&approval.approval_id);
+fn secrets_notice(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Markup {
+    if approval.secret_params.is_empty() {
+        return Markup::default();
+    }
+    let page = approval_url(&approval.approval_id);
     let pointers = approval.secret_params.join(", ");
-    let text = match show_secrets {
-        true => format!("The agent marked these parameters as secret, and they are shown: {pointers}. "),
-        false => {
-            format!("The agent hid the values of these parameters by marking them as secret: {pointers}. ")
+    let message = html! {
+        @if show_secrets {
+            "The agent marked these parameters as secret, and they are shown: " (pointers) ". "
+            a href=(page) { "Mask the secret values" }
+        } @else {
+            "The agent hid the values of these parameters by marking them as secret: " (pointers) ". "
+            @if may_decide {
+                a href=(page.query("secrets", "show")) { "Show the secret values" }
+                " (this is recorded in the audit log)."
+            } @else {
+                "Only an approver can see them."
+            }
         }
     };
-    let toggle = match (show_secrets, may_decide) {
-        (true, _) => link(&page, "Mask the secret values"),
-        (false, true) => html![
-            link(&page.query("secrets", "show"), "Show the secret values"),
-            " (this is recorded in the audit log).",
-        ],
-        (false, false) => html!["Only an approver can see them."],
-    };
-    (!pointers.is_empty()).then(|| tag("p").class("notice").children(html![text, toggle]))
+    banner(Tone::Warning, message)
 }
 
 /// Renders the form with the decision buttons, and the form for editing the call's arguments.
-fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: &str) -> Html {
-    let action = url("/console/approvals").segment(&approval.approval_id);
-    let digest = hidden("shown", hex(&approval.info_digest));
+fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: &str) -> Markup {
+    let action = approval_url(&approval.approval_id);
+    let digest = hidden("shown", &hex(&approval.info_digest));
     let note = labeled(
         "Note (sent to the agent and recorded in the audit log)",
-        text_area("note", 2).attr("maxlength", "1024").children(""),
+        html! { textarea name="note" rows="2" maxlength="1024" {} },
     );
-    let decision_button = |decision: &'static str, class, label: &'static str| {
-        let button = tag("button").attr("name", "decision").attr("value", decision);
-        button.class(class).children(label)
-    };
     let has_params = !approval.params_json.is_empty();
-    let confirmation = (!has_params).then(|| {
-        let label = "To approve anyway, type: approve without reviewing";
-        field(label, text_input("without_params"))
-    });
-    let buttons = tag("div").class("buttons").children(html![
-        match has_params {
-            true => decision_button("approve", "good", "Approve this call"),
-            false => decision_button("approve", "bad", "Approve without reviewing"),
-        },
-        decision_button("reject", "bad", "Reject this call"),
-        decision_button("defer", "", "Defer"),
-        decision_button("escalate", "", "Escalate"),
-    ]);
-    let decision_fields = html![digest.clone(), note.clone(), confirmation, buttons];
-
+    let decision_fields = html! {
+        (digest)
+        (note)
+        @if !has_params { (text_field("To approve anyway, type: approve without reviewing", "without_params", "", "")) }
+        div.buttons {
+            // On a phone, these two buttons stay at the bottom of the screen.
+            div.decision {
+                @if has_params {
+                    button.approve name="decision" value="approve" { "Approve this call" }
+                } @else {
+                    button.danger name="decision" value="approve" { "Approve without reviewing" }
+                }
+                button.danger name="decision" value="reject" { "Reject this call" }
+            }
+            button name="decision" value="defer" title="Leave the request open and decide later" { "Defer" }
+            button name="decision" value="escalate" title="Leave the request open for another approver" { "Escalate" }
+        }
+    };
     let params = match edited_params {
         "" => String::from_utf8_lossy(&approval.params_json),
         edited => edited.into(),
     };
-    let editor = code_editor("params", 8, Html::editable(&params));
-    let edit_fields = html![
-        digest,
-        hidden("decision", "modify"),
-        labeled("Replacement parameters (JSON)", editor),
-        note,
-        button("good", "Approve the edited call"),
-    ];
-    let content = html![
-        tag("h2").children("Decide"),
-        ctx.form(&action, decision_fields),
-        has_params.then(|| collapsible("Edit the parameters", ctx.form(&action, edit_fields))),
-    ];
-    form_section("Decide", content)
+    let edit_fields = html! {
+        (digest)
+        (hidden("decision", "modify"))
+        (code_editor("Replacement arguments (JSON)", "params", 8, &params))
+        (note)
+        button.approve { "Approve the edited call" }
+    };
+    html! {
+        (ctx.form(&action, decision_fields))
+        @if has_params { (collapsible("Edit the arguments", ctx.form(&action, edit_fields))) }
+    }
 }

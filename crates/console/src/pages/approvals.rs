@@ -1,136 +1,356 @@
-//! Lists approval requests. Those that wait for a decision come first, and older ones precede newer
-//! ones.
+//! Lists the approval requests that wait for a decision, oldest first, and the past decisions.
+//!
+//! An approver can reject several requests from the list. Approving is possible only on a request's
+//! own page, because the list shortens long arguments.
 
 use axum::response::Response;
-use decision::Reason;
-use wire::RpcError;
+use decision::{hex, unhex};
+use futures::{StreamExt as _, stream};
+use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
+use wire::proto::shackle::v1::ApprovalStatus;
+use wire::rpc::Rpc;
+use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::{QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
-use crate::layout::Refresh;
-use crate::widgets::{checkbox, dollars, input, live_summary, paragraph, property_list, rows, search_form};
+use crate::data::arguments::RecordedArguments;
+use crate::data::search::index_warning;
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::layout::{Notice, Refresh};
+use crate::view::format::{agent_link, counted, dollars, identity, relative_time, session_label, time_left};
+use crate::view::params;
+use crate::view::table::{Column, table};
+use crate::view::url::{approval_url, session_url, url};
+use crate::view::verdict::{call_name, decision_badge, reason_text};
+use crate::view::widgets::{
+    Tone, badge, empty_state, heading, hidden, live_summary, next_page_link, tabs, text_field,
+};
 
 /// The maximum number of requests that are loaded. There is no pagination, because a queue of this
 /// length means that the guards require approval for too many calls.
-const PAGE_SIZE: u32 = 1_000;
+const PENDING_MAX: u32 = 1_000;
+/// The number of requests whose arguments the list shows. Each needs its own RPC.
+const WITH_ARGUMENTS_MAX: usize = 50;
+/// The number of those RPCs that run at the same time.
+const CONCURRENT_RPCS: usize = 8;
+/// The most requests that one form can reject.
+const REJECTIONS_MAX: usize = 100;
+const HISTORY_PAGE_SIZE: u32 = 50;
+
+/// The requests that wait for a decision, oldest first.
+#[derive(Debug)]
+pub struct Pending {
+    pub approvals: Vec<admin::Approval>,
+    /// Whether there are more requests than could be loaded.
+    pub is_truncated: bool,
+}
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    let (filter, include_closed) = (query_param(&query, "filter"), query_param(&query, "all") == "yes");
-    let body = body(&ctx, &filter, include_closed).await;
+    let body = pending_body(&ctx, &query_param(&query, "filter")).await;
     ctx.page("Approvals", Refresh::OnApprovalChange, None, body)
 }
 
-async fn body(ctx: &PageContext, filter: &str, include_closed: bool) -> Result<Html, RpcError> {
+pub async fn reject_selected(query: QueryParams, ctx: PageContext, fields: CsrfForm) -> Response {
+    let notice = reject(&ctx, &fields)
+        .await
+        .unwrap_or_else(|failure| Notice::change_failed("No calls were rejected.", &failure));
+    let body = pending_body(&ctx, &query_param(&query, "filter")).await;
+    ctx.page("Approvals", Refresh::OnApprovalChange, Some(notice), body)
+}
+
+/// Rejects each selected request. The value of a checkbox is the request's ID and digest, so that the
+/// cluster refuses a decision about anything other than what the list displayed.
+async fn reject(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcError> {
+    ctx.require_recent_login()?;
+    let selected = fields.values("selected");
+    if !(1..=REJECTIONS_MAX).contains(&selected.len()) {
+        let reason = format!("select between 1 and {REJECTIONS_MAX} requests");
+        return Err(ValidationError::new("selected", reason).into());
+    }
+    let mut failures = Vec::new();
+    for (position, value) in selected.iter().enumerate() {
+        let (approval_id, digest) = value.split_once(' ').unwrap_or_default();
+        let request = admin::ApprovalsDecideRequest {
+            request_id: format!("{}-{position}", fields.request_id()),
+            approval_id: approval_id.to_owned(),
+            decision: admin::ApprovalDecision::Reject.into(),
+            info_digest: unhex(digest).unwrap_or_default(),
+            note: fields.text("note"),
+            ..Default::default()
+        };
+        failures.extend(ctx.call(request).await.err());
+    }
+    let rejected = counted(selected.len() - failures.len(), "call");
+    match failures.first() {
+        None => Ok(Notice::success(format!("Rejected {rejected}."))),
+        Some(failure) if failures.len() == selected.len() => Err(failure.clone()),
+        Some(failure) => Ok(Notice::warning(format!(
+            "Rejected {rejected}, but could not reject {}. The first error was: {}.",
+            failures.len(),
+            failure.message
+        ))),
+    }
+}
+
+/// Loads the open requests whose tool, agent, organization or reason contains `filter`. The first
+/// `with_arguments` of them include their arguments, in which secrets are masked.
+pub async fn load_pending(
+    ctx: &PageContext,
+    filter: &str,
+    with_arguments: usize,
+) -> Result<Pending, RpcError> {
     let request = admin::ApprovalsListRequest {
-        all: include_closed,
-        page_size: PAGE_SIZE,
+        page_size: PENDING_MAX,
         ..Default::default()
     };
     let response = ctx.call(request).await?;
     let needle = filter.to_lowercase();
-    let matches_filter = |approval: &admin::Approval| {
+    let mut approvals = response.approvals;
+    approvals.retain(|approval| {
         let texts = [
             &approval.tool_name,
             &approval.agent_id,
             &approval.organization_id,
             &approval.reason,
         ];
-        texts.iter().any(|text| text.to_lowercase().contains(&needle))
-    };
-    let mut approvals = response.approvals;
-    approvals.retain(matches_filter);
-    approvals.sort_by_key(|approval| {
-        (
-            !is_open(approval),
-            approval.opened_at_ns,
-            approval.approval_id.clone(),
-        )
+        is_open(approval) && texts.iter().any(|text| text.to_lowercase().contains(&needle))
     });
-    let waiting = approvals.iter().filter(|approval| is_open(approval)).count();
-    let summary = match waiting {
+    approvals.sort_by_key(|approval| (approval.opened_at_ns, approval.approval_id.clone()));
+    let requests = approvals
+        .iter()
+        .take(with_arguments)
+        .map(|approval| admin::ApprovalsGetRequest {
+            approval_id: approval.approval_id.clone(),
+            show_secrets: false,
+        });
+    let calls = Vec::from_iter(requests.map(|request| Box::pin(ctx.call(request))));
+    let responses: Vec<_> = stream::iter(calls).buffered(CONCURRENT_RPCS).collect().await;
+    for (approval, response) in approvals.iter_mut().zip(responses) {
+        // A request may have been decided in the meantime. Its row then has no arguments.
+        approval.params_json = response
+            .unwrap_or_default()
+            .approval
+            .unwrap_or_default()
+            .params_json;
+    }
+    Ok(Pending {
+        approvals,
+        is_truncated: !response.next_page_token.is_empty(),
+    })
+}
+
+async fn pending_body(ctx: &PageContext, filter: &str) -> Result<Markup, RpcError> {
+    let pending = load_pending(ctx, filter, WITH_ARGUMENTS_MAX).await?;
+    let summary = match pending.approvals.len() {
         0 => "No calls are waiting for a decision.".to_owned(),
         1 => "1 call is waiting for a decision.".to_owned(),
         count => format!("{count} calls are waiting for a decision."),
     };
-    let truncation_note = (!response.next_page_token.is_empty()).then(|| {
-        format!("Only the first {PAGE_SIZE} requests are shown. Decide some of them to see the rest.")
+    let may_decide = ctx.can_call(Rpc::ApprovalsDecide);
+    let list = html! { div.card { (pending_table(pending.approvals.iter(), may_decide)) } };
+    let reject_form = html! {
+        (list)
+        div.filters {
+            (text_field("Note for the agents (optional)", "note", "", "Why the calls are rejected"))
+            button.danger { "Reject selected" }
+        }
+    };
+    Ok(html! {
+        (heading("Approvals", live_summary(&summary), views("pending")))
+        @if !may_decide && !pending.approvals.is_empty() {
+            p.notice.neutral { "You can view these requests. Only a user with the approver role can decide them." }
+        }
+        @if !filter.is_empty() || !pending.approvals.is_empty() {
+            form.filters action="/console/approvals" {
+                (text_field("Tool, agent, organization or reason", "filter", filter, "Part of a name"))
+                button { "Filter" }
+            }
+        }
+        @if may_decide && !pending.approvals.is_empty() {
+            (ctx.form(&url("/console/approvals").query("filter", filter), reject_form))
+        } @else {
+            (list)
+        }
+        @if pending.is_truncated {
+            p.quiet { "Only the first " (PENDING_MAX) " requests are shown. Decide some of them to see the rest." }
+        }
+    })
+}
+
+fn views(current: &str) -> Markup {
+    let history = url("/console/approvals/history");
+    let links = [
+        ("Pending", url("/console/approvals"), current == "pending"),
+        ("Decided", history.clone(), current == "decided"),
+        ("Expired", history.query("show", "expired"), current == "expired"),
+    ];
+    tabs("Status", links)
+}
+
+/// Renders open requests. If `is_selectable` is set, each row has a checkbox.
+pub fn pending_table<'a>(
+    approvals: impl Iterator<Item = &'a admin::Approval>,
+    is_selectable: bool,
+) -> Markup {
+    let columns = [
+        Column::primary("Call"),
+        Column::wide("Reason"),
+        Column::text("Agent"),
+        Column::number("Estimate"),
+        Column::number("Expires in"),
+        Column::badge("Decide"),
+    ];
+    let rows = approvals.map(|approval| {
+        let (id, name) = (&approval.approval_id, call_name(&approval.tool_name));
+        [
+            html! {
+                div.selectable {
+                    @if is_selectable {
+                        input type="checkbox" name="selected" id={ "select-" (id) } aria-label={ "Select " (name) }
+                            value={ (id) " " (hex(&approval.info_digest)) };
+                    }
+                    div {
+                        a.name href=(approval_url(id)) { (name) }
+                        @if approval.status() != ApprovalStatus::Pending { " " (status_badge(approval)) }
+                        @if !approval.params_json.is_empty() { (params::summary(&approval.params_json)) }
+                    }
+                }
+            },
+            reason(approval),
+            agent_link(&approval.organization_id, &approval.agent_id),
+            html! { @if approval.estimate_nanos > 0 { (dollars(approval.estimate_nanos)) } },
+            time_left(approval.expires_at_ns),
+            html! { @if is_selectable { a.button.small href=(approval_url(id)) { "Review" } } },
+        ]
     });
-    let empty_text = "No approval requests. New requests appear automatically.";
-    Ok(html![
-        tag("h1").children("Approvals"),
-        live_summary("summary", &summary),
-        filter_form(filter, include_closed),
-        rows(approvals.iter().map(row), empty_text),
-        truncation_note.map(|note| paragraph("none", note)),
-    ])
+    let empty = empty_state(
+        "No approval requests",
+        "A call appears here automatically if a guard requires a person to approve it.",
+    );
+    table(columns, rows, empty)
 }
 
-fn filter_form(filter: &str, include_closed: bool) -> Html {
-    let filter = input("search", "filter")
-        .attr("value", filter)
-        .attr("aria-label", "Tool, agent, organization or reason")
-        .attr("placeholder", "Tool, agent, reason");
-    let closed = checkbox("all", include_closed, "Include requests closed in the last hour");
-    search_form("/console/approvals", html![filter.void(), closed])
-}
-
-fn row(approval: &admin::Approval) -> Html {
-    let link = tag("a").class("name").attr("data-row", &approval.approval_id);
-    let link = link.to(&url("/console/approvals").segment(&approval.approval_id));
-    let agent = format!("{} ({})", approval.agent_id, approval.organization_id);
-    let countdown = is_open(approval).then(|| time_left(approval.expires_at_ns));
-    html![
-        link.children(&approval.tool_name),
-        property_list()
-            .row("Agent", agent)
-            .row("Estimated cost", dollars(approval.estimate_nanos))
-            .row("Reason", reason_text(&approval.reason))
-            .row("Rule message", &approval.rule_message)
-            .row("Status", status(approval))
-            .row("Time left", countdown),
-    ]
+/// Explains why a call needs approval.
+pub fn reason(approval: &admin::Approval) -> Markup {
+    html! {
+        (reason_text(&approval.reason))
+        @for detail in [&approval.rule_message, &approval.exceeded_meter] {
+            @if !detail.is_empty() { " " (detail) }
+        }
+    }
 }
 
 /// Returns whether a request is still waiting for a decision.
 pub fn is_open(approval: &admin::Approval) -> bool {
-    matches!(status(approval), "pending" | "deferred" | "escalated")
+    use ApprovalStatus::{Deferred, Escalated, Pending};
+    matches!(approval.status(), Pending | Deferred | Escalated)
 }
 
-/// Describes the status of a request.
-pub fn status(approval: &admin::Approval) -> &'static str {
-    match gateway::approval_status_name(approval.status()).unwrap_or("unknown") {
-        "approved" => "approved, waiting for the agent",
-        "modified" => "edited, waiting for the agent",
-        "consumed" => "approved and used",
-        "expired" => "expired without running",
-        "cancelled" => "canceled without running",
-        name => name,
+/// Returns the color and the description of a request's status.
+pub fn status(approval: &admin::Approval) -> (Tone, &'static str) {
+    match approval.status() {
+        ApprovalStatus::Pending => (Tone::Warning, "Pending"),
+        ApprovalStatus::Deferred => (Tone::Warning, "Deferred"),
+        ApprovalStatus::Escalated => (Tone::Warning, "Escalated"),
+        ApprovalStatus::Approved => (Tone::Good, "Approved, waiting for the agent"),
+        ApprovalStatus::Modified => (Tone::Good, "Edited, waiting for the agent"),
+        ApprovalStatus::Consumed => (Tone::Good, "Approved and used"),
+        ApprovalStatus::Rejected => (Tone::Bad, "Rejected"),
+        ApprovalStatus::Expired => (Tone::Neutral, "Expired without running"),
+        ApprovalStatus::Cancelled => (Tone::Neutral, "Canceled without running"),
+        ApprovalStatus::Unspecified => (Tone::Neutral, "Unknown"),
     }
 }
 
-/// Renders the reason for a verdict. It shows the name of a policy rule, or the explanation that
-/// agents also receive.
-pub fn reason_text(reason: &str) -> Html {
-    match (reason.strip_prefix("policy:"), Reason::parse(reason)) {
-        (Some(rule), _) => html!["Rule ", tag("b").children(rule)],
-        (None, Some(known)) => known.explanation().into(),
-        (None, None) => reason.into(),
-    }
+pub fn status_badge(approval: &admin::Approval) -> Markup {
+    let (tone, description) = status(approval);
+    badge(tone, description)
 }
 
-/// Renders the time until a request expires. The script turns it into a countdown.
-pub fn time_left(expires_at_ns: i64) -> Html {
-    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let now = i64::try_from(since_epoch.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
-    let seconds = expires_at_ns.saturating_sub(now).max(0) / 1_000_000_000;
-    let message = match (seconds / 60, seconds % 60) {
-        (0, 0) => "expired".to_owned(),
-        (0, seconds) => format!("{seconds} s"),
-        (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
+/// Lists past decisions or expired requests, newest first. They come from the audit log, because the
+/// cluster keeps a request for only one hour after it ends.
+pub async fn history(query: QueryParams, ctx: PageContext) -> Response {
+    let body = history_body(&ctx, &query).await;
+    ctx.page("Approvals", Refresh::Never, None, body)
+}
+
+async fn history_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let (view, description) = match query_param(query, "show").as_str() {
+        "" | "decided" => ("decided", "Who decided which call, the newest decision first."),
+        "expired" => ("expired", "Requests that were not decided or used in time."),
+        _ => {
+            return Err(RpcError::new(
+                Code::InvalidRequest,
+                "show must be decided or expired",
+            ));
+        }
     };
-    tag("span")
-        .attr("data-left", seconds.to_string())
-        .children(message)
+    let (tool, agent) = (query_param(query, "tool"), query_param(query, "agent"));
+    let request = AuditSearchRequest {
+        kind: format!("approval_{view}"),
+        tool: tool.clone(),
+        agent_id: agent.clone(),
+        page_size: HISTORY_PAGE_SIZE,
+        page_token: query_param(query, "after"),
+        ..Default::default()
+    };
+    let response = ctx.call(request).await?;
+    let entries = response.hits.iter().filter_map(|hit| hit.entry.as_ref());
+    let approval_ids = Vec::from_iter(entries.map(|entry| entry.approval_id.clone()));
+    let arguments = RecordedArguments::for_approvals(ctx, approval_ids).await;
+    let columns = [
+        Column::primary("Call"),
+        Column::badge("Decision"),
+        Column::text("Approver"),
+        Column::text("Agent"),
+        Column::text("Session"),
+        Column::number("When"),
+    ];
+    let rows = response
+        .hits
+        .iter()
+        .filter_map(|hit| history_row(hit, &arguments));
+    let empty = empty_state(
+        &format!("No {view} requests"),
+        "Requests stay in this list for as long as the audit log keeps them. The filters must match exactly.",
+    );
+    let target = url("/console/approvals/history").query("show", view);
+    Ok(html! {
+        (heading("Approvals", description, views(view)))
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        (arguments.problem().unwrap_or_default())
+        form.filters action="/console/approvals/history" {
+            (hidden("show", view))
+            (text_field("Tool", "tool", &tool, "Any tool"))
+            (text_field("Agent", "agent", &agent, "Any agent"))
+            button { "Filter" }
+        }
+        div.card { (table(columns, rows, empty)) }
+        (next_page_link(target.query("tool", &tool).query("agent", &agent), &response.next_page_token))
+    })
+}
+
+fn history_row(hit: &AuditSearchHit, arguments: &RecordedArguments) -> Option<[Markup; 6]> {
+    let entry = hit.entry.as_ref()?;
+    let is_decided = entry.kind == "approval_decided";
+    Some([
+        html! {
+            a.name href=(approval_url(&entry.approval_id)) { (call_name(&entry.tool_name)) }
+            (arguments.summary(entry).unwrap_or_default())
+        },
+        match is_decided {
+            true => decision_badge(&entry.reason),
+            false => badge(Tone::Neutral, "Expired"),
+        },
+        html! {
+            @if is_decided {
+                (identity(&entry.operator_id))
+                @if !entry.detail.is_empty() { q.note { (entry.detail) } }
+            }
+        },
+        agent_link(&entry.organization_id, &entry.agent_id),
+        html! { a href=(session_url(&entry.session_id)) { (session_label(&hit.session_name, &entry.session_id)) } },
+        relative_time(entry.timestamp_ns),
+    ])
 }

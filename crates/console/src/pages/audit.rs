@@ -1,270 +1,395 @@
-//! Browses the audit log and verifies its most recent entries.
-//!
-//! The log is a hash chain whose entries are numbered from 1. A seal contains the signatures of a
-//! range of entries, so the newest entries are unsigned until their seal is written.
+//! Searches the audit log, exports the results, and shows whether the newest entries verify.
 
-use std::collections::VecDeque;
+use std::time::UNIX_EPOCH;
 
-use ::audit::{KeyRing, Start, Unsealed, Verifier};
-use axum::extract::Path;
-use axum::response::Response;
-use decision::hex;
-use futures::StreamExt as _;
-use wire::proto::haltgate::audit::v1 as audit;
-use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use ::audit::{Detail, Kind};
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
+use decision::NanoUsd;
+use futures::FutureExt as _;
+use maud::{Markup, html};
+use wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
 use wire::proto::shackle::v1::{AuditEntry, Verdict};
+use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::auth::PageContext;
+use crate::data::search::index_warning;
+use crate::data::verification::verify_recent;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
-use crate::layout::{Notice, Refresh, incomplete_response};
-use crate::widgets::{link, paragraph, property_list, rows, styled_link, time};
+use crate::layout::{Notice, Refresh};
+use crate::view::format::{
+    agent_link, dollars, identity, now, number, relative_time, sentence_case, session_label,
+};
+use crate::view::table::{Column, table};
+use crate::view::url::{Url, entry_url, session_url, url};
+use crate::view::verdict::{RuleMessages, call_name, decision_badge, explanation, verdict_badge};
+use crate::view::widgets::{Tone, badge, banner, empty_state, heading, next_page_link, select, text_field};
 
-/// The number of entries on one page of the complete log.
-const PAGE_SIZE: u64 = 50;
+const PAGE_SIZE: u32 = 50;
+/// The number of recent entries that are verified on every visit, and on request.
+const ALWAYS_VERIFIED: u64 = 100;
+const VERIFIED_ON_REQUEST: u64 = 1_000;
+/// The most entries in an export, which is built in memory. `haltgate audit export` has no limit.
+const EXPORT_ENTRIES_MAX: usize = 10_000;
+const EXPORT_PAGE_SIZE: u32 = 1_000;
+/// The most pages that an export reads. A page can have fewer entries than requested.
+const EXPORT_PAGES_MAX: usize = 100;
 
-/// The number of recent entries that are searched for a session's entries.
-const SESSION_SEARCH_ENTRIES: u64 = 10_000;
-/// The maximum number of entries that are displayed for one session.
-const SESSION_ENTRIES_MAX: usize = 200;
-/// The number of recent entries that are verified.
-const VERIFY_ENTRIES: u64 = 1_000;
+/// The query parameters that filter the log.
+const FILTERS: [&str; 10] = [
+    "since",
+    "until",
+    "organization",
+    "agent",
+    "session",
+    "tool",
+    "model",
+    "verdict",
+    "reason",
+    "kind",
+];
+const VERDICTS: [(&str, &str); 4] = [
+    ("", "Any"),
+    ("ALLOW", "Allowed"),
+    ("DENY", "Denied"),
+    ("HITL", "Needs approval"),
+];
 
-/// Shows the entries of the session that the query parameter `of` names. Without that parameter, it
-/// shows one page of the complete log.
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    let session = query_param(&query, "of");
-    let body = match session.is_empty() {
-        true => recent_entries(&ctx, query_param(&query, "before").parse().ok()).await,
-        false => session_entries(&ctx, &session).await,
-    };
-    ctx.page("Audit", Refresh::Never, None, body)
+    page(&ctx, &query, None).await
 }
 
-pub async fn verify(ctx: PageContext, _: CsrfForm) -> Response {
-    let notice = match verify_recent(&ctx).await {
+pub async fn verify(query: QueryParams, ctx: PageContext, _: CsrfForm) -> Response {
+    let notice = match verify_recent(&ctx, VERIFIED_ON_REQUEST).await {
         Ok(message) => Notice::success(message),
         Err(failure) => Notice::failed("Verification failed.", &failure),
     };
-    let body = recent_entries(&ctx, None).await;
-    ctx.page("Audit", Refresh::Never, Some(notice), body)
+    page(&ctx, &query, Some(notice)).await
 }
 
-/// Returns the number of entries in the audit log.
-async fn fetch_log_size(ctx: &PageContext) -> Result<u64, RpcError> {
-    let response = ctx.call(audit::AuditGetCheckpointRequest::default()).await?;
-    Ok(response.checkpoint.ok_or_else(incomplete_response)?.size)
-}
-
-/// Calls `visit` for each entry and seal in an inclusive range of the log, oldest first.
-async fn read_range(
-    ctx: &PageContext,
-    from_sequence: u64,
-    to_sequence: u64,
-    mut visit: impl FnMut(Item) -> Result<(), RpcError>,
-) -> Result<(), RpcError> {
-    let request = audit::AuditStreamRequest {
-        from_sequence,
-        follow: false,
-        to_sequence,
+async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) -> Response {
+    let (results, verification) =
+        futures::join!(results(ctx, query).boxed(), verification_status(ctx).boxed());
+    // After an invalid filter, the page still contains the form in which the user can correct it.
+    let failure = results.as_ref().err();
+    let notice = notice.or(failure.map(|failure| Notice::failed("The search failed.", failure)));
+    let export = html! {
+        a.button href=(with_filters(url("/console/audit/export"), query)) title="The entries that match the filters" { "Export CSV" }
     };
-    let mut stream = ctx.subscribe(request).await?;
-    while let Some(item) = stream.next().await {
-        let item = item.map_err(|status| RpcError::from_status(&status))?;
-        item.item.map_or(Ok(()), &mut visit)?;
+    let body = html! {
+        (heading("Audit log", "Every verdict, decision and change, the newest first.", export))
+        (verification)
+        (filter_form(ctx, query))
+        (results.unwrap_or_default())
+    };
+    ctx.page("Audit", Refresh::Never, notice, Ok(body))
+}
+
+/// Verifies the newest entries and renders the result. Verification needs the whole hash chain, which
+/// only cluster-wide auditors and admins can read.
+async fn verification_status(ctx: &PageContext) -> Markup {
+    if ctx.user.organization.is_some() || !ctx.can_call(Rpc::AuditStream) {
+        return html! { p.quiet { "Only a cluster-wide auditor or admin can verify the signatures of the log." } };
     }
-    Ok(())
+    let (status, message) = match verify_recent(ctx, ALWAYS_VERIFIED).await {
+        Ok(message) => (badge(Tone::Good, "Verified"), message),
+        Err(failure) if failure.code == Code::FailedPrecondition => {
+            (badge(Tone::Bad, "Verification failed"), failure.message)
+        }
+        Err(failure) => (badge(Tone::Warning, "Not verified"), failure.message),
+    };
+    let button = html! { button.small { "Verify the latest " (number(VERIFIED_ON_REQUEST)) " entries" } };
+    html! { div.verification { p { (status) " " (message) } (ctx.form(&url("/console/audit"), button)) } }
 }
 
-/// Renders one page of entries, newest first. It ends before the sequence number `before`, or at
-/// the end of the log.
-async fn recent_entries(ctx: &PageContext, before: Option<u64>) -> Result<Html, RpcError> {
-    let log_size = fetch_log_size(ctx).await?;
-    let to = before.map_or(log_size, |before| before.saturating_sub(1));
-    let to = to.min(log_size).max(1);
-    let from = to.saturating_sub(PAGE_SIZE - 1).max(1);
-    let entries = entry_rows(ctx, from, to, |_| true).await?;
-    let older = url("/console/audit").query("before", &from.to_string());
-    // A user who is limited to one organization sees only part of the hash chain and cannot verify
-    // it.
-    let verify_form = ctx.user.organization.is_none().then(|| {
-        let button = tag("button").children(format!("Verify the latest {VERIFY_ENTRIES} entries"));
-        ctx.form(&url("/console/audit"), button)
-    });
-    Ok(html![
-        tag("h1").children("Audit log"),
-        tag("p").class("summary").children(html![
-            format!("Entries {from} to {to} of {log_size}. "),
-            tag("code").children("haltgate audit export"),
-            " writes the complete log to a file, and ",
-            tag("code").children("haltgate audit verify"),
-            " verifies that file offline.",
-        ]),
-        verify_form,
-        rows(entries, "You do not have access to any entries in this range."),
-        (from > 1).then(|| styled_link("next", &older, "Older entries")),
-    ])
+fn with_filters(target: Url, query: &QueryParams) -> Url {
+    let add = |target: Url, name| target.query(name, &query_param(query, name));
+    FILTERS.into_iter().fold(target, add)
 }
 
-/// Renders a session's entries, newest first.
-async fn session_entries(ctx: &PageContext, session: &str) -> Result<Html, RpcError> {
-    let log_size = fetch_log_size(ctx).await?;
-    let from = log_size.saturating_sub(SESSION_SEARCH_ENTRIES - 1).max(1);
-    let entries = entry_rows(ctx, from, log_size, |entry| entry.session_id == session).await?;
-    let session_url = url("/console/sessions").segment(session);
-    let summary = format!(
-        "This session's latest entries (at most {SESSION_ENTRIES_MAX}) between entries {from} and {log_size} of the audit log."
+fn filter_form(ctx: &PageContext, query: &QueryParams) -> Markup {
+    let field = |label, name, placeholder| text_field(label, name, &query_param(query, name), placeholder);
+    let mut kinds = Vec::from_iter(
+        Kind::ALL
+            .iter()
+            .map(|kind| (kind.as_str(), sentence_case(kind.as_str()))),
     );
-    // The first argument of `paragraph` is a CSS class. `path` is the class of breadcrumb links.
-    Ok(html![
-        paragraph("path", link(&session_url, "Back to the session")),
-        tag("h1").children(session),
-        paragraph("summary", summary),
-        rows(entries, "This session has no entries in this range."),
-    ])
-}
-
-/// Renders the entries in an inclusive range that pass `filter`, newest first. Only the newest
-/// `SESSION_ENTRIES_MAX` of them are kept.
-async fn entry_rows(
-    ctx: &PageContext,
-    from: u64,
-    to: u64,
-    filter: impl Fn(&AuditEntry) -> bool,
-) -> Result<VecDeque<Html>, RpcError> {
-    let mut entries = VecDeque::new();
-    let visit = |item| {
-        if let Item::Entry(entry) = item
-            && filter(&entry)
-        {
-            entries.push_front(row(&entry));
-            entries.truncate(SESSION_ENTRIES_MAX);
-        }
-        Ok(())
-    };
-    read_range(ctx, from, to, visit).await?;
-    Ok(entries)
-}
-
-/// Verifies the most recent entries in the same way as `haltgate audit verify`. It trusts the
-/// public keys that the cluster reports.
-async fn verify_recent(ctx: &PageContext) -> Result<String, RpcError> {
-    let mut ring = KeyRing::default();
-    for key in &ctx.call(audit::AuditListKeysRequest {}).await?.keys {
-        let key = wire::audit::key(key)?;
-        ring.trust(key.public, key.node).map_err(verification_error)?;
-        if let Some(sequence) = key.retired_at {
-            ring.retire(&key.key_id, sequence).map_err(verification_error)?;
+    kinds.sort_unstable();
+    let kinds = kinds.iter().map(|(kind, label)| (*kind, label.as_str()));
+    let kinds = Vec::from_iter([("", "Any")].into_iter().chain(kinds));
+    html! {
+        form.filters.grid action="/console/audit" {
+            (field("From (UTC)", "since", "24h or 2026-03-01"))
+            (field("Before (UTC)", "until", "Now"))
+            @if ctx.user.organization.is_none() { (field("Organization", "organization", "Any")) }
+            (field("Agent", "agent", "Any"))
+            (field("Session name or ID", "session", "Any"))
+            (field("Tool", "tool", "Any"))
+            (field("Model", "model", "Any"))
+            (select("Verdict", "verdict", &VERDICTS, &query_param(query, "verdict")))
+            (field("Reason", "reason", "Any"))
+            (select("Event", "kind", &kinds, &query_param(query, "kind")))
+            button.primary { "Search" }
+            a.button href="/console/audit" { "Clear filters" }
         }
     }
-    let log_size = fetch_log_size(ctx).await?;
-    let sequence = log_size.saturating_sub(VERIFY_ENTRIES - 1).max(1);
-    let start = match sequence {
-        1 => Start::Genesis,
-        sequence => Start::At { sequence },
+}
+
+fn search_request(query: &QueryParams) -> Result<AuditSearchRequest, ValidationError> {
+    let verdict = match query_param(query, "verdict").as_str() {
+        "" => Verdict::Unspecified,
+        name => Verdict::from_str_name(name)
+            .ok_or_else(|| ValidationError::new("verdict", "must be ALLOW, DENY or HITL"))?,
     };
-    let mut verifier = Verifier::new(start, ring);
-    let visit = |item| {
-        match item {
-            Item::Entry(entry) => verifier.push_entry(&wire::audit::entry(&entry)?),
-            Item::Seal(seal) => verifier.push_seal(&wire::audit::seal(&seal)?),
-        }
-        .map_err(verification_error)
+    let time = |name| {
+        let reason =
+            "must be a duration such as 24h, a date such as 2026-03-01, or a time such as 2026-03-01 14:30";
+        parse_time(&query_param(query, name), now()).ok_or_else(|| ValidationError::new(name, reason))
     };
-    read_range(ctx, sequence, log_size, visit).await?;
-    let report = verifier.finish(Unsealed::Allow).map_err(verification_error)?;
-    let unsigned = match report.unsealed {
-        0 => String::new(),
-        count => format!(", except for the last {count}, which are not signed yet"),
-    };
-    Ok(format!(
-        "Entries {} to {} are intact and signed{unsigned}. They were verified with the keys that this cluster reports.",
-        report.first, report.last
-    ))
+    Ok(AuditSearchRequest {
+        since_ns: time("since")?,
+        until_ns: time("until")?,
+        organization_id: query_param(query, "organization"),
+        agent_id: query_param(query, "agent"),
+        session: query_param(query, "session"),
+        tool: query_param(query, "tool"),
+        model: query_param(query, "model"),
+        verdict: verdict.into(),
+        reason: query_param(query, "reason"),
+        kind: query_param(query, "kind"),
+        page_size: PAGE_SIZE,
+        page_token: query_param(query, "after"),
+        ..Default::default()
+    })
 }
 
-fn verification_error(error: impl ToString) -> RpcError {
-    RpcError::new(Code::FailedPrecondition, error.to_string())
-}
-
-fn row(entry: &AuditEntry) -> Html {
-    let target = url("/console/audit").segment(&entry.sequence.to_string());
-    html![
-        verdict_badge(entry),
-        styled_link("name", &target, format!("{} {}", entry.sequence, kind(entry))),
-        property_list()
-            .row("Time", time(entry.timestamp_ns))
-            .row("User", &entry.operator_id)
-            .row("Agent", &entry.agent_id)
-            .row("Tool or model", &entry.tool_name)
-            .row("Reason", &entry.reason),
-        (!entry.detail.is_empty()).then(|| paragraph("quiet detail", &entry.detail)),
-    ]
-}
-
-/// Renders an entry's verdict, followed by a space. Returns `None` if the entry has no verdict.
-fn verdict_badge(entry: &AuditEntry) -> Option<Html> {
-    let class = match entry.verdict() {
-        Verdict::Unspecified => return None,
-        Verdict::Allow => "verdict good",
-        Verdict::Deny => "verdict bad",
-        Verdict::Hitl => "verdict",
-    };
-    Some(html![
-        tag("b").class(class).children(entry.verdict().as_str_name()),
-        " "
-    ])
-}
-
-/// Formats an entry's kind for display, such as "halt engaged" for `halt_engaged`.
-fn kind(entry: &AuditEntry) -> String {
-    entry.kind.replace('_', " ")
-}
-
-pub async fn show(Path(sequence): Path<String>, ctx: PageContext) -> Response {
-    let body = entry_details(&ctx, &sequence).await;
-    ctx.page("Audit entry", Refresh::Never, None, body)
-}
-
-async fn entry_details(ctx: &PageContext, sequence: &str) -> Result<Html, RpcError> {
-    let sequence = sequence
-        .parse()
-        .map_err(|_| ValidationError::new("sequence", "must be a number"))?;
-    let response = ctx.call(audit::AuditGetEntryRequest { sequence }).await?;
-    let entry = response.entry.ok_or_else(incomplete_response)?;
-    Ok(html![
-        paragraph("path", link(&url("/console/audit"), "All entries")),
-        tag("h1").children(html![
-            verdict_badge(&entry),
-            format!("Entry {}: {}", entry.sequence, kind(&entry))
-        ]),
-        property_list()
-            .row("Time", time(entry.timestamp_ns))
-            .row("User", &entry.operator_id)
-            .row("Organization", &entry.organization_id)
-            .row("Agent", &entry.agent_id)
-            .row("Session", &entry.session_id)
-            .row("Tool or model", &entry.tool_name)
-            .row("Reason", &entry.reason)
-            .row("All reasons", entry.all_reasons.join(", "))
-            .row("Detail", &entry.detail)
-            .row("Request ID", &entry.request_id)
-            .row("Authenticated by node", &entry.authenticated_by_node)
-            .row("Log index", entry.log_index)
-            .row("Hash", hex(&response.hash))
-            .row("Previous hash", hex(&entry.previous_entry_hash))
-            .row("Signed", if response.sealed { "yes" } else { "not yet" }),
-        decision_inputs(&entry),
-    ])
-}
-
-/// Renders the recorded inputs of a verdict, as `haltgate explain` prints them.
-fn decision_inputs(entry: &AuditEntry) -> Option<Html> {
-    let lines = ::audit::facts::lines(&wire::audit::entry(entry).ok()?)?;
-    let mut inputs = property_list();
-    for (name, value) in &lines {
-        inputs = inputs.row(&name.replace('_', " "), value);
+/// Parses a duration before `now`, a UTC date or a UTC time. An empty text is 0, which means no limit.
+fn parse_time(text: &str, now: i64) -> Option<i64> {
+    if text.is_empty() {
+        return Some(0);
     }
-    (!lines.is_empty()).then(|| html![tag("h2").children("Decision inputs"), inputs])
+    if let Ok(duration) = humantime::parse_duration(text) {
+        return Some(now.saturating_sub(duration.as_nanos().try_into().ok()?).max(1));
+    }
+    let mut completions = ["", ":00", " 00:00:00"].into_iter();
+    let time =
+        completions.find_map(|suffix| humantime::parse_rfc3339_weak(&format!("{text}{suffix}")).ok())?;
+    time.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+}
+
+async fn results(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let response = ctx.call(search_request(query)?).await?;
+    let columns = [
+        Column::badge("Time"),
+        Column::primary("Event"),
+        Column::badge("Verdict"),
+        Column::text("Agent"),
+        Column::text("Session"),
+        Column::number("Cost"),
+    ];
+    let may_open_entries = ctx.can_call(Rpc::AuditGetEntry);
+    let rows = response.hits.iter().filter_map(|hit| row(hit, may_open_entries));
+    let empty = match response.next_page_token.is_empty() {
+        true => empty_state(
+            "No matching entries",
+            "Names must match exactly. Remove a filter or choose a longer time range.",
+        ),
+        false => empty_state(
+            "No matching entries on this page",
+            "The next page continues the search in older entries.",
+        ),
+    };
+    Ok(html! {
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        @if response.sessions_only {
+            (banner(Tone::Neutral, "Your role sees only the entries about sessions. An auditor also sees changes to guards, budgets and access."))
+        }
+        div.card { (table(columns, rows, empty)) }
+        (next_page_link(with_filters(url("/console/audit"), query), &response.next_page_token))
+    })
+}
+
+fn row(hit: &AuditSearchHit, may_open_entries: bool) -> Option<[Markup; 6]> {
+    let entry = hit.entry.as_ref()?;
+    let in_timeline = session_url(&entry.session_id).at_entry(entry.sequence);
+    let has_session = !entry.session_id.is_empty();
+    let target = match may_open_entries {
+        true => Some(entry_url(entry.sequence)),
+        false => has_session.then(|| in_timeline.clone()),
+    };
+    let description = description(entry, &RuleMessages::new());
+    // Settlements repeat the cost of their call, which is shown once, on the verdict.
+    let cost = hit
+        .cost_nanos
+        .filter(|cost| *cost != 0 && entry.verdict() == Verdict::Allow);
+    Some([
+        html! { span.quiet { (relative_time(entry.timestamp_ns)) } },
+        html! {
+            @if let Some(target) = target { a.name href=(target) { (title(entry)) } } @else { b { (title(entry)) } }
+            @if !description.0.is_empty() { " " span.explanation { (description) } }
+        },
+        entry_badge(entry),
+        agent_link(&entry.organization_id, &entry.agent_id),
+        html! { @if has_session { a href=(in_timeline) { (session_label(&hit.session_name, &entry.session_id)) } } },
+        cost.map(dollars).unwrap_or_default(),
+    ])
+}
+
+/// Names an entry by its tool or model if it is a call, and otherwise by its kind.
+pub fn title(entry: &AuditEntry) -> String {
+    match (entry.kind.as_str(), call_name(&entry.tool_name)) {
+        ("verdict", name) => name.to_owned(),
+        ("settlement", name) => format!("Outcome of {name}"),
+        (kind, "") => sentence_case(kind),
+        (kind, name) => format!("{}: {name}", sentence_case(kind)),
+    }
+}
+
+/// Renders an entry's verdict or an approver's decision. The result is empty for other entries.
+pub fn entry_badge(entry: &AuditEntry) -> Markup {
+    match entry.kind.as_str() {
+        "approval_decided" => decision_badge(&entry.reason),
+        _ => verdict_badge(entry.verdict()),
+    }
+}
+
+/// Explains the verdict of a call, or states who made a change and why.
+pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
+    if entry.kind == "settlement"
+        && let Ok(Detail::Settled { charged, success, .. }) = Detail::parse(Kind::Settlement, &entry.detail)
+    {
+        return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
+    }
+    let texts = match entry.kind.as_str() {
+        "verdict" => return explanation(entry, messages),
+        "approval_decided" => vec![entry.detail.as_str()],
+        _ => vec![entry.detail.as_str(), entry.reason.as_str()],
+    };
+    let text = Vec::from_iter(texts.into_iter().filter(|text| !text.is_empty())).join(" · ");
+    html! {
+        @if !entry.operator_id.is_empty() {
+            "By " (identity(&entry.operator_id)) @if !text.is_empty() { ": " }
+        }
+        (text)
+    }
+}
+
+/// Downloads the entries that match the filters as CSV.
+pub async fn export(query: QueryParams, ctx: PageContext) -> Response {
+    let headers = [
+        (CONTENT_TYPE, "text/csv; charset=utf-8"),
+        (CONTENT_DISPOSITION, "attachment; filename=\"haltgate-audit.csv\""),
+    ];
+    let csv = matching_hits(&ctx, &query)
+        .await
+        .and_then(|hits| to_csv(&hits).map_err(|error| RpcError::new(Code::Internal, error.to_string())));
+    match csv {
+        Ok(csv) => (headers, csv).into_response(),
+        Err(failure) => {
+            page(
+                &ctx,
+                &query,
+                Some(Notice::failed("Nothing was exported.", &failure)),
+            )
+            .await
+        }
+    }
+}
+
+/// Returns all hits, or fails if there are too many. A file cannot say that it is incomplete, so a
+/// partial export would mislead its reader.
+async fn matching_hits(ctx: &PageContext, query: &QueryParams) -> Result<Vec<AuditSearchHit>, RpcError> {
+    let mut request = search_request(query)?;
+    request.page_size = EXPORT_PAGE_SIZE;
+    let mut hits = Vec::new();
+    for _ in 0..EXPORT_PAGES_MAX {
+        let response = ctx.call(request.clone()).await?;
+        hits.extend(response.hits);
+        if hits.len() > EXPORT_ENTRIES_MAX {
+            break;
+        }
+        if response.next_page_token.is_empty() {
+            return Ok(hits);
+        }
+        request.page_token = response.next_page_token;
+    }
+    let message = format!(
+        "the console exports at most {EXPORT_ENTRIES_MAX} entries; narrow the filters, or run `haltgate audit export` for the complete log"
+    );
+    Err(RpcError::new(Code::FailedPrecondition, message))
+}
+
+fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
+    let mut output = Vec::new();
+    let mut writer = csv::Writer::from_writer(&mut output);
+    let header = "sequence time kind verdict cost_usd organization agent session_name session_id tool model reason user \
+        approval_id detail";
+    writer.write_record(header.split(' '))?;
+    for (hit, entry) in hits.iter().filter_map(|hit| Some((hit, hit.entry.as_ref()?))) {
+        let has_verdict = entry.verdict() != Verdict::Unspecified;
+        let cost = hit.cost_nanos.filter(|_| entry.verdict() == Verdict::Allow);
+        let fixed = [
+            entry.sequence.to_string(),
+            gateway::time(entry.timestamp_ns).unwrap_or_default(),
+            entry.kind.clone(),
+            if has_verdict {
+                entry.verdict().as_str_name()
+            } else {
+                ""
+            }
+            .to_owned(),
+            cost.map(|cost| NanoUsd::new(cost).to_string())
+                .unwrap_or_default(),
+        ];
+        let untrusted = [
+            &entry.organization_id,
+            &entry.agent_id,
+            &hit.session_name,
+            &entry.session_id,
+            &entry.tool_name,
+            &hit.model,
+            &entry.reason,
+            &entry.operator_id,
+            &entry.approval_id,
+            &entry.detail,
+        ];
+        writer.write_record(
+            fixed
+                .into_iter()
+                .chain(untrusted.map(|text| spreadsheet_text(text))),
+        )?;
+    }
+    writer.flush()?;
+    drop(writer);
+    Ok(output)
+}
+
+/// Prevents a spreadsheet from evaluating untrusted text as a formula (CSV injection).
+fn spreadsheet_text(text: &str) -> String {
+    match text.trim_start().starts_with(['=', '+', '-', '@']) {
+        true => format!("'{text}"),
+        false => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_time;
+    use crate::view::format::{DAY, HOUR, MINUTE};
+
+    #[test]
+    fn filters_accept_durations_dates_and_times() {
+        for (text, expected) in [
+            ("", Some(0)),
+            ("24h", Some(9 * DAY)),
+            ("1970-01-03", Some(2 * DAY)),
+            ("1970-01-03 14:30", Some(2 * DAY + 14 * HOUR + 30 * MINUTE)),
+            ("1970-01-03T01:00:00Z", Some(2 * DAY + HOUR)),
+            ("last week", None),
+            ("1970-13-01", None),
+        ] {
+            assert_eq!(parse_time(text, 10 * DAY), expected, "{text}");
+        }
+    }
 }

@@ -5,22 +5,26 @@
 //! is a part of an account's budget that is set aside for one group of agents.
 
 use axum::response::Response;
+use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit as NewLimit;
 use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
+use crate::data::budgets::{self, Budget, Outlook};
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh};
-use crate::widgets::{
-    action_button, collapsible, dollars, field, next_page_link, property_list, reason_input, rows,
-    search_form, text_input, time,
+use crate::view::format::{self, relative_time};
+use crate::view::table::{Column, table};
+use crate::view::url::url;
+use crate::view::widgets::{
+    Tone, action_button, banner, card, empty_state, heading, justification_field, next_page_link,
+    required_field, text_field,
 };
 
-const PAGE_SIZE: u32 = 50;
+/// The most overdrawn budgets that a warning names.
+const NAMED_OVERDRAFTS_MAX: usize = 3;
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let scope = query_param(&query, "scope");
@@ -81,83 +85,91 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
 }
 
 async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option<Notice>) -> Response {
-    let request = admin::BudgetsListRequest {
-        scope: scope.to_owned(),
-        page_size: PAGE_SIZE,
-        page_token,
-    };
-    let body = ctx.call(request).await.map(|response| {
-        let scope_input = text_input("scope").attr("value", scope);
-        let scope_field = field("Scope", scope_input.attr("placeholder", "org/acme"));
-        let can_edit = ctx.can_call(Rpc::BudgetsSet);
-        let accounts = response
-            .accounts
-            .iter()
-            .map(|account| row(ctx, account, can_edit));
-        let list_url = url("/console/budgets").query("scope", scope);
-        html![
-            tag("h1").children("Budgets"),
-            search_form("/console/budgets", scope_field),
-            rows(accounts, "No budget accounts found."),
-            next_page_link(list_url, &response.next_page_token),
-            can_edit.then(|| collapsible("Set the limit of another scope…", form(ctx, scope))),
-        ]
+    let can_edit = ctx.can_call(Rpc::BudgetsSet);
+    let body = budgets::load(ctx, scope, page_token).await.map(|(budgets, next_page_token)| {
+        html! {
+            (heading("Budgets", "The budget that runs out first is at the top.", Markup::default()))
+            (overdraft_warning(&budgets))
+            form.filters action="/console/budgets" {
+                (text_field("Show the budgets of", "scope", scope, "org/acme or org/acme/agent/bot-1"))
+                button { "Filter" }
+            }
+            div.card { (budget_table(&budgets, can_edit)) }
+            (next_page_link(url("/console/budgets").query("scope", scope), &next_page_token))
+            p.quiet {
+                "A forecast assumes that spending continues at its average rate: over the current period for "
+                "a limit that resets, and over the last 7 days for the total limit of an organization or agent."
+            }
+            @if can_edit { (card("Change a total limit", Markup::default(), form(ctx, scope))) }
+        }
     });
     ctx.page("Budgets", Refresh::Never, notice, body)
 }
 
-fn row(ctx: &PageContext, account: &admin::Account, can_edit: bool) -> Html {
-    let if_positive = |nanos: i64| (nanos > 0).then(|| dollars(nanos));
-    let limit = match account.limit {
-        Some(AccountLimit::AmountNanos(amount)) => dollars(amount),
-        Some(AccountLimit::Unlimited(())) => "unlimited".into(),
-        Some(AccountLimit::Suspended(())) => "suspended (all calls are denied)".into(),
-        None => "none".into(),
-    };
-    html![
-        tag("span").class("name").children(&account.scope),
-        property_list()
-            .row("Limit", limit)
-            .row("Spent", dollars(account.spent_nanos))
-            .row("Spent (estimated portion)", if_positive(account.estimated_nanos))
-            .row("On hold", dollars(account.held_nanos))
-            .row("On hold for allocations", if_positive(account.allocated_nanos))
-            .row("Allocated from", &account.allocated_from)
-            .row("Available", account.available_nanos.map(dollars))
-            .row("Overdrawn", if_positive(account.overdraft_nanos)),
-        meters(account),
-        can_edit.then(|| collapsible(format!("Change {}…", account.scope), form(ctx, &account.scope))),
-    ]
-}
-
-/// Renders the account's meters, which limit its usage per calendar period.
-fn meters(account: &admin::Account) -> Html {
-    let mut meters = Html::default();
-    for (meter, state) in wire::admin::meter::account_meters(account) {
-        let properties = property_list()
-            .row("Meter", format!("{}: {meter}", meter.name))
-            .row("Spent", meter.unit.format(state.spent))
-            .row("On hold", meter.unit.format(state.held))
-            .row("Available", meter.unit.format(state.available))
-            .row("Resets at", time(state.period_end_ns));
-        meters.push(properties);
-    }
-    meters
-}
-
-fn form(ctx: &PageContext, scope: &str) -> Html {
-    let content = html![
-        field("Scope", text_input("scope").attr("value", scope).required()),
-        field(
-            "Amount in USD (when setting the limit, also unlimited or suspended)",
-            text_input("amount").attr("inputmode", "decimal").required()
-        ),
-        field("Justification", reason_input("justification")),
-        tag("div").class("buttons").children(html![
-            action_button("grant").children("Add to the limit"),
-            action_button("set").children("Set the limit"),
-            action_button("adjust").children("Add to the spent amount"),
-        ]),
+fn budget_table(budgets: &[Budget], can_edit: bool) -> Markup {
+    let columns = [
+        Column::primary("Budget"),
+        Column::wide("Used"),
+        Column::number("Available"),
+        Column::number("Resets"),
+        Column::badge("Forecast"),
+        Column::badge("Actions"),
     ];
+    let rows = budgets.iter().map(|budget| {
+        [
+            budget.name(),
+            budget.progress(),
+            budget.available(),
+            match budget.resets_at {
+                0 => html! { span.quiet { "never" } },
+                time => relative_time(time),
+            },
+            budget.outlook_badge(),
+            html! {
+                @if can_edit && budget.resets_at == 0 {
+                    a.button.small href=(url("/console/budgets").query("scope", &budget.scope)) { "Change" }
+                }
+            },
+        ]
+    });
+    let hint = html! {
+        "A budget limits what an organization or an agent can spend. An operator can create one on this page or with "
+        code { "haltgate budget set" } "."
+    };
+    table(columns, rows, empty_state("No budgets found", hint))
+}
+
+/// Renders a warning about the budgets that have spent more than their limit, if there are any.
+pub fn overdraft_warning(budgets: &[Budget]) -> Markup {
+    let is_overdrawn = |budget: &&Budget| budget.outlook == Outlook::Overdrawn && !budget.is_for_session();
+    let overdrawn = Vec::from_iter(budgets.iter().filter(is_overdrawn));
+    let message = html! {
+        @for budget in overdrawn.iter().take(NAMED_OVERDRAFTS_MAX) {
+            b { (format::scope_name(&budget.scope).0) " is overdrawn by " (budget.overdraft()) }
+            " (" (budget.description) "). "
+        }
+        @if overdrawn.len() > NAMED_OVERDRAFTS_MAX { (overdrawn.len()) " budgets are overdrawn in total. " }
+        "An overdrawn budget blocks the calls that it covers until it is raised or resets."
+    };
+    html! { @if !overdrawn.is_empty() { (banner(Tone::Bad, message)) } }
+}
+
+fn form(ctx: &PageContext, scope: &str) -> Markup {
+    let content = html! {
+        div.fields {
+            (required_field("Scope", "scope", scope, "org/acme"))
+            (required_field("Amount in USD", "amount", "", "100.00"))
+            (justification_field(""))
+        }
+        div.buttons {
+            (action_button("grant", "primary", "Add to the limit"))
+            (action_button("set", "", "Set the limit"))
+            (action_button("adjust", "", "Add to the spent amount"))
+        }
+        p.quiet {
+            "To set the limit, you can also enter " code { "unlimited" } " or " code { "suspended" }
+            ". To change a limit that resets, use " code { "haltgate budget meter set" } "."
+        }
+    };
     ctx.form(&url("/console/budgets"), content)
 }

@@ -5,6 +5,7 @@
 //! change once it has applied that epoch.
 
 use axum::response::Response;
+use maud::{Markup, html};
 use wire::admin::halt_text::{
     RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed,
     released_messages, unreachable_message,
@@ -17,11 +18,12 @@ use wire::{Code, RpcError};
 
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
 use crate::layout::{Notice, Refresh, STOP_TITLE};
-use crate::widgets::{
-    button, checkbox, collapsible, field, form_section, hidden, input, labeled, live_summary, paragraph,
-    property_list, reason_input, rows, select, text_input, time,
+use crate::view::format::{counted, identity, relative_time};
+use crate::view::url::url;
+use crate::view::widgets::{
+    PropertyList, card, collapsible, empty_state, heading, hidden, justification_field, labeled,
+    live_summary, required_field, select, text_field,
 };
 
 const GLOBAL: &str = "global";
@@ -175,74 +177,64 @@ async fn page(ctx: &PageContext, draft: Draft, notice: Option<Notice>) -> Respon
     ctx.page(STOP_TITLE, Refresh::Every(REFRESH_INTERVAL_SECS), notice, body)
 }
 
-async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Html, RpcError> {
+async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
     if let Some(organization) = ctx.user.organization.as_ref().filter(|_| draft.scope.is_empty()) {
         draft.scope = format!("org/{organization}");
     }
     let response = ctx.call(admin::HaltsListRequest::default()).await?;
-    let nodes = &response.nodes;
-    let halts = response.halts.iter().map(|halt| active_halt(ctx, halt, nodes));
     let stop_form = match ctx.can_call(Rpc::HaltsEngage) {
-        true => Some(stop_form(ctx, &draft, describe_impact(ctx, &draft.scope).await)),
-        false => None,
+        true => stop_form(ctx, &draft, describe_impact(ctx, &draft.scope).await),
+        false => empty_state("Your role cannot stop agents.", "Ask an operator or an admin."),
     };
-    let truncation_note = (!response.next_page_token.is_empty()).then(|| {
-        tag("p").class("none").children(html![
-            "Some halts are not shown. Run ",
-            tag("code").children("haltgate kill list"),
-            " to see all of them."
-        ])
-    });
-    Ok(html![
-        tag("h1").children(STOP_TITLE),
-        stop_form,
-        tag("section").attr("aria-label", "Active halts").children(html![
-            tag("h2").children("Active halts"),
-            rows(halts, "There are no active halts."),
-            truncation_note,
-        ]),
-    ])
+    let halts = html! {
+        @for halt in &response.halts { div.halt { (active_halt(ctx, halt, &response.nodes)) } }
+        @if response.halts.is_empty() {
+            (empty_state("There are no active halts.", "A halt appears here with the nodes that have confirmed it."))
+        }
+        @if !response.next_page_token.is_empty() {
+            p.quiet { "Some halts are not shown. Run " code { "haltgate kill list" } " to see all of them." }
+        }
+    };
+    let description = "The kill switch denies every call in a scope until an admin releases it.";
+    Ok(html! {
+        (heading(STOP_TITLE, description, Markup::default()))
+        div.columns {
+            (card("Engage the kill switch", Markup::default(), stop_form))
+            (card("Active halts", Markup::default(), halts))
+        }
+    })
 }
 
 /// Renders the form that engages the kill switch. `impact` describes the sessions that it affects.
-fn stop_form(ctx: &PageContext, draft: &Draft, impact: Option<String>) -> Html {
-    let scope = text_input("scope")
-        .attr("value", &draft.scope)
-        .required()
-        .attr("id", "scope")
-        .attr("placeholder", "org/acme, org/acme/agent/bot-1, session/…, global");
-    let global_confirmation = field(
-        "Type global to confirm that you want to stop all agents",
-        text_input("confirm"),
-    );
-    let button_label = match draft.scope.as_str() {
-        "" => "Stop".to_owned(),
-        scope => format!("Stop {scope}"),
+fn stop_form(ctx: &PageContext, draft: &Draft, impact: Option<String>) -> Markup {
+    let scope = html! {
+        input type="text" name="scope" id="scope" value=(draft.scope) placeholder="org/acme" autocomplete="off" required;
     };
-    let button_scope = input("hidden", "named").attr("id", "named");
-    let incident_id = text_input("incident_id").attr("value", &draft.incident_id);
-    let two_person_label = "Apply the two-person rule to the release";
-    let options = html![
-        labeled("Mode", select("mode", &MODES, &draft.mode)),
-        field("Incident ID", incident_id),
-        checkbox("two_person", draft.two_person, two_person_label),
-    ];
-    let content = html![
-        button_scope.attr("value", &draft.scope).void(),
-        field("Scope", scope),
-        tag("p").attr("id", "covers").class("quiet").children(impact),
-        tag("div")
-            .attr("id", "confirm")
-            .bool_attr("hidden", draft.scope != GLOBAL)
-            .children(global_confirmation),
-        field("Reason", reason_input("reason").attr("value", &draft.reason)),
-        collapsible("More options", options),
-        tag("button")
-            .class("stop")
-            .attr("id", "stop")
-            .children(button_label),
-    ];
-    form_section("Stop", ctx.form(&url("/console/stop"), content))
+    let options = html! {
+        (select("Mode", "mode", &MODES, &draft.mode))
+        (text_field("Incident ID", "incident_id", &draft.incident_id, "Optional"))
+        label.checkbox {
+            input type="checkbox" name="two_person" value="yes" checked[draft.two_person];
+            "Apply the two-person rule to the release"
+        }
+    };
+    let content = html! {
+        input type="hidden" name="named" id="named" value=(draft.scope);
+        (labeled("Scope", scope))
+        p.quiet id="covers" {
+            @if let Some(impact) = impact { (impact) } @else {
+                "Enter " code { "org/acme" } " for an organization, " code { "org/acme/agent/bot-1" }
+                " for one agent, or " code { "global" } " for all agents."
+            }
+        }
+        div id="confirm" hidden[draft.scope != GLOBAL] {
+            (text_field("Type global to confirm that you want to stop all agents", "confirm", "", ""))
+        }
+        (required_field("Reason", "reason", &draft.reason, "Recorded in the audit log"))
+        (collapsible("More options", options))
+        button.stop id="stop" { "Stop" @if !draft.scope.is_empty() { " " (draft.scope) } }
+    };
+    ctx.form(&url("/console/stop"), content)
 }
 
 /// Describes how many sessions a halt of this scope would affect. Returns `None` if they cannot be
@@ -267,16 +259,12 @@ async fn describe_impact(ctx: &PageContext, scope: &str) -> Option<String> {
         .map(|session| (&session.organization_id, &session.agent_id))
         .collect();
     agents.dedup();
-    let count = |number: usize, noun: &str| match number {
-        1 => format!("1 {noun}"),
-        number => format!("{number} {noun}s"),
-    };
     Some(match (sessions, response.next_page_token.is_empty()) {
         (0, _) => "This scope has no open sessions. The halt also applies to new sessions.".to_owned(),
         (_, true) => format!(
             "This affects {} of {}.",
-            count(sessions, "session"),
-            count(agents.len(), "agent")
+            counted(sessions, "session"),
+            counted(agents.len(), "agent")
         ),
         (_, false) => format!("This affects more than {COUNTED_SESSIONS_MAX} sessions."),
     })
@@ -284,7 +272,7 @@ async fn describe_impact(ctx: &PageContext, scope: &str) -> Option<String> {
 
 /// Renders an active halt with each node's confirmation. The scope is described as stopped only if
 /// all nodes have confirmed.
-fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Html {
+fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Markup {
     // `state` is the word for a scope in this mode: "stopped", "paused" or "drained".
     let [_, state, _] = describe_mode(halt.mode());
     let missing = not_confirmed(nodes, halt.epoch);
@@ -297,47 +285,37 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
     };
     let unreachable = nodes.iter().filter(|node| !node.reachable);
     let unreachable: Vec<String> = unreachable.map(|node| node.node_id.to_string()).collect();
-    let unreachable_note = (!unreachable.is_empty()).then(|| {
-        let note = unreachable_message(&unreachable) + ". An unreachable node cannot allow calls on its own.";
-        paragraph("quiet", note)
-    });
-    let node_item = |node: &admin::NodeHaltEpoch| {
-        let message = format!("node {}: {}", node.node_id, confirmation_status(node, halt.epoch));
-        let is_confirmed = has_confirmed(node, halt.epoch);
-        tag("li")
-            .class(if is_confirmed { "yes" } else { "no" })
-            .attr("title", format!("epoch {}", node.applied_epoch))
-            .children(message)
-    };
-    let class = match missing.is_empty() {
-        true => "state good",
-        false => "state bad",
-    };
-    html![
-        live_summary(class, &message),
-        tag("ul")
-            .class("nodes")
-            .attr("aria-label", "Nodes")
-            .children(nodes.iter().map(node_item).collect::<Html>()),
-        unreachable_note,
-        property_list()
-            .row("Reason", &halt.reason)
-            .row("Engaged by", &halt.engaged_by)
-            .row("Engaged at", time(halt.engaged_at_ns))
-            .row("Incident ID", &halt.incident_id)
-            .row("Expires", time(halt.until_ns))
-            .row("Release", halt.two_person.then_some("two-person rule"))
-            .row("Release requested by", &halt.release_requested_by),
-        ctx.can_call(Rpc::HaltsRelease).then(|| release_form(ctx, halt)),
-    ]
+    let properties = PropertyList::default()
+        .row("Reason", &halt.reason)
+        .row("Engaged by", identity(&halt.engaged_by))
+        .row("Engaged", relative_time(halt.engaged_at_ns))
+        .row("Incident ID", &halt.incident_id)
+        .row("Expires", relative_time(halt.until_ns))
+        .optional("Release", halt.two_person.then_some("two-person rule"))
+        .row("Release requested by", identity(&halt.release_requested_by));
+    html! {
+        p.notice.bad[missing.is_empty()].warn[!missing.is_empty()] { b { (live_summary(&message)) } }
+        ul.nodes aria-label="Nodes" {
+            @for node in nodes {
+                li class=(if has_confirmed(node, halt.epoch) { "yes" } else { "no" }) title={ "epoch " (node.applied_epoch) } {
+                    "node " (node.node_id) ": " (confirmation_status(node, halt.epoch))
+                }
+            }
+        }
+        @if !unreachable.is_empty() {
+            p.quiet { (unreachable_message(&unreachable)) ". An unreachable node cannot allow calls on its own." }
+        }
+        (properties)
+        @if ctx.can_call(Rpc::HaltsRelease) { (release_form(ctx, halt)) }
+    }
 }
 
-fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Html {
+fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Markup {
     let label = format!("Release {}", halt.scope);
-    let content = html![
-        hidden("scope", &halt.scope),
-        field("Justification", reason_input("justification")),
-        button("bad", &label),
-    ];
+    let content = html! {
+        (hidden("scope", &halt.scope))
+        (justification_field(""))
+        button.danger { (label) }
+    };
     collapsible(format!("{label}…"), ctx.form(&url("/console/stop"), content))
 }

@@ -1,277 +1,254 @@
-//! Lists sessions, shows one session, and lets operators pause, resume, reset or terminate it.
+//! Lists sessions, and finds them by name.
 //!
-//! A session is one run of an agent. Its circuit breaker trips on problems such as loops, and its
-//! calls are then denied until an operator resets it. Its labels record what kind of data it has
-//! read, such as untrusted or private data.
+//! A session is one run of an agent, and its name is the session key that the agent chose. The list
+//! normally comes from the search index, which includes ended sessions. The status filters read the
+//! cluster's current state instead.
 
-use axum::extract::Path;
-use axum::response::Response;
-use wire::agent::labels::describe_findings;
+use std::collections::BTreeMap;
+
+use axum::response::{IntoResponse as _, Redirect, Response};
+use futures::{StreamExt as _, stream};
+use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditSession};
 use wire::proto::shackle::v1::{SessionState, SessionStatus};
-use wire::rpc::Rpc;
 use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
-use crate::form::{CsrfForm, QueryParams, query_param};
-use crate::html::{Html, html, tag, url};
-use crate::layout::{Notice, Refresh, incomplete_response};
-use crate::widgets::{
-    action_button, dollars, field, form_section, labeled, link, next_page_link, paragraph, property_list,
-    reason_input, rows, search_form, select, styled_link, text_input, time,
+use crate::data::search::{index_warning, session_table};
+use crate::form::{QueryParams, query_param};
+use crate::layout::Refresh;
+use crate::view::format::{self, agent_link, number, relative_time, sentence_case, session_label};
+use crate::view::table::{Column, table};
+use crate::view::url::{Url, session_url, url};
+use crate::view::widgets::{
+    Tone, badge, banner, empty_state, heading, hidden, next_page_link, tabs, text_field,
 };
 
 const PAGE_SIZE: u32 = 50;
+/// The number of RPCs for the status of open sessions that run at the same time.
+const CONCURRENT_RPCS: usize = 8;
 /// The values of the status filter, with their labels.
-const STATUS_FILTERS: [(&str, &str); 7] = [
+const STATUS_FILTERS: [(&str, &str); 6] = [
     ("", "All"),
     ("active", "Active"),
     ("paused", "Paused"),
     ("stale", "Stale"),
-    ("terminated", "Terminated"),
-    ("tripped", "Circuit breaker tripped"),
-    ("stopped", "Stopped runs, including ended ones"),
+    ("tripped", "Tripped"),
+    ("stopped", "Stopped runs"),
 ];
 
+/// Handles the search box. It opens the session if exactly one matches, and otherwise the list.
+pub async fn find(query: QueryParams, ctx: PageContext) -> Response {
+    let text = query_param(&query, "q");
+    let request = AuditFindSessionsRequest {
+        query: text.clone(),
+        page_size: 2,
+        ..Default::default()
+    };
+    // The list reports the error if the search fails.
+    let target = match ctx.call(request).await.unwrap_or_default().sessions.as_slice() {
+        [only] => session_url(&only.session_id),
+        _ => url("/console/sessions").query("q", &text),
+    };
+    Redirect::to(target.as_str()).into_response()
+}
+
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    let (scope, status) = (query_param(&query, "scope"), query_param(&query, "status"));
-    if status == "stopped" {
-        return list_runs(&ctx, &scope, query_param(&query, "after")).await;
+    let body = body(&ctx, &query).await;
+    ctx.page("Sessions", Refresh::Never, None, body)
+}
+
+async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let status = query_param(query, "status");
+    let page = |status| url("/console/sessions").query("status", status);
+    let content = match status.as_str() {
+        "" => search_results(ctx, query).await?,
+        "stopped" => stopped_runs(ctx, query, page("stopped")).await?,
+        "active" | "paused" | "stale" | "tripped" => with_status(ctx, query, &status, page(&status)).await?,
+        _ => {
+            let reason = "must be active, paused, stale, tripped or stopped";
+            return Err(ValidationError::new("status", reason).into());
+        }
+    };
+    let links = STATUS_FILTERS.map(|(value, label)| (label, page(value), value == status));
+    Ok(html! {
+        (heading("Sessions", "A session is one run of an agent. Open one to see its calls.", tabs("Status", links)))
+        (content)
+    })
+}
+
+async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let [text, organization, agent] = ["q", "organization", "agent"].map(|name| query_param(query, name));
+    let request = AuditFindSessionsRequest {
+        query: text.clone(),
+        exact: false,
+        organization_id: organization.clone(),
+        agent_id: agent.clone(),
+        page_size: PAGE_SIZE,
+        page_token: query_param(query, "after"),
+    };
+    let response = ctx.call(request).await?;
+    let statuses = current_statuses(ctx, &response.sessions).await;
+    let empty = match text.is_empty() && organization.is_empty() && agent.is_empty() {
+        true => empty_state(
+            "No sessions yet",
+            "A session appears when an agent makes its first call.",
+        ),
+        false => empty_state(
+            "No matching sessions",
+            "Enter the start of a session's name or ID. Uppercase and lowercase letters are distinct.",
+        ),
+    };
+    let target = url("/console/sessions").query("q", &text);
+    let target = target.query("organization", &organization).query("agent", &agent);
+    Ok(html! {
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        form.filters action="/console/sessions" {
+            (text_field("Name or ID", "q", &text, "Starts with"))
+            (text_field("Agent", "agent", &agent, "Any agent"))
+            @if ctx.user.organization.is_none() {
+                (text_field("Organization", "organization", &organization, "Any organization"))
+            }
+            button { "Filter" }
+        }
+        div.card { (session_table(&response.sessions, |id| statuses.get(id).cloned(), empty)) }
+        (next_page_link(target, &response.next_page_token))
+    })
+}
+
+/// Returns the status badges of the sessions that have not ended, by session ID.
+pub async fn current_statuses(ctx: &PageContext, sessions: &[AuditSession]) -> BTreeMap<String, Markup> {
+    let open = sessions.iter().filter(|session| !session.ended);
+    let calls = Vec::from_iter(open.map(|session| {
+        let session_id = session.session_id.clone();
+        Box::pin(ctx.call(admin::SessionsGetRequest { session_id }))
+    }));
+    let responses: Vec<_> = stream::iter(calls).buffered(CONCURRENT_RPCS).collect().await;
+    let states = responses
+        .into_iter()
+        .filter_map(|response| response.ok()?.session);
+    states
+        .map(|state| (state.session_id.clone(), status_badges(&state)))
+        .collect()
+}
+
+/// Renders the status of a session, and everything that stops its calls.
+pub fn status_badges(session: &SessionState) -> Markup {
+    let is_stopped = !session.halted_by.is_empty() || session.circuit_tripped;
+    html! {
+        @match session.status() {
+            SessionStatus::Active if is_stopped => {},
+            SessionStatus::Active => { (badge(Tone::Good, "Active")) },
+            SessionStatus::Paused => { (badge(Tone::Warning, "Paused")) },
+            SessionStatus::Stale => { span title="The agent has stopped sending heartbeats." { (badge(Tone::Neutral, "Stale")) } },
+            SessionStatus::Terminated => {
+                (badge(Tone::Neutral, "Ended"))
+                @if session.paused_by_operator { " " (badge(Tone::Warning, "Run paused")) }
+            },
+        }
+        @if !session.halted_by.is_empty() { " " (badge(Tone::Bad, "Halted")) }
+        @if session.circuit_tripped { " " (badge(Tone::Bad, "Breaker tripped")) }
     }
+}
+
+async fn with_status(
+    ctx: &PageContext,
+    query: &QueryParams,
+    status: &str,
+    page: Url,
+) -> Result<Markup, RpcError> {
+    let scope = query_param(query, "scope");
     let request = admin::SessionsListRequest {
         scope: scope.clone(),
-        // The filters "" and "tripped" are not session statuses, so they leave this list empty.
+        // The filter "tripped" is not a session status, so it leaves this list empty.
         statuses: Vec::from_iter(SessionStatus::from_str_name(&status.to_uppercase()).map(i32::from)),
         tripped: status == "tripped",
         page_size: PAGE_SIZE,
-        page_token: query_param(&query, "after"),
+        page_token: query_param(query, "after"),
     };
-    let body = ctx.call(request).await.map(|response| {
-        let target = url("/console/sessions")
-            .query("scope", &scope)
-            .query("status", &status);
-        let latched = (!response.latched.is_empty()).then(|| {
-            let message = format!(
-                "These scopes are still blocked by a circuit breaker that tripped in a session that no longer exists: {}",
-                response.latched.join(", ")
-            );
-            paragraph("notice bad", message)
-        });
-        html![
-            tag("h1").children("Sessions"),
-            filter_form(&scope, &status),
-            latched,
-            rows(response.sessions.iter().map(row), "No matching sessions."),
-            next_page_link(target, &response.next_page_token),
+    let response = ctx.call(request).await?;
+    let columns = [
+        Column::primary("Session"),
+        Column::badge("Status"),
+        Column::text("Agent"),
+        Column::text("Last tool"),
+        Column::number("Allowed calls"),
+        Column::number("Last activity"),
+    ];
+    let rows = response.sessions.iter().map(|session| {
+        let label = session_label(&session.session_key, &session.session_id);
+        [
+            html! { a.name href=(session_url(&session.session_id)) { (label) } },
+            status_badges(session),
+            agent_link(&session.organization_id, &session.agent_id),
+            html! { (session.last_tool_name) },
+            html! { (number(session.total_calls)) },
+            relative_time(session.last_activity_ns),
         ]
     });
-    ctx.page("Sessions", Refresh::Never, None, body)
+    let empty = empty_state(
+        &format!("No {status} sessions"),
+        "Select All to include ended sessions.",
+    );
+    Ok(html! {
+        (scope_filter(&scope, status))
+        @for latched in &response.latched {
+            (banner(Tone::Bad, html! {
+                (format::scope(latched))
+                " is still blocked by a circuit breaker that tripped in a session that no longer exists."
+            }))
+        }
+        div.card { (table(columns, rows, empty)) }
+        (next_page_link(page.query("scope", &scope), &response.next_page_token))
+    })
 }
 
 /// Lists the runs that are halted, paused or tripped. Their sessions may have been deleted.
-async fn list_runs(ctx: &PageContext, scope: &str, page_token: String) -> Response {
+async fn stopped_runs(ctx: &PageContext, query: &QueryParams, page: Url) -> Result<Markup, RpcError> {
+    let scope = query_param(query, "scope");
     let request = admin::SessionsListRunsRequest {
-        scope: scope.to_owned(),
+        scope: scope.clone(),
         labeled: false,
         page_size: PAGE_SIZE,
-        page_token,
+        page_token: query_param(query, "after"),
     };
-    let body = ctx.call(request).await.map(|response| {
-        let target = url("/console/sessions")
-            .query("scope", scope)
-            .query("status", "stopped");
-        html![
-            tag("h1").children("Sessions"),
-            filter_form(scope, "stopped"),
-            rows(response.runs.iter().map(run_row), "No runs are stopped."),
-            next_page_link(target, &response.next_page_token),
+    let response = ctx.call(request).await?;
+    let columns = [
+        Column::primary("Run"),
+        Column::text("Stopped by"),
+        Column::number("Last opened or ended"),
+    ];
+    let rows = response.runs.iter().map(|run| {
+        // A run that was halted before it had a session appears only on the kill switch page.
+        let target = match run.session_id.as_str() {
+            "" => url("/console/stop"),
+            session_id => session_url(session_id),
+        };
+        let (name, description) = format::scope_name(&run.scope);
+        [
+            html! { a.name href=(target) title=(run.scope) { (name) } " " span.quiet { (description) } },
+            html! { @for stop in wire::admin::run::stops(run) { (badge(Tone::Bad, sentence_case(&stop))) " " } },
+            relative_time(run.changed_at_ns),
         ]
     });
-    ctx.page("Sessions", Refresh::Never, None, body)
+    let empty = empty_state(
+        "No runs are stopped",
+        "A run consists of an agent's sessions with one name. It is listed here if it is halted, paused or tripped.",
+    );
+    Ok(html! {
+        (scope_filter(&scope, "stopped"))
+        div.card { (table(columns, rows, empty)) }
+        (next_page_link(page.query("scope", &scope), &response.next_page_token))
+    })
 }
 
-fn run_row(run: &admin::Run) -> Html {
-    // A run that was halted before it had a session appears only on the kill switch page.
-    let target = match run.session_id.as_str() {
-        "" => url("/console/stop"),
-        session => url("/console/sessions").segment(session),
-    };
-    html![
-        styled_link("name", &target, &run.scope),
-        property_list()
-            .row("Stopped by", wire::admin::run::stops(run).join(", "))
-            .row("Latest session", &run.session_id)
-            .row("Last opened or ended", time(run.changed_at_ns)),
-    ]
-}
-
-fn filter_form(scope: &str, status: &str) -> Html {
-    let scope = text_input("scope").attr("value", scope);
-    let fields = html![
-        field("Scope", scope.attr("placeholder", "org/acme/agent/bot-1")),
-        labeled("Status", select("status", &STATUS_FILTERS, status)),
-    ];
-    search_form("/console/sessions", fields)
-}
-
-fn row(session: &SessionState) -> Html {
-    let target = url("/console/sessions").segment(&session.session_id);
-    let agent = format!("{} ({})", session.agent_id, session.organization_id);
-    html![
-        styled_link("name", &target, &session.session_id),
-        property_list()
-            .row("Agent", agent)
-            .row("Session key", &session.session_key)
-            .row("Status", status(session))
-            .row("Calls", session.total_calls)
-            .row("Last activity", time(session.last_activity_ns)),
-    ]
-}
-
-fn status(session: &SessionState) -> Html {
-    let name = session.status().as_str_name().to_lowercase();
-    let halted = (!session.halted_by.is_empty()).then(|| format!(", halted by {}", session.halted_by));
-    let tripped = session
-        .circuit_tripped
-        .then(|| format!(", circuit breaker tripped by {}", session.circuit_trip_reason));
-    let has_ended = session.status() == SessionStatus::Terminated;
-    let paused = (has_ended && session.paused_by_operator).then_some(", run paused");
-    html![name, halted, paused, tripped]
-}
-
-pub async fn show(Path(id): Path<String>, ctx: PageContext) -> Response {
-    page(&ctx, &id, None).await
-}
-
-pub async fn submit(Path(id): Path<String>, ctx: PageContext, fields: CsrfForm) -> Response {
-    let result = apply_action(&ctx, &id, &fields).await;
-    let notice = Notice::for_change(result, "Could not change the session.");
-    page(&ctx, &id, Some(notice)).await
-}
-
-/// Performs the action that the pressed button selects through the `act` field. Returns the text
-/// for the success notice.
-async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<&'static str, RpcError> {
-    let (request_id, justification) = (fields.request_id(), fields.text("justification"));
-    let session_id = id.to_owned();
-    match fields.text("act").as_str() {
-        "pause" => {
-            let request = admin::SessionsPauseRequest {
-                request_id,
-                session_id,
-                justification,
-            };
-            ctx.call(request).await?;
-            Ok(
-                "The session is paused, and so are later sessions with the same session key. An agent that uses a new key starts a new run, which is not paused.",
-            )
+fn scope_filter(scope: &str, status: &str) -> Markup {
+    html! {
+        form.filters action="/console/sessions" {
+            (hidden("status", status))
+            (text_field("Scope", "scope", scope, "org/acme or org/acme/agent/bot-1"))
+            button { "Filter" }
         }
-        "resume" => {
-            let request = admin::SessionsResumeRequest {
-                request_id,
-                session_id,
-                justification,
-            };
-            ctx.call(request).await?;
-            Ok("The session was resumed. Any call that was waiting for approval has been canceled.")
-        }
-        "terminate" => {
-            let request = admin::SessionsTerminateRequest {
-                request_id,
-                session_id,
-                justification,
-            };
-            ctx.call(request).await?;
-            Ok("The session was terminated permanently.")
-        }
-        "clear" => {
-            let request = admin::SessionsClearLabelsRequest {
-                request_id,
-                session_id,
-                justification,
-                labels: Vec::new(),
-            };
-            ctx.call(request).await?;
-            Ok("The session's labels were cleared, including those stored on its agent.")
-        }
-        "reset" => {
-            let request = admin::SessionsResetCircuitRequest {
-                request_id,
-                session_id,
-                justification,
-                scope: String::new(),
-            };
-            ctx.call(request).await?;
-            Ok("The circuit breaker was reset, and the session can continue.")
-        }
-        _ => Err(ValidationError::new("act", "is required").into()),
     }
-}
-
-async fn page(ctx: &PageContext, id: &str, notice: Option<Notice>) -> Response {
-    let request = admin::SessionsGetRequest {
-        session_id: id.to_owned(),
-    };
-    let response = ctx.call(request).await;
-    let session = response.and_then(|response| response.session.ok_or_else(incomplete_response));
-    let body = session.map(|session| body(ctx, &session));
-    ctx.page("Session", Refresh::Every(5), notice, body)
-}
-
-fn body(ctx: &PageContext, session: &SessionState) -> Html {
-    // The run of an ended session can continue if the session had a key, so an operator may still
-    // need to resume it, reset it or clear its labels.
-    let is_restricted = session.paused_by_operator || session.circuit_tripped || !session.labels.is_empty();
-    let is_over =
-        session.status() == SessionStatus::Terminated && (session.session_key.is_empty() || !is_restricted);
-    let halt = (!session.halted_by.is_empty()).then(|| {
-        let message = format!("The kill switch is engaged for {}. ", session.halted_by);
-        let release = link(&url("/console/stop"), "Release it on the kill switch page.");
-        paragraph("notice bad", html![message, release])
-    });
-    let scope = format!("org/{}/agent/{}", session.organization_id, session.agent_id);
-    let stop_url = url("/console/stop").query("scope", &scope);
-    let audit_url = url("/console/audit").query("of", &session.session_id);
-    html![
-        paragraph("path", link(&url("/console/sessions"), "All sessions")),
-        tag("h1").children(&session.session_id),
-        halt,
-        property_list()
-            .row("Agent", &scope)
-            .row("Session key", &session.session_key)
-            .row("Status", status(session))
-            .row("Calls", session.total_calls)
-            .row("Labels", describe_findings(&[], &session.labels))
-            .row("Last tool", &session.last_tool_name)
-            .row("Budget on hold", dollars(session.budget_held_nanos))
-            .row("Guards", session.guard_path.join(", "))
-            .row("Last activity", time(session.last_activity_ns)),
-        tag("p").children(link(&stop_url, "Stop this agent")),
-        ctx.can_call(Rpc::AuditStream)
-            .then(|| tag("p").children(link(&audit_url, "View audit entries"))),
-        (ctx.can_call(Rpc::SessionsPause) && !is_over).then(|| actions_form(ctx, session)),
-    ]
-}
-
-fn actions_form(ctx: &PageContext, session: &SessionState) -> Html {
-    let button = |action, class, label: &'static str| action_button(action).class(class).children(label);
-    let buttons = tag("div").class("buttons").children(html![
-        match session.status() == SessionStatus::Paused || session.paused_by_operator {
-            true => Some(button("resume", "good", "Resume this session")),
-            false if session.status() == SessionStatus::Terminated => None,
-            false => Some(button("pause", "", "Pause this session")),
-        },
-        session
-            .circuit_tripped
-            .then(|| button("reset", "good", "Reset circuit breaker")),
-        (!session.labels.is_empty()).then(|| button("clear", "", "Clear labels")),
-        (session.status() != SessionStatus::Terminated).then(|| button(
-            "terminate",
-            "bad",
-            "Terminate this session"
-        )),
-    ]);
-    let justification = field("Justification", reason_input("justification"));
-    let action = url("/console/sessions").segment(&session.session_id);
-    form_section("Actions", ctx.form(&action, html![justification, buttons]))
 }

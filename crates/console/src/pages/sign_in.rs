@@ -7,14 +7,14 @@ use axum::extract::RawQuery;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::{Code, RpcError};
 
 use crate::auth::{Login, PageContext, delete_session_cookie, session_cookie, set_session_cookie};
 use crate::form::CsrfForm;
-use crate::html::{Html, Url, html, tag, url};
-use crate::layout::{Notice, Refresh, document};
-use crate::widgets::{link, styled_link};
+use crate::layout::{Notice, Refresh, brand, document};
+use crate::view::url::{Url, url};
 
 /// The path of sign-in links.
 pub const SIGN_IN_PATH: &str = "/console/enter";
@@ -42,7 +42,7 @@ pub async fn open_link(
         .and_then(|query| query.strip_prefix(LINK_PARAM))
         .unwrap_or_default();
     if secret.is_empty() || ctx.user.login == Login::Certificate {
-        return Redirect::to("/console/approvals").into_response();
+        return Redirect::to("/console").into_response();
     }
     // Ask for confirmation unless the user opened the link directly. Another site could sign the
     // user in as the attacker (login CSRF), and a preview or prefetch would consume the link.
@@ -54,16 +54,16 @@ pub async fn open_link(
     // Browsers send `Sec-Purpose` with a prefetch, and `Sec-Fetch-Site: none` with a navigation
     // that did not start on a web page.
     if method != Method::GET || !is_direct || replaces_session || headers.contains_key("sec-purpose") {
-        let content = html![
-            tag("h1").children("Open the console?"),
-            tag("p").children(format!("This link signs you in as {}.", ctx.user.name)),
-            button_link(&url(SIGN_IN_PATH).query("link", secret), "Sign in"),
-        ];
+        let content = html! {
+            h1 { "Open the console?" }
+            p { "This link signs you in as " (ctx.user.name) "." }
+            (button_link(&url(SIGN_IN_PATH).query("link", secret), "Sign in"))
+        };
         return standalone_page(StatusCode::OK, "Sign in", content);
     }
     match ctx.call(admin::CredentialsOpenConsoleRequest::default()).await {
         Ok(opened) => {
-            let mut response = Redirect::to("/console/approvals").into_response();
+            let mut response = Redirect::to("/console").into_response();
             set_session_cookie(&mut response, &opened.secret);
             response
         }
@@ -75,17 +75,17 @@ pub async fn open_link(
 pub async fn sign_out(ctx: PageContext, _: CsrfForm) -> Response {
     match ctx.call(admin::CredentialsLeaveConsoleRequest {}).await {
         Ok(_) => {
-            let content = html![
-                tag("h1").children("Signed out"),
-                tag("p").children(link(&url("/console"), "Sign in again")),
-            ];
+            let content = html! {
+                h1 { "Signed out" }
+                (button_link(&url("/console"), "Sign in again"))
+            };
             let mut response = standalone_page(StatusCode::OK, "Signed out", content);
             delete_session_cookie(&mut response);
             response
         }
         Err(failure) => {
             let notice = Notice::failed("You are still signed in.", &failure);
-            ctx.page("Sign out", Refresh::Never, Some(notice), Ok(Html::default()))
+            ctx.page("Sign out", Refresh::Never, Some(notice), Err(failure))
         }
     }
 }
@@ -95,10 +95,10 @@ pub async fn sign_out(ctx: PageContext, _: CsrfForm) -> Response {
 /// An HTTP redirect would not work, because browsers do not send the `SameSite=Strict` session
 /// cookie in a navigation that started on another site.
 pub fn continue_sign_in(secret: &str) -> Response {
-    let content = html![
-        tag("h1").children("Signing in"),
-        button_link(&url(SIGN_IN_PATH).query("link", secret), "Open the console"),
-    ];
+    let content = html! {
+        h1 { "Signing in" }
+        (button_link(&url(SIGN_IN_PATH).query("link", secret), "Open the console"))
+    };
     let mut response = standalone_page(StatusCode::OK, "Sign in", content);
     if let Ok(refresh) = HeaderValue::try_from(format!("0; url={SIGN_IN_PATH}?{LINK_PARAM}{secret}")) {
         response.headers_mut().insert(header::REFRESH, refresh);
@@ -120,10 +120,10 @@ pub fn reload_cross_site(request: &Parts) -> Option<Response> {
         return None;
     }
     let refresh = HeaderValue::try_from(format!("0; url={path}?from=elsewhere")).ok()?;
-    let content = html![
-        tag("h1").children("Redirecting"),
-        button_link(&url("/console"), "Open the console"),
-    ];
+    let content = html! {
+        h1 { "Redirecting" }
+        (button_link(&url("/console"), "Open the console"))
+    };
     let mut response = standalone_page(StatusCode::UNAUTHORIZED, "Redirecting", content);
     response.headers_mut().insert(header::REFRESH, refresh);
     Some(response)
@@ -132,17 +132,14 @@ pub fn reload_cross_site(request: &Parts) -> Option<Response> {
 /// Returns the sign-in page for an unauthenticated user. `provider` is the host name of the OIDC
 /// identity provider, if one is configured.
 pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
-    let content = html![
-        tag("h1").children("Sign in"),
-        tag("p")
-            .class("notice bad")
-            .attr("role", "alert")
-            .children(&failure.message),
-        provider.map(|host| button_link(&url(OIDC_PATH), &format!("Sign in with {host}"))),
-        tag("p").children("Run this command on a machine that has your certificate, and open the printed link within one minute:"),
-        tag("pre").children("haltgate console"),
-        tag("p").children("If your browser has your client certificate, you can view pages and stop agents without a link. Reload this page and select the certificate when prompted."),
-    ];
+    let content = html! {
+        h1 { "Sign in" }
+        p.notice.warn role="alert" { (failure.message) }
+        @if let Some(host) = provider { (button_link(&url(OIDC_PATH), &format!("Sign in with {host}"))) }
+        p { "Run this command on a machine that has your certificate, and open the printed link within one minute:" }
+        pre { "haltgate console" }
+        p.quiet { "If your browser has your client certificate, you can view pages and stop agents without a link. Reload this page and select the certificate when prompted." }
+    };
     standalone_page(gateway::status(failure.code), "Sign in", content)
 }
 
@@ -152,12 +149,15 @@ pub async fn not_found(ctx: PageContext, uri: Uri) -> Response {
 }
 
 /// Renders a paragraph with a link that looks like a button.
-fn button_link(target: &Url, label: &str) -> Html {
-    tag("p").children(styled_link("button", target, label))
+fn button_link(target: &Url, label: &str) -> Markup {
+    html! { p { a.button.primary href=(target) { (label) } } }
 }
 
-/// Renders a page without the navigation header.
-fn standalone_page(status: StatusCode, title: &str, content: Html) -> Response {
-    let main = tag("main").attr("id", "main").class("standalone");
-    document(status, title, main.children(content))
+/// Renders a page without the sidebar.
+fn standalone_page(status: StatusCode, title: &str, content: Markup) -> Response {
+    document(
+        status,
+        title,
+        html! { main.standalone id="main" { (brand()) (content) } },
+    )
 }

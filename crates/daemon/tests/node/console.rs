@@ -77,6 +77,20 @@ pub async fn get(node: &TestNode, browser: Browser<'_>, path: &str) -> Page {
     request(node, browser, &format!("GET {path}"), "", "").await
 }
 
+/// Returns the text of a page, once the search index has caught up with the audit log.
+pub async fn get_indexed(node: &TestNode, browser: Browser<'_>, path: &str) -> String {
+    let start = std::time::Instant::now();
+    loop {
+        let page = get(node, browser, path).await;
+        assert_eq!(page.status, 200, "{path}: {}", page.text);
+        if !page.text.contains("The search index is behind") {
+            return page.text;
+        }
+        assert!(start.elapsed().as_secs() < 20, "{}", page.text);
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+}
+
 pub async fn post(
     node: &TestNode,
     browser: Browser<'_>,
@@ -156,7 +170,7 @@ async fn login_link_works_once_and_sets_a_secure_cookie() {
     let opened = get(&node, anonymous, &path).await;
     assert_eq!(
         (opened.status, opened.header("location")),
-        (303, APPROVALS),
+        (303, "/console"),
         "{}",
         opened.text
     );
@@ -431,7 +445,7 @@ async fn every_navigation_link_opens_a_page() {
     let navigation = page.text.split("<nav").nth(1).unwrap();
     let (navigation, _) = navigation.split_once("</nav>").unwrap();
     let paths = Vec::from_iter(navigation.split("href=\"").skip(1));
-    assert!(paths.len() >= 7, "{navigation}");
+    assert!(paths.len() >= 9, "{navigation}");
     for path in paths {
         let (path, _) = path.split_once('"').unwrap();
         assert_eq!(get(&node, browser, path).await.status, 200, "{path}");
@@ -440,7 +454,7 @@ async fn every_navigation_link_opens_a_page() {
 }
 
 /// Derives the CSRF token from the cookie, for users whose pages contain no form.
-fn csrf_token(cookie: &str) -> String {
+pub fn csrf_token(cookie: &str) -> String {
     let (_, text) = cookie.split_once('=').unwrap();
     decision::Digest::sha256(format!("haltgate console form v1\n{text}").as_bytes()).to_string()
 }

@@ -18,7 +18,8 @@ use tonic::{Response, Status};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt as _, service_fn};
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::shackle::v1::SessionState;
+use wire::proto::haltgate::audit::v1 as audit;
+use wire::proto::shackle::v1::{ApprovalStatus, AuditEntry, SessionState};
 use wire::rpc::{Rpc, Unary};
 
 const HOSTILE: &str = "javascript:\"><img onerror=x></textarea><script>\u{202e}\u{2066}\0";
@@ -39,8 +40,8 @@ macro_rules! hostile {
 }
 
 /// Renders `page` against a mock that responds to the RPC `M` with `reply`, and asserts that the
-/// hostile text is escaped.
-async fn assert_escaped<M: Unary>(page: &str, reply: M::Reply)
+/// hostile text is escaped. Returns the page.
+async fn assert_escaped<M: Unary>(page: &str, reply: M::Reply) -> String
 where
     M::Reply: Clone + Sync,
 {
@@ -62,7 +63,7 @@ where
         login: Login::Certificate,
         signed_in_ago: Duration::ZERO,
     };
-    let request = Request::get(format!("/console/{page}")).extension(Arc::new(user));
+    let request = Request::get(format!("/console{page}")).extension(Arc::new(user));
     let pages = console::router(RpcClient::new(Rpcs::new(rpcs), Arc::new(NoMetrics)));
     let response = pages.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(response.status(), 200, "{page}");
@@ -82,34 +83,85 @@ where
     ] {
         assert!(!text.contains(raw), "{raw:?}: {text}");
     }
+    text.to_owned()
 }
 
 #[tokio::test]
 async fn hostile_stored_values_are_escaped() {
     let approval = hostile!(admin::Approval: approval_id session_id agent_id requested_by tool_name reason decided_by note);
     let list = admin::ApprovalsListResponse {
-        approvals: vec![approval.clone()],
+        approvals: vec![admin::Approval {
+            status: ApprovalStatus::Pending.into(),
+            ..approval.clone()
+        }],
         ..Default::default()
     };
-    assert_escaped::<admin::ApprovalsListRequest>("approvals", list).await;
+    assert_escaped::<admin::ApprovalsListRequest>("/approvals", list).await;
     let one = admin::ApprovalsGetResponse {
         approval: Some(approval),
         ..Default::default()
     };
-    assert_escaped::<admin::ApprovalsGetRequest>("approvals/a", one).await;
+    assert_escaped::<admin::ApprovalsGetRequest>("/approvals/a", one).await;
     let halts = admin::HaltsListResponse {
         halts: vec![hostile!(admin::Halt: scope reason incident_id engaged_by release_requested_by)],
         ..Default::default()
     };
-    assert_escaped::<admin::HaltsListRequest>("stop", halts).await;
+    assert_escaped::<admin::HaltsListRequest>("/stop", halts).await;
     let keys = admin::CredentialsListResponse {
         credentials: vec![hostile!(admin::Credential: key_id identity issued_by)],
         ..Default::default()
     };
-    assert_escaped::<admin::CredentialsListRequest>("keys", keys).await;
+    assert_escaped::<admin::CredentialsListRequest>("/keys", keys).await;
     let session = admin::SessionsGetResponse {
         session: Some(hostile!(SessionState: session_id agent_id last_tool_name)),
         ..Default::default()
     };
-    assert_escaped::<admin::SessionsGetRequest>("sessions/a", session).await;
+    assert_escaped::<admin::SessionsGetRequest>("/sessions/a", session).await;
+}
+
+#[tokio::test]
+async fn hostile_names_in_charts_are_escaped() {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos();
+    let row = admin::UsageRow {
+        start_ns: now.try_into().unwrap(),
+        cost_nanos: 1_000_000_000,
+        ..hostile!(admin::UsageRow: organization_id agent_id model tool)
+    };
+    let usage = admin::UsageGetResponse {
+        rows: vec![row],
+        ..Default::default()
+    };
+    for page in ["", "?range=today", "/agents", "/agents/acme/bot-1"] {
+        assert_escaped::<admin::UsageGetRequest>(page, usage.clone()).await;
+    }
+}
+
+#[tokio::test]
+async fn search_results_are_escaped_and_report_a_lagging_index() {
+    let hit = audit::AuditSearchHit {
+        entry: Some(
+            hostile!(AuditEntry: session_id agent_id tool_name operator_id kind reason detail approval_id),
+        ),
+        ..hostile!(audit::AuditSearchHit: session_name model)
+    };
+    let hits = audit::AuditSearchResponse {
+        hits: vec![hit],
+        indexed_sequence: 5,
+        head_sequence: 1_200,
+        ..Default::default()
+    };
+    let sessions = audit::AuditFindSessionsResponse {
+        sessions: vec![hostile!(audit::AuditSession: session_id name organization_id agent_id)],
+        indexed_sequence: 5,
+        head_sequence: 1_200,
+        ..Default::default()
+    };
+    for page in [
+        assert_escaped::<audit::AuditSearchRequest>("/audit", hits.clone()).await,
+        assert_escaped::<audit::AuditSearchRequest>("/approvals/history", hits.clone()).await,
+        assert_escaped::<audit::AuditSearchRequest>("/approvals/a", hits).await,
+        assert_escaped::<audit::AuditFindSessionsRequest>("/sessions", sessions).await,
+    ] {
+        assert!(page.contains("It has 5 of 1,200 audit entries"), "{page}");
+    }
 }

@@ -9,7 +9,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
 use wire::proto::haltgate::admin::v1::guards_client::GuardsClient;
 
-use crate::console::{Browser, get};
+use crate::console::{Browser, get, get_indexed};
 use crate::fixture::TestNode;
 use crate::http_api::{CALLS, Caller, approve, send_json, start_with_api_key};
 
@@ -244,18 +244,21 @@ async fn console_shows_the_verdict_of_an_audit_entry_first() {
         ..Browser::default()
     };
     for (tool, badge) in [
-        ("ls", r#"<b class="verdict good">ALLOW</b> "#),
-        ("rm", r#"<b class="verdict bad">DENY</b> "#),
-        ("pay", r#"<b class="verdict">HITL</b> "#),
+        ("ls", r#"<span class="badge good">Allowed</span>"#),
+        ("rm", r#"<span class="badge bad">Denied</span>"#),
+        ("pay", r#"<span class="badge warn">Needs approval</span>"#),
     ] {
         let response = agent.call("run", tool, json!({})).await;
         let sequence = response["audit_sequence"].as_str().unwrap();
-        let list = get(&agent.node, browser, "/console/audit").await.text;
-        assert!(list.contains(&format!("<li>{badge}<a")), "{list}");
+        let list = get_indexed(&agent.node, browser, &format!("/console/audit?tool={tool}")).await;
+        assert!(list.contains(badge), "{list}");
         let entry = get(&agent.node, browser, &format!("/console/audit/{sequence}"))
             .await
             .text;
-        assert!(entry.contains(&format!("<h1>{badge}Entry {sequence}")), "{entry}");
+        assert!(
+            entry.contains(&format!("Audit entry {sequence} {badge}")),
+            "{entry}"
+        );
     }
     agent.node.stop().await;
 }

@@ -9,6 +9,7 @@ mod audit_search;
 mod certificate_expiry_and_revocation;
 mod console;
 mod console_escaping;
+mod console_pages;
 mod defaults;
 mod fixture;
 mod grpc_api;

@@ -32,7 +32,10 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.fixture
 def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[OpenPage]:
-    """Provides a function that opens a new browser context and signs in with a link."""
+    """Provides a function that opens a new browser context and signs in with a link.
+
+    The page then shows the list of approval requests.
+    """
     contexts = []
 
     def open_page(
@@ -52,6 +55,7 @@ def signed_in(cluster: Cluster, chromium: Browser) -> Iterator[OpenPage]:
         page = context.new_page()
         page.set_default_timeout(15_000)
         page.goto(on_cluster.link(user))
+        page.goto(f"{on_cluster.url}/console/approvals")
         return page
 
     yield open_page

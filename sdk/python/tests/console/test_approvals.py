@@ -61,7 +61,7 @@ def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in
         expect(page.get_by_text(confirmation)).to_be_visible()
     assert response.result(30)["verdict"] == "ALLOW"
     page.goto(cluster.pending_call_url("retyped"))
-    use_keyboard(page.get_by_text("Edit the parameters"))
+    use_keyboard(page.get_by_text("Edit the arguments"))
     use_keyboard(page.get_by_role("button", name="Approve the edited call"))
     expect(page.get_by_text("Approved as edited.")).to_be_visible()
 
@@ -147,7 +147,7 @@ def test_request_that_expires_while_displayed_cannot_be_approved(
     cluster.put_guard(ALWAYS_REQUIRE_APPROVAL)
     static_page.goto(live_page.url)
     assert response.result(30)["verdict"] == "DENY"
-    expect(live_page.get_by_role("main")).to_contain_text("expired without running")
+    expect(live_page.get_by_role("main")).to_contain_text("Expired without running")
     expect(live_page.get_by_role("button", name="Approve this call")).to_have_count(0)
     assert press(static_page, "Approve this call") == 409
     expect(static_page.get_by_role("alert")).to_contain_text("expired")
@@ -214,6 +214,7 @@ def test_notification_link_opens_the_approval_page(
     page.get_by_role("link").click()
     expect(page.get_by_role("heading", name="linked")).to_be_visible()
     assert press(page, "Reject this call") == 200
+    page.get_by_role("button", name="Menu").click()
     press(page, "Sign out")
     page.goto(chat)
     page.get_by_role("link").click()

@@ -16,10 +16,27 @@ import time
 from pathlib import Path
 
 import pytest
-from console_harness import AXE, DESKTOP, PHONE, Cluster, OpenPage
+from console_harness import AXE, DESKTOP, PHONE, Cluster, OpenPage, until
 from playwright.sync_api import Page, expect
 
-PAGES = ["approvals", "stop", "sessions", "budgets", "guards", "audit", "cluster", "keys"]
+PAGES = [
+    "",
+    "?range=today",
+    "/agents",
+    "/agents/acme/bot-1",
+    "/approvals",
+    "/approvals/history",
+    "/stop",
+    "/sessions",
+    "/sessions?status=active",
+    "/budgets",
+    "/guards",
+    "/guards/edit?scope=org/acme",
+    "/audit",
+    "/cluster",
+    "/keys",
+]
+"""The paths of the pages below `/console` that need no ID."""
 
 
 def assert_fits_screen(page: Page) -> None:
@@ -71,7 +88,9 @@ def test_approver_sees_and_approves_a_call(
     expect(row.first).to_be_visible(timeout=2_000)
     row.first.click()
     expect(page.get_by_text("Zoë <b>", exact=True)).to_be_visible()
-    expect(page.get_by_text("$2.00")).to_be_visible()
+    expect(page.get_by_text("$2.00", exact=True)).to_be_visible()
+    expect(page.get_by_role("button", name="Approve this call")).to_be_in_viewport(ratio=1)
+    expect(page.get_by_role("button", name="Reject this call")).to_be_in_viewport(ratio=1)
     if script:
         assert_fits_screen(page)
     page.get_by_label("Note").first.fill("the invoice is right")
@@ -91,8 +110,8 @@ def test_approver_can_reject_or_edit_a_call(cluster: Cluster, signed_in: OpenPag
     page.get_by_role("link", name="Approvals", exact=True).click()
     edited = cluster.submit_call("transfer", amount=9_000)
     page.get_by_role("link", name="transfer").click()
-    page.get_by_text("Edit the parameters").click()
-    page.get_by_label("Replacement parameters").fill('{"amount": 9}')
+    page.get_by_text("Edit the arguments").click()
+    page.get_by_label("Replacement arguments").fill('{"amount": 9}')
     page.get_by_role("button", name="Approve the edited call").click()
     expect(page.get_by_text("Approved as edited")).to_be_visible()
     response = edited.result(30)
@@ -120,7 +139,7 @@ def test_second_approver_gets_a_conflict_that_names_the_first(
         second.get_by_role("button", name=f"{decision} this call").click()
     assert response_info.value.status == 409
     expect(second.get_by_text("Your decision was not recorded.")).to_be_visible()
-    expect(second.get_by_text("Decided by")).to_contain_text("org/acme/approver/ada")
+    expect(second.get_by_text("Decided by")).to_contain_text("ada approver in acme")
     assert response.result(30)["verdict"] == "ALLOW"
 
 
@@ -232,36 +251,65 @@ def test_global_halt_requires_typed_confirmation(
 def test_guard_can_be_previewed_saved_and_checked(cluster: Cluster, signed_in: OpenPage) -> None:
     page = signed_in("admin")
     page.get_by_role("link", name="Guards").click()
-    page.get_by_text("Add a guard for another scope…").click()
-    page.get_by_role("textbox", name="Scope").fill("org/initech")
-    page.get_by_role("textbox", name="Guard file").fill("max_total_calls = 7\nmax_repeat = 1")
+    page.get_by_label("Scope of another guard").fill("org/acme/agent/bot-2")
+    page.get_by_role("button", name="Add a guard").click()
+    editor = page.get_by_label("Guard file")
+    editor.fill("max_total_calls = 7\nmax_repeat = 1")
     page.get_by_role("button", name="Preview changes").click()
     expect(page.get_by_role("alert")).to_contain_text("max_repeat")
-    draft = page.get_by_role("region", name="Unsaved draft")
-    draft.get_by_label("Guard file").fill("max_total_calls = 7")
-    draft.get_by_role("button", name="Preview changes").click()
-    expect(page.get_by_text("max_total_calls: ")).to_contain_text("to 7")
-    draft.get_by_label("Justification").fill("a trial")
-    draft.get_by_role("button", name="Save guard").click()
-    expect(page.get_by_text("The guard for org/initech was saved.")).to_be_visible()
-    page.get_by_text("Test a call…").click()
-    page.get_by_label("Agent or session").fill("org/initech/agent/bot-1")
-    page.get_by_role("textbox", name="Tool").fill("search")
-    page.get_by_role("button", name="Check this call").click()
-    expect(page.get_by_role("heading", name="search")).to_be_visible()
+    editor.fill('max_total_calls = 7\nallowed_tools = ["read"]')
+    page.get_by_role("button", name="Preview changes").click()
+    expect(page.get_by_role("insertion").first).to_have_text("+ max_total_calls = 7")
+    expect(page.get_by_role("row", name="max_total_calls")).to_contain_text("to 7")
+    assert_accessible(page)
+    page.get_by_role("textbox", name="Tool", exact=True).fill("search")
+    page.get_by_role("button", name="Test this call").click()
+    expect(page.get_by_text("Would be denied")).to_be_visible()
+    assert cluster.shell("haltgate guard show org/acme/agent/bot-2").returncode
+    page.get_by_label("Justification").fill("a trial")
+    page.get_by_role("button", name="Save guard").click()
+    expect(page.get_by_text("The guard for org/acme/agent/bot-2 was saved.")).to_be_visible()
+    assert "max_total_calls = 7" in cluster.shell("haltgate guard show org/acme/agent/bot-2").stdout
 
 
 def test_audit_page_filters_by_session_and_verifies_entries(
     cluster: Cluster, signed_in: OpenPage
 ) -> None:
+    cluster.submit_call("unrelated", "0s").result(30)
     session = cluster.submit_call("browse", "0s").result(30)["session"]
     page = signed_in("admin")
     page.goto(f"{cluster.url}/console/sessions/{session}")
     page.get_by_role("link", name="View audit entries").click()
-    expect(page.get_by_role("listitem").filter(has_text="browse").first).to_be_visible()
-    page.get_by_role("link", name="Audit").click()
+    until(lambda: page.reload() and page.get_by_role("row", name="browse").count())
+    expect(page.get_by_role("row", name="unrelated")).to_have_count(0)
+    expect(page.get_by_text("Verified", exact=True)).to_be_visible()
     page.get_by_role("button", name="Verify the latest").click()
-    expect(page.get_by_text("are intact and signed")).to_be_visible()
+    expect(page.get_by_role("status").filter(has_text="are intact and signed")).to_be_visible()
+
+
+@pytest.mark.parametrize("script", [True, False], ids=["script", "no-script"])
+def test_approver_rejects_several_calls_from_the_list(
+    cluster: Cluster, signed_in: OpenPage, script: bool
+) -> None:
+    responses = [cluster.submit_call(f"bulk-{script}", number=number) for number in range(2)]
+    page = signed_in("approver", script=script)
+    checkboxes = page.get_by_role("checkbox", name=f"Select bulk-{script}")
+    until(lambda: page.reload() and checkboxes.count() == 2)
+    for checkbox in checkboxes.all():
+        checkbox.check()
+    if script:
+        refresh_live_region(page)
+    page.get_by_role("button", name="Reject selected").click()
+    expect(page.get_by_text("Rejected 2 calls.")).to_be_visible()
+    assert [response.result(30)["verdict"] for response in responses] == ["DENY", "DENY"]
+
+
+def test_phone_menu_works_without_javascript(signed_in: OpenPage) -> None:
+    page = signed_in("admin", PHONE, script=False)
+    expect(page.get_by_role("link", name="Budgets")).to_be_hidden()
+    page.get_by_role("button", name="Menu").click()
+    page.get_by_role("link", name="Budgets").click()
+    expect(page.get_by_role("heading", name="Budgets")).to_be_visible()
 
 
 def test_console_session_is_valid_on_every_node_until_revoked(
@@ -321,20 +369,24 @@ def test_ten_consoles_reconnect_after_the_leader_is_killed(
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_every_page_is_accessible_and_fits_a_phone(
-    cluster: Cluster, signed_in: OpenPage, dark: bool
+@pytest.mark.parametrize("size", [DESKTOP, PHONE], ids=["desktop", "phone"])
+def test_every_page_is_accessible_and_fits_the_screen(
+    cluster: Cluster, signed_in: OpenPage, size: tuple[int, int], dark: bool
 ) -> None:
     waiting = cluster.submit_call("search", "0s", amount=4, deep={"list": [1, "x" * 3_000]}).result(
         30
     )
-    approver = signed_in("approver", PHONE, dark=dark)
+    approver = signed_in("approver", size, dark=dark)
     approver.goto(f"{cluster.url}/console/approvals/{waiting['approval']['id']}")
     assert_fits_screen(approver)
     assert_accessible(approver)
-    admin = signed_in("admin", PHONE, dark=dark)
-    for name in PAGES:
-        response = admin.goto(f"{cluster.url}/console/{name}")
+    approver.get_by_role("button", name="Reject this call").click()
+    assert_accessible(approver)
+    approver.get_by_role("link", name="All approvals").click()
+    assert_accessible(approver)
+    admin = signed_in("admin", size, dark=dark)
+    for name in [*PAGES, f"/sessions/{waiting['session']}", f"/audit/{waiting['audit_sequence']}"]:
+        response = admin.goto(f"{cluster.url}/console{name}")
         assert response and response.status == 200, name
         assert_fits_screen(admin)
         assert_accessible(admin)
-    approver.get_by_role("button", name="Reject this call").click()

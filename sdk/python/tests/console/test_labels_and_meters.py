@@ -55,4 +55,5 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         # The meter allows two calls, and both have been used.
         assert "org/acme#mails" in mail("dan")["model_message"]
         page.goto(f"{cluster.url}/console/budgets")
-        expect(page.get_by_text("mails: 2 calls")).to_be_visible()
+        meter = page.get_by_role("row", name="mails")
+        expect(meter).to_contain_text("2 of 2 calls")

@@ -105,8 +105,8 @@ def test_oidc_sign_in_maps_claims_to_an_identity(
     context = chromium.new_context(ignore_https_errors=True, java_script_enabled=script)
     page = context.new_page()
     sign_in_at_provider(page, oidc_cluster, "ada")
-    expect(page.get_by_role("heading", name="Approvals")).to_be_visible()
-    expect(page.get_by_text("org/acme/approver/ada")).to_be_visible()
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    expect(page.get_by_title("org/acme/approver/ada")).to_be_visible()
     cookies = {cookie["name"] for cookie in context.cookies(oidc_cluster.url)}
     assert cookies == {"__Host-haltgate"}
     for address in oidc_cluster.https:
@@ -116,7 +116,7 @@ def test_oidc_sign_in_maps_claims_to_an_identity(
     page.get_by_role("link", name="Sign in again").click()
     # The user still has a session at the identity provider.
     page.get_by_role("link", name="Sign in with localhost").click()
-    expect(page.get_by_role("heading", name="Approvals")).to_be_visible()
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
     context.close()
 
 

@@ -61,7 +61,7 @@ def test_untrusted_text_is_escaped(cluster: Cluster, signed_in: OpenPage, text: 
     assert_no_injection(page)
     admin = record_csp_violations(signed_in("admin", PHONE))
     for name in PAGES:
-        admin.goto(f"{cluster.url}/console/{name}")
+        admin.goto(f"{cluster.url}/console{name}")
         assert_no_injection(admin)
 
 

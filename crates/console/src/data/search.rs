@@ -1,0 +1,125 @@
+//! Renders the results of the search index: denial reasons, sessions and the state of the index.
+
+use maud::{Markup, html};
+use wire::RpcError;
+use wire::proto::haltgate::admin::v1::GuardsGetRequest;
+use wire::proto::haltgate::audit::v1::{AuditCountDenialsRequest, AuditSession};
+
+use crate::auth::PageContext;
+use crate::data::time_range::TimeRange;
+use crate::view::chart::bar;
+use crate::view::format::{agent_link, dollars, number, relative_time, session_label, signed};
+use crate::view::table::{Column, table};
+use crate::view::url::{Url, session_url};
+use crate::view::verdict::{RuleMessages, reason_text};
+use crate::view::widgets::{Tone, badge, banner, empty_state};
+
+/// The number of reasons in the ranking of denials.
+const DENIAL_REASONS: u32 = 5;
+
+/// Warns that results are incomplete if the search index is behind the audit log or has a problem.
+pub fn index_warning(indexed_sequence: u64, head_sequence: u64, problem: &str) -> Markup {
+    let missing = head_sequence.saturating_sub(indexed_sequence);
+    if missing == 0 && problem.is_empty() {
+        return Markup::default();
+    }
+    let message = html! {
+        b { "The search index is behind." }
+        " It has " (number(indexed_sequence)) " of " (number(head_sequence))
+        " audit entries, so the newest activity is missing here. "
+        @if problem.is_empty() { "It is catching up; reload the page in a moment." } @else { (problem) }
+    };
+    banner(Tone::Warning, message)
+}
+
+/// Renders the most frequent reasons for denials. Each links to its calls in `search`, which is the
+/// audit log of the same scope.
+pub async fn denial_reasons(
+    ctx: &PageContext,
+    scope: &str,
+    range: TimeRange,
+    search: &Url,
+) -> Result<Markup, RpcError> {
+    let request = AuditCountDenialsRequest {
+        scope: scope.to_owned(),
+        since_ns: range.since,
+        until_ns: range.until,
+        limit: DENIAL_REASONS,
+    };
+    let response = ctx.call(request).await?;
+    let search = range.limit_search(search.clone()).query("verdict", "DENY");
+    Ok(html! {
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        @if response.reasons.is_empty() {
+            (empty_state(&format!("No calls were denied {}", range.description), "The most frequent reasons appear here."))
+        } @else {
+            ul.ranking {
+                @for denial in &response.reasons {
+                    li {
+                        a href=(search.clone().query("reason", &denial.reason)) title=(denial.reason) { (reason_text(&denial.reason)) }
+                        b { (number(denial.count)) }
+                        (bar(Tone::Bad.class(), signed(denial.count), signed(response.total)))
+                    }
+                }
+            }
+        }
+    })
+}
+
+/// Renders a table of sessions. `status` returns the badges of a session that has not ended.
+pub fn session_table(
+    sessions: &[AuditSession],
+    status: impl Fn(&str) -> Option<Markup>,
+    empty: Markup,
+) -> Markup {
+    let columns = [
+        Column::primary("Session"),
+        Column::badge("Status"),
+        Column::text("Agent"),
+        Column::number("Calls"),
+        Column::number("Denied"),
+        Column::number("Cost"),
+        Column::number("Started"),
+        Column::number("Last activity"),
+    ];
+    let rows = sessions.iter().map(|session| {
+        let label = session_label(&session.name, &session.session_id);
+        [
+            html! { a.name href=(session_url(&session.session_id)) { (label) } },
+            match session.ended {
+                true => badge(Tone::Neutral, "Ended"),
+                false => status(&session.session_id).unwrap_or_else(|| badge(Tone::Good, "Open")),
+            },
+            agent_link(&session.organization_id, &session.agent_id),
+            html! { (number(session.allowed.saturating_add(session.denied))) },
+            denied_count(session.denied),
+            dollars(session.cost_nanos),
+            relative_time(session.first_activity_ns),
+            relative_time(session.last_activity_ns),
+        ]
+    });
+    table(columns, rows, empty)
+}
+
+/// Renders a number of denials, which is highlighted unless it is 0.
+pub fn denied_count(count: u64) -> Markup {
+    html! { span class=(if count > 0 { "denied" } else { "quiet" }) { (number(count)) } }
+}
+
+/// Returns the messages of the policy rules that now apply to an agent. The audit log records only a
+/// rule's ID. The result is empty if the guards cannot be loaded.
+pub async fn rule_messages(ctx: &PageContext, organization: &str, agent: &str) -> RuleMessages {
+    let request = GuardsGetRequest {
+        scope: format!("org/{organization}/agent/{agent}"),
+        effective: true,
+        ..Default::default()
+    };
+    let settings = ctx.call(request).await.unwrap_or_default().settings;
+    let rules = settings.iter().filter(|setting| setting.key == "rules");
+    let messages = rules.filter_map(|setting| {
+        let rule: serde_json::Value = serde_json::from_str(&setting.value).ok()?;
+        let field = |name| Some(rule.get(name)?.as_str()?.to_owned()).filter(|text| !text.is_empty());
+        Some((field("id")?, field("message")?))
+    });
+    messages.collect()
+}

@@ -1,0 +1,226 @@
+//! Lists the agents that made calls, and shows one agent's usage, budgets, sessions and guard.
+//!
+//! Agents are not registered in advance, so the list comes from the usage totals. An agent's
+//! effective guard combines the limits and policy rules of all guards that apply to it.
+
+use std::cmp::Reverse;
+
+use axum::extract::Path;
+use axum::response::Response;
+use futures::FutureExt as _;
+use maud::{Markup, html};
+use wire::RpcError;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
+use wire::rpc::Rpc;
+
+use crate::auth::PageContext;
+use crate::data::budgets;
+use crate::data::search::{denial_reasons, denied_count, index_warning, session_table};
+use crate::data::time_range::TimeRange;
+use crate::data::usage::{self, UsageReport};
+use crate::form::{QueryParams, query_param};
+use crate::layout::Refresh;
+use crate::pages::budgets::overdraft_warning;
+use crate::pages::{guards, sessions};
+use crate::view::chart::sparkline;
+use crate::view::format::{compact_number, counted, dollars, number, relative_time};
+use crate::view::table::{Column, table};
+use crate::view::url::{Url, agent_url, guard_url, url};
+use crate::view::widgets::{breadcrumb, card, empty_state, heading, hidden, or_unavailable, text_field};
+
+/// The most agents in the list. The filter finds the others.
+const AGENTS_MAX: usize = 200;
+/// The number of sessions and of tools on an agent's page.
+const RECENT_SESSIONS: u32 = 8;
+const TOOLS_MAX: usize = 6;
+
+pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
+    let body = list_body(&ctx, &query).await;
+    ctx.page("Agents", Refresh::Never, None, body)
+}
+
+async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let (range, filter) = (TimeRange::from_query(query)?, query_param(query, "filter"));
+    let usage = UsageReport::load(ctx, "", range).await?;
+    let mut agents = usage.agents();
+    let needle = filter.to_lowercase();
+    agents.retain(|agent| {
+        let names = [&agent.total.agent_id, &agent.total.organization_id];
+        names.iter().any(|name| name.to_lowercase().contains(&needle))
+    });
+    let columns = [
+        Column::primary("Agent"),
+        Column::number("Spend"),
+        Column::badge("Trend"),
+        Column::text("Top model"),
+        Column::number("Tokens"),
+        Column::number("Calls"),
+        Column::number("Denied"),
+        Column::number("Approvals"),
+        Column::number("Last activity"),
+    ];
+    let rows = agents.iter().take(AGENTS_MAX).map(|agent| {
+        let total = &agent.total;
+        [
+            agent.name(range),
+            html! { b { (dollars(total.cost_nanos)) } },
+            sparkline(&agent.costs),
+            agent.top_model(),
+            html! { (compact_number(total.input_tokens.saturating_add(total.output_tokens))) },
+            html! { (number(total.calls)) },
+            denied_count(total.denied),
+            html! { (number(total.approval_requests)) },
+            relative_time(total.last_activity_ns),
+        ]
+    });
+    let empty = empty_state(
+        "No matching agents",
+        "An agent is listed if it made a call in the selected time range. Try a longer range.",
+    );
+    let description = format!(
+        "{} {}, the most expensive first.",
+        counted(agents.len(), "active agent"),
+        range.description
+    );
+    Ok(html! {
+        (heading("Agents", description, range.picker(&url("/console/agents").query("filter", &filter))))
+        form.filters action="/console/agents" {
+            (hidden("range", range.key))
+            (text_field("Agent or organization", "filter", &filter, "Part of a name"))
+            button { "Filter" }
+        }
+        div.card { (table(columns, rows, empty)) }
+        @if agents.len() > AGENTS_MAX { p.quiet { "Only the first " (AGENTS_MAX) " agents are shown. Use the filter to find others." } }
+    })
+}
+
+pub async fn show(Path(names): Path<(String, String)>, query: QueryParams, ctx: PageContext) -> Response {
+    let body = agent_body(&ctx, &names.0, &names.1, &query).await;
+    ctx.page("Agents", Refresh::Never, None, body)
+}
+
+async fn agent_body(
+    ctx: &PageContext,
+    organization: &str,
+    agent: &str,
+    query: &QueryParams,
+) -> Result<Markup, RpcError> {
+    let range = TimeRange::from_query(query)?;
+    let scope = format!("org/{organization}/agent/{agent}");
+    let for_agent = |path| {
+        url(path)
+            .query("organization", organization)
+            .query("agent", agent)
+    };
+    let search = for_agent("/console/audit");
+    let guard_request = admin::GuardsGetRequest {
+        scope: scope.clone(),
+        effective: true,
+        ..Default::default()
+    };
+    let (usage, tools, denials, budgets, sessions, guard) = futures::join!(
+        UsageReport::load(ctx, &scope, range).boxed(),
+        tool_table(ctx, &scope, range, &search).boxed(),
+        denial_reasons(ctx, &scope, range, &search).boxed(),
+        agent_budgets(ctx, organization, &scope).boxed(),
+        recent_sessions(ctx, organization, agent).boxed(),
+        ctx.call(guard_request).boxed(),
+    );
+    // This fails for an invalid name or an agent of another organization.
+    let usage = usage?;
+    let no_budget = empty_state(
+        "No budget applies",
+        "Neither this agent nor its organization has an account.",
+    );
+    let guard = guard
+        .as_ref()
+        .map(|guard| guards::effective_settings(&guard.settings));
+    let actions = html! {
+        (range.picker(&agent_url(organization, agent)))
+        @if ctx.can_call(Rpc::HaltsEngage) {
+            a.button href=(url("/console/stop").query("scope", &scope)) { "Stop this agent" }
+        }
+    };
+    let edit_guard = html! { @if ctx.can_call(Rpc::GuardsPut) { a href=(guard_url(&scope)) { "Edit this agent's guard" } } };
+    Ok(html! {
+        (breadcrumb(&url("/console/agents"), "All agents"))
+        (heading(agent, format!("Agent in {organization}. Activity {}.", range.description), actions))
+        (overdraft_warning(&budgets))
+        div.tiles { (usage.tiles(&search)) }
+        div.columns {
+            (card("Spend by model", Markup::default(), usage.spend_by_model()))
+            (card("Verdicts", Markup::default(), usage.verdicts()))
+            (card("Most used tools", Markup::default(), or_unavailable(tools.as_ref().cloned())))
+            (card("Top denial reasons", Markup::default(), or_unavailable(denials.as_ref().cloned())))
+        }
+        (card("Budgets", Markup::default(), budgets::compact_table(budgets.iter(), no_budget)))
+        (card("Recent sessions", html! { a href=(for_agent("/console/sessions")) { "All sessions" } },
+            or_unavailable(sessions.as_ref().cloned())))
+        (card("Effective guard", edit_guard, or_unavailable(guard)))
+    })
+}
+
+async fn tool_table(
+    ctx: &PageContext,
+    scope: &str,
+    range: TimeRange,
+    search: &Url,
+) -> Result<Markup, RpcError> {
+    let mut tools = usage::fetch(
+        ctx,
+        usage::totals_request(scope, range, &[admin::UsageGroup::Tool]),
+    )
+    .await?;
+    tools.retain(|row| !row.tool.is_empty());
+    tools.sort_by_key(|row| Reverse(row.calls));
+    let columns = [
+        Column::primary("Tool"),
+        Column::number("Calls"),
+        Column::number("Denied"),
+        Column::number("Approvals"),
+        Column::number("Cost"),
+    ];
+    let search = range.limit_search(search.clone()).query("kind", "verdict");
+    let rows = tools.iter().take(TOOLS_MAX).map(|row| {
+        [
+            html! { a href=(search.clone().query("tool", &row.tool)) { (row.tool) } },
+            html! { (number(row.calls)) },
+            denied_count(row.denied),
+            html! { (number(row.approval_requests)) },
+            dollars(row.cost_nanos),
+        ]
+    });
+    let title = format!("No tool calls {}", range.description);
+    Ok(table(
+        columns,
+        rows,
+        empty_state(&title, "Model calls are listed separately."),
+    ))
+}
+
+/// Returns the budgets of the agent and of its organization. Either may have no account.
+async fn agent_budgets(ctx: &PageContext, organization: &str, scope: &str) -> Vec<budgets::Budget> {
+    let mut accounts = Vec::new();
+    for scope in [scope.to_owned(), format!("org/{organization}")] {
+        let response = ctx.call(admin::BudgetsGetRequest { scope }).await;
+        accounts.extend(response.unwrap_or_default().account);
+    }
+    budgets::forecast(ctx, &accounts).await
+}
+
+async fn recent_sessions(ctx: &PageContext, organization: &str, agent: &str) -> Result<Markup, RpcError> {
+    let request = AuditFindSessionsRequest {
+        organization_id: organization.to_owned(),
+        agent_id: agent.to_owned(),
+        page_size: RECENT_SESSIONS,
+        ..Default::default()
+    };
+    let response = ctx.call(request).await?;
+    let statuses = sessions::current_statuses(ctx, &response.sessions).await;
+    let empty = empty_state("No sessions", "This agent has never opened a session.");
+    Ok(html! {
+        (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        (session_table(&response.sessions, |id| statuses.get(id).cloned(), empty))
+    })
+}

@@ -1,0 +1,319 @@
+//! Edits a guard in the TOML format of `haltgate guard put`.
+//!
+//! Before saving, the user can validate the draft, see how it differs from the stored guard, and test
+//! a call against it. All of this is one form, so no button loses what the user has typed.
+
+use axum::response::Response;
+use maud::{Markup, html};
+use similar::{ChangeTag, TextDiff};
+use wire::agent::labels::describe_findings;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::proto::haltgate::admin::v1::guards_check_request::Subject;
+use wire::proto::shackle::v1::{GuardConfig, Verdict};
+use wire::rpc::Rpc;
+use wire::{Code, RpcError, ValidationError};
+
+use crate::auth::PageContext;
+use crate::form::{CsrfForm, QueryParams, query_param};
+use crate::layout::{Notice, Refresh, incomplete_response};
+use crate::view::format::{dollars, scope_name};
+use crate::view::table::{Column, table};
+use crate::view::url::{guard_url, url};
+use crate::view::verdict::reason_text;
+use crate::view::widgets::{
+    PropertyList, Tone, action_button, badge, banner, breadcrumb, card, code_editor, empty_state, heading,
+    hidden, text_field,
+};
+
+/// The number of unchanged lines around each change in the difference.
+const CONTEXT_LINES: usize = 2;
+/// The time after which the comparison settles for a longer difference. It bounds the CPU time.
+const DIFF_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// The values of the form's fields.
+#[derive(Debug, Default)]
+struct Draft {
+    scope: String,
+    config: String,
+    justification: String,
+    /// The agent, such as `org/acme/agent/bot-1`, or the session ID that makes the test call.
+    subject: String,
+    tool: String,
+    params: String,
+    cost: String,
+    model: String,
+}
+
+pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
+    let scope = query_param(&query, "scope");
+    let body = stored_text(&ctx, &scope).await.map(|config| {
+        let subject = match scope.split('/').collect::<Vec<_>>().as_slice() {
+            ["org", _, "agent", _] => scope.clone(),
+            ["org", organization, ..] => format!("org/{organization}/agent/any-agent"),
+            _ => String::new(),
+        };
+        let draft = Draft {
+            scope,
+            config,
+            subject,
+            ..Draft::default()
+        };
+        editor(&ctx, &draft, Markup::default())
+    });
+    ctx.page("Guards", Refresh::Never, None, body)
+}
+
+/// Handles the buttons of the editor, which the `act` field identifies.
+pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
+    let mut draft = Draft {
+        scope: fields.text("scope"),
+        // Browsers submit each line break as CRLF.
+        config: fields.text("config").replace("\r\n", "\n"),
+        justification: fields.text("justification"),
+        subject: fields.text("whose"),
+        tool: fields.text("tool"),
+        params: fields.text("params"),
+        cost: fields.text("cost"),
+        model: fields.text("model"),
+    };
+    let (result, failure_summary) = match fields.text("act").as_str() {
+        "put" => {
+            let result = save(&ctx, &draft, fields.request_id()).await;
+            // The stored text has the new version, which the next change must name.
+            if result.is_ok()
+                && let Ok(stored) = stored_text(&ctx, &draft.scope).await
+            {
+                draft.config = stored;
+            }
+            let notice = Notice::for_change(result, "Could not save the guard.");
+            return ctx.page(
+                "Guards",
+                Refresh::Never,
+                Some(notice),
+                Ok(editor(&ctx, &draft, Markup::default())),
+            );
+        }
+        "check" => (test_call(&ctx, &draft, &fields).await, "Could not test the call."),
+        _ => (preview(&ctx, &draft).await, "The draft is not valid."),
+    };
+    let notice = result
+        .as_ref()
+        .err()
+        .map(|failure| Notice::failed(failure_summary, failure));
+    let body = editor(&ctx, &draft, result.unwrap_or_default());
+    ctx.page("Guards", Refresh::Never, notice, Ok(body))
+}
+
+/// Returns the stored guard in the guard file format, or an empty text if the scope has none.
+async fn stored_text(ctx: &PageContext, scope: &str) -> Result<String, RpcError> {
+    let request = admin::GuardsGetRequest {
+        scope: scope.to_owned(),
+        ..Default::default()
+    };
+    let config = match ctx.call(request).await {
+        Ok(response) => response.guard.unwrap_or_default().config.unwrap_or_default(),
+        Err(failure) if failure.code == Code::NotFound => return Ok(String::new()),
+        Err(failure) => return Err(failure),
+    };
+    toml::to_string(&config).map_err(|error| RpcError::new(Code::Internal, error.to_string()))
+}
+
+fn parse_config(draft: &Draft) -> Result<GuardConfig, RpcError> {
+    if draft.config.is_empty() {
+        let reason = "is empty; specify at least one setting, or use `haltgate guard delete`";
+        return Err(ValidationError::new("config", reason).into());
+    }
+    wire::guard_config::file::parse(&draft.config).map_err(|error| {
+        let before_error = error.span().and_then(|span| draft.config.get(..span.start));
+        let line = before_error.map(|text| format!("line {}: ", text.split('\n').count()));
+        ValidationError::new(
+            "config",
+            format!("{}{}", line.unwrap_or_default(), error.message()),
+        )
+        .into()
+    })
+}
+
+async fn save(ctx: &PageContext, draft: &Draft, request_id: String) -> Result<String, RpcError> {
+    if draft.justification.is_empty() {
+        return Err(ValidationError::new("justification", "is required").into());
+    }
+    let request = admin::GuardsPutRequest {
+        request_id,
+        scope: draft.scope.clone(),
+        config: Some(parse_config(draft)?),
+        justification: draft.justification.clone(),
+        signature: Vec::new(),
+    };
+    let mut message = format!(
+        "The guard for {} was saved. It applies to all new calls.",
+        draft.scope
+    );
+    for warning in ctx.call(request).await?.lint_warnings {
+        message += &format!(" Warning: {warning}.");
+    }
+    Ok(message)
+}
+
+/// Validates the draft, and renders the changes to its text and to the effective settings.
+async fn preview(ctx: &PageContext, draft: &Draft) -> Result<Markup, RpcError> {
+    let request = admin::GuardsPreviewRequest {
+        scope: draft.scope.clone(),
+        config: Some(parse_config(draft)?),
+        guards: Vec::new(),
+    };
+    let preview = ctx.call(request).await?;
+    let stored = stored_text(ctx, &draft.scope).await?;
+    let columns = [
+        Column::primary("Setting"),
+        Column::wide("Change"),
+        Column::text("For"),
+        Column::badge("Effect"),
+    ];
+    let rows = preview.changes.iter().map(|change| {
+        [
+            html! { code { (change.key()) } },
+            html! { (change.description()) },
+            html! { @if change.scope != draft.scope { (change.scope) } },
+            html! { @if change.less_strict { (badge(Tone::Warning, "Less strict")) } },
+        ]
+    });
+    let unchanged = empty_state(
+        "No effective setting changes",
+        "Agents would get the same verdicts as now.",
+    );
+    let content = html! {
+        @for warning in &preview.lint_warnings { (banner(Tone::Warning, format!("Warning: {warning}."))) }
+        (text_difference(&stored, &draft.config))
+        (table(columns, rows, unchanged))
+        @if preview.truncated { p.quiet { "Too many guards inherit from this one to show all of their changes." } }
+    };
+    Ok(card(
+        "Unsaved changes",
+        badge(Tone::Good, "The draft is valid"),
+        content,
+    ))
+}
+
+/// Renders the lines that differ, with a few lines around them.
+fn text_difference(stored: &str, draft: &str) -> Markup {
+    let [stored, draft] = [stored, draft].map(|text| Vec::from_iter(text.trim().lines()));
+    let difference = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
+        .diff_slices(&stored, &draft);
+    html! {
+        @for group in difference.grouped_ops(CONTEXT_LINES) {
+            div.diff {
+                @for change in group.iter().flat_map(|operation| difference.iter_changes(operation)) {
+                    @match change.tag() {
+                        ChangeTag::Delete => { del { samp { "- " (change.value()) } } },
+                        ChangeTag::Insert => { ins { samp { "+ " (change.value()) } } },
+                        ChangeTag::Equal => { div { samp { "  " (change.value()) } } },
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders the verdict that a hypothetical call would get if the draft were saved. It changes no state.
+async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Result<Markup, RpcError> {
+    let subject = match draft.subject.starts_with("org/") {
+        true => Subject::Agent(draft.subject.clone()),
+        false => Subject::SessionId(draft.subject.clone()),
+    };
+    // An unchanged guard is not sent as a draft, so that users of an organization can also test calls
+    // against the default guard, which they may not preview.
+    let mut drafts = Vec::new();
+    if draft.config != stored_text(ctx, &draft.scope).await?.trim() {
+        drafts.push(admin::Guard {
+            scope: draft.scope.clone(),
+            config: Some(parse_config(draft)?),
+        });
+    }
+    // A named guard applies to a new session only if the session selects it.
+    let named_guard = draft
+        .scope
+        .split_once("/guard/")
+        .filter(|_| matches!(subject, Subject::Agent(_)));
+    let request = admin::GuardsCheckRequest {
+        subject: Some(subject),
+        guard_id: named_guard.map(|(_, id)| id.to_owned()).unwrap_or_default(),
+        tool_name: draft.tool.clone(),
+        model: draft.model.clone(),
+        params_json: draft.params.clone().into_bytes(),
+        estimated_cost_nanos: (!draft.cost.is_empty())
+            .then(|| fields.nanos("cost"))
+            .transpose()?,
+        drafts,
+        ..Default::default()
+    };
+    let response = ctx.call(request).await?;
+    let (tone, verdict) = match response.verdict() {
+        Verdict::Allow => (Tone::Good, "Would be allowed"),
+        Verdict::Deny => (Tone::Bad, "Would be denied"),
+        Verdict::Hitl => (Tone::Warning, "Would require approval"),
+        Verdict::Unspecified => return Err(incomplete_response()),
+    };
+    let properties = PropertyList::default()
+        .row("Explanation for the agent", &response.explanation)
+        .row("Reason codes", response.all_reasons.join(", "))
+        .row(
+            "Signals and labels",
+            describe_findings(&response.signals, &response.labels),
+        )
+        .row("Blocked by", &response.blocked_by_scope)
+        .row("Budget that it would reserve", dollars(response.hold_nanos))
+        .row("Guards that apply", response.guards.join(", "));
+    let content = html! {
+        (banner(tone, html! { b { (verdict) ". " } (reason_text(&response.reason)) }))
+        @if !response.guards.contains(&draft.scope) && !draft.config.is_empty() {
+            (banner(Tone::Warning, "The guard in the editor does not apply to this agent or session."))
+        }
+        (properties)
+    };
+    Ok(card(
+        &format!("Test of {}", draft.tool),
+        html! { span.quiet { "Nothing was saved" } },
+        content,
+    ))
+}
+
+/// Renders the editor below `result`. The `version` in the text provides optimistic concurrency
+/// control: saving fails if another user has changed the guard since.
+fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
+    let file = html! {
+        (code_editor("Guard file (TOML); omitted settings are inherited", "config", 20, &draft.config))
+        @if ctx.can_call(Rpc::GuardsPut) {
+            (text_field("Justification", "justification", &draft.justification, "Required for saving"))
+        }
+        div.buttons {
+            (action_button("compare", "", "Preview changes"))
+            @if ctx.can_call(Rpc::GuardsPut) { (action_button("put", "primary", "Save guard")) }
+        }
+        @if !ctx.can_call(Rpc::GuardsPut) { p.quiet { "Your role can preview and test changes, but cannot save them." } }
+    };
+    let test = html! {
+        p.quiet { "See the verdict that a call would get with the text in the editor, before you save it." }
+        (text_field("Agent or session", "whose", &draft.subject, "org/acme/agent/bot-1"))
+        (text_field("Tool", "tool", &draft.tool, "Bash"))
+        (code_editor("Arguments (JSON)", "params", 5, &draft.params))
+        (text_field("Estimated cost in USD (optional)", "cost", &draft.cost, ""))
+        (text_field("Model (optional)", "model", &draft.model, ""))
+        (action_button("check", "", "Test this call"))
+    };
+    let fields = html! {
+        (hidden("scope", &draft.scope))
+        div.columns.detail {
+            (card("Settings and rules", Markup::default(), file))
+            (card("Test a call", Markup::default(), test))
+        }
+    };
+    let (name, description) = scope_name(&draft.scope);
+    html! {
+        (breadcrumb(&url("/console/guards"), "All guards"))
+        (heading(name, html! { "Guard with the scope " code { (draft.scope) } " (" (description) ")" }, Markup::default()))
+        (result)
+        (ctx.form(&guard_url(&draft.scope), fields))
+    }
+}

@@ -1,0 +1,188 @@
+//! The first page: what the agents spent and did, and what needs attention now.
+//!
+//! Each section comes from its own RPC. The RPCs run concurrently, and a section that fails does not
+//! affect the others.
+
+use axum::response::Response;
+use futures::FutureExt as _;
+use maud::{Markup, html};
+use wire::RpcError;
+use wire::admin::halt_text::describe_mode;
+use wire::proto::haltgate::admin::v1 as admin;
+use wire::rpc::Rpc;
+
+use crate::auth::PageContext;
+use crate::data::budgets::{self, Budget, Outlook};
+use crate::data::search::{denial_reasons, denied_count};
+use crate::data::time_range::TimeRange;
+use crate::data::usage::UsageReport;
+use crate::form::QueryParams;
+use crate::layout::Refresh;
+use crate::pages::approvals;
+use crate::pages::budgets::overdraft_warning;
+use crate::view::format::{self, counted, dollars, number, relative_time};
+use crate::view::table::{Column, table};
+use crate::view::url::url;
+use crate::view::widgets::{Tone, banner, card, empty_state, heading, or_unavailable, tile};
+
+const REFRESH_INTERVAL_SECS: u8 = 30;
+/// The number of rows in each table, and the most halts that have their own banner.
+const ROWS_MAX: usize = 5;
+
+pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
+    let body = body(&ctx, &query).await;
+    ctx.page("Overview", Refresh::Every(REFRESH_INTERVAL_SECS), None, body)
+}
+
+async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
+    let range = TimeRange::from_query(query)?;
+    let search = url("/console/audit");
+    let (usage, budgets, denials, pending, halts, cluster) = futures::join!(
+        UsageReport::load(ctx, "", range).boxed(),
+        budgets::load(ctx, "", String::new()).boxed(),
+        denial_reasons(ctx, "", range, &search).boxed(),
+        approvals::load_pending(ctx, "", ROWS_MAX).boxed(),
+        ctx.call(admin::HaltsListRequest::default()).boxed(),
+        cluster_tile(ctx).boxed(),
+    );
+    let from_usage = |render: fn(&UsageReport) -> Markup| or_unavailable(usage.as_ref().map(render));
+    let budgets = budgets.map(|(budgets, _)| budgets);
+    let denials = or_unavailable(denials.as_ref().cloned());
+    let pending_table = pending
+        .as_ref()
+        .map(|pending| approvals::pending_table(pending.approvals.iter().take(ROWS_MAX), false));
+    let top_agents = or_unavailable(usage.as_ref().map(|usage| top_agents(usage, range)));
+    let all_agents = html! { a href=(url("/console/agents").query("range", range.key)) { "All agents" } };
+    let all_approvals = html! {
+        span { a href="/console/approvals/history" { "Past decisions" } " · " a href="/console/approvals" { "All pending" } }
+    };
+    let description = format!("Activity {}. Days and hours are in UTC.", range.description);
+    Ok(html! {
+        (heading("Overview", description, range.picker(&url("/console"))))
+        @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(halt)) } }
+        @if let Ok(budgets) = &budgets { (overdraft_warning(budgets)) }
+        div.tiles {
+            @if let Ok(usage) = &usage { (usage.tiles(&search)) }
+            @if let Ok(pending) = &pending { (pending_tile(pending)) }
+            (halts_tile(&halts))
+            (cluster)
+        }
+        @if usage.as_ref().is_ok_and(UsageReport::is_empty) {
+            (getting_started(range))
+        } @else {
+            div.columns {
+                (card("Spend by agent", Markup::default(), from_usage(UsageReport::spend_by_agent)))
+                (card("Spend by model", Markup::default(), from_usage(UsageReport::spend_by_model)))
+            }
+        }
+        div.columns {
+            (card("Most expensive agents", all_agents, top_agents))
+            (card("Budgets that run out first", html! { a href="/console/budgets" { "All budgets" } },
+                or_unavailable(budgets.as_deref().map(urgent_budgets))))
+            (card("Verdicts", Markup::default(), from_usage(UsageReport::verdicts)))
+            (card("Top denial reasons", Markup::default(), denials))
+        }
+        (card("Pending approvals", all_approvals, or_unavailable(pending_table)))
+    })
+}
+
+fn getting_started(range: TimeRange) -> Markup {
+    let hint = html! {
+        "Charts appear after an agent's first call. To guard a program, start it with "
+        code { "haltgate run" } ". To guard a coding agent, run " code { "haltgate setup" }
+        ". To see the console with sample data, run " code { "haltgate demo --console" } "."
+    };
+    html! { div.card { (empty_state(&format!("No agent made a call {}", range.description), hint)) } }
+}
+
+fn halt_banner(halt: &admin::Halt) -> Markup {
+    let [mode, ..] = describe_mode(halt.mode());
+    let message = html! {
+        "The kill switch is engaged in " (mode) " mode for " (format::scope(&halt.scope)) ": "
+        q { (halt.reason) } " (" (format::identity(&halt.engaged_by)) ", " (relative_time(halt.engaged_at_ns)) "). "
+        a href="/console/stop" { "Review" }
+    };
+    banner(Tone::Bad, message)
+}
+
+fn pending_tile(pending: &approvals::Pending) -> Markup {
+    let (tone, note) = match pending.approvals.first() {
+        Some(oldest) => (
+            Tone::Warning,
+            html! { "oldest " (relative_time(oldest.opened_at_ns)) },
+        ),
+        None => (Tone::Neutral, html! { "nothing to decide" }),
+    };
+    let count = html! { (pending.approvals.len()) @if pending.is_truncated { "+" } };
+    tile(
+        "Pending approvals",
+        count,
+        note,
+        tone,
+        Some(url("/console/approvals")),
+    )
+}
+
+fn halts_tile(halts: &Result<admin::HaltsListResponse, RpcError>) -> Markup {
+    let (count, note, tone) = match halts {
+        Err(_) => (html! { "Unknown" }, "could not be loaded", Tone::Warning),
+        Ok(list) if list.halts.is_empty() => (html! { "0" }, "no agent is stopped", Tone::Neutral),
+        Ok(list) => {
+            let count = html! { (list.halts.len()) @if !list.next_page_token.is_empty() { "+" } };
+            (count, "kill switch engaged", Tone::Bad)
+        }
+    };
+    tile("Active halts", count, note, tone, Some(url("/console/stop")))
+}
+
+/// Renders the health of the cluster. The result is empty if the user's role cannot see the cluster.
+async fn cluster_tile(ctx: &PageContext) -> Markup {
+    if !ctx.can_call(Rpc::ClusterMembers) {
+        return Markup::default();
+    }
+    let target = Some(url("/console/cluster"));
+    let Ok(cluster) = ctx.call(admin::ClusterMembersRequest {}).await else {
+        return tile("Cluster", "Unknown", "could not be loaded", Tone::Bad, target);
+    };
+    let reachable = cluster.members.iter().filter(|node| node.reachable).count();
+    let (state, tone) = match (cluster.leader_id, reachable == cluster.members.len()) {
+        (0, _) => ("No leader", Tone::Bad),
+        (_, false) => ("Degraded", Tone::Warning),
+        (_, true) => ("Healthy", Tone::Good),
+    };
+    let note = format!("{reachable} of {} up", counted(cluster.members.len(), "node"));
+    tile("Cluster", state, note, tone, target)
+}
+
+fn top_agents(usage: &UsageReport, range: TimeRange) -> Markup {
+    let columns = [
+        Column::primary("Agent"),
+        Column::number("Spend"),
+        Column::text("Top model"),
+        Column::number("Calls"),
+        Column::number("Denied"),
+    ];
+    let rows = usage.agents().into_iter().take(ROWS_MAX + 2).map(|agent| {
+        [
+            agent.name(range),
+            html! { b { (dollars(agent.total.cost_nanos)) } },
+            agent.top_model(),
+            html! { (number(agent.total.calls)) },
+            denied_count(agent.total.denied),
+        ]
+    });
+    let title = format!("No active agents {}", range.description);
+    table(
+        columns,
+        rows,
+        empty_state(&title, "An agent is listed after its first call."),
+    )
+}
+
+fn urgent_budgets(budgets: &[Budget]) -> Markup {
+    let limited = budgets
+        .iter()
+        .filter(|budget| !budget.is_for_session() && budget.outlook != Outlook::Unlimited);
+    let hint = html! { "Set a limit on the " a href="/console/budgets" { "Budgets" } " page to cap what agents can spend." };
+    budgets::compact_table(limited.take(ROWS_MAX), empty_state("No budget has a limit", hint))
+}
