@@ -129,8 +129,8 @@ function handleEvent(name) {
   lastEventAt = Date.now();
   if (isCurrent) showStatus("on");
   // Also refresh after reconnecting and after a failed refresh, because changes may have been
-  // missed. `data-on` names the event that makes this page outdated. The page of an approval request
-  // loses its trigger once the request is decided, and then stops updating.
+  // missed. `data-on` names the event that makes this page outdated. The page of an approval
+  // request loses its trigger once the request is decided, and then stops updating.
   const { on, every } = region().dataset;
   if (!on && every === "0") return;
   if (!isCurrent || name === "ready" || name === on) refresh();

@@ -136,8 +136,8 @@ pub enum Refresh {
 }
 
 impl PageContext {
-    /// Renders a complete page. If `title` is that of a section, the section is marked as current in
-    /// the sidebar.
+    /// Renders a complete page. If `title` is that of a section, the section is marked as current
+    /// in the sidebar.
     pub fn page(
         &self,
         title: &'static str,
@@ -177,7 +177,8 @@ impl PageContext {
                         }
                     }
                     // The script reads `data-on` and `data-every` to decide when to refresh this
-                    // region. An empty event name and an interval of 0 disable the respective trigger.
+                    // region. An empty event name and an interval of 0 disable the respective
+                    // trigger.
                     div id="live-region" data-on=(event) data-every=(interval_secs) { (body) }
                 }
             }
@@ -186,7 +187,8 @@ impl PageContext {
     }
 
     /// Renders the search box and the link to the kill switch. If `is_live` is set, the page
-    /// refreshes itself, and the bar also contains the connection indicator that the script updates.
+    /// refreshes itself, and the bar also contains the connection indicator that the script
+    /// updates.
     fn top_bar(&self, title: &str, is_live: bool) -> Markup {
         html! {
             header {
@@ -249,8 +251,8 @@ pub fn brand() -> Markup {
     html! { span.brand { img src=(ICON) alt="" width="20" height="20"; "Haltgate" } }
 }
 
-/// Wraps a body in an HTML document. Every page must be sent through this function, because it makes
-/// invisible characters visible.
+/// Wraps a body in an HTML document. Every page must be sent through this function, because it
+/// makes invisible characters visible.
 pub fn document(status: StatusCode, title: &str, body: Markup) -> Response {
     let page = html! {
         (DOCTYPE)

@@ -1,7 +1,7 @@
 //! Loads the recorded arguments of calls.
 //!
-//! The audit log records every request that returns arguments. A page that shows them must therefore
-//! load them in as few requests as possible, and must not refresh itself.
+//! The audit log records every request that returns arguments. A page that shows them must
+//! therefore load them in as few requests as possible, and must not refresh itself.
 
 use maud::{Markup, html};
 use wire::proto::haltgate::admin::v1::{ArgumentsGetRequest, RecordedCall};
@@ -110,7 +110,8 @@ impl RecordedArguments {
         (call.params_hash == entry.tool_params_hash).then_some(original)
     }
 
-    /// Renders the complete arguments of the only call that was requested, or explains their absence.
+    /// Renders the complete arguments of the only call that was requested, or explains their
+    /// absence.
     pub fn details(&self) -> Markup {
         let Some(call) = self.calls.first() else {
             return self

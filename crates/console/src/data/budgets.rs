@@ -108,8 +108,8 @@ pub async fn forecast(ctx: &PageContext, accounts: &[Account]) -> Vec<Budget> {
     budgets
 }
 
-/// Returns the recent rate of spending of an organization or an agent. Usage totals do not exist for
-/// other scopes.
+/// Returns the recent rate of spending of an organization or an agent. Usage totals do not exist
+/// for other scopes.
 fn recent_rate(scope: &str, recent: &[UsageRow], now: i64) -> Option<Rate> {
     let (organization, agent) = match scope.split('/').collect::<Vec<_>>().as_slice() {
         ["org", organization] => (*organization, None),

@@ -106,8 +106,8 @@ pub fn denied_count(count: u64) -> Markup {
     html! { span class=(if count > 0 { "denied" } else { "quiet" }) { (number(count)) } }
 }
 
-/// Returns the messages of the policy rules that now apply to an agent. The audit log records only a
-/// rule's ID. The result is empty if the guards cannot be loaded.
+/// Returns the messages of the policy rules that now apply to an agent. The audit log records only
+/// a rule's ID. The result is empty if the guards cannot be loaded.
 pub async fn rule_messages(ctx: &PageContext, organization: &str, agent: &str) -> RuleMessages {
     let request = GuardsGetRequest {
         scope: format!("org/{organization}/agent/{agent}"),

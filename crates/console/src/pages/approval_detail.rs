@@ -364,8 +364,8 @@ async fn lowest_budget(
     })
 }
 
-/// Lists the secret parameters, with a link that reveals them or masks them again. The agent chooses
-/// which values are secret, so the page must warn the approver that some values are hidden.
+/// Lists the secret parameters, with a link that reveals them or masks them again. The agent
+/// chooses which values are secret, so the page must warn the approver that some values are hidden.
 fn secrets_notice(approval: &admin::Approval, show_secrets: bool, may_decide: bool) -> Markup {
     if approval.secret_params.is_empty() {
         return Markup::default();

@@ -59,8 +59,8 @@ pub async fn reject_selected(query: QueryParams, ctx: PageContext, fields: CsrfF
     ctx.page("Approvals", Refresh::OnApprovalChange, Some(notice), body)
 }
 
-/// Rejects each selected request. The value of a checkbox is the request's ID and digest, so that the
-/// cluster refuses a decision about anything other than what the list displayed.
+/// Rejects each selected request. The value of a checkbox is the request's ID and digest, so that
+/// the cluster refuses a decision about anything other than what the list displayed.
 async fn reject(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcError> {
     ctx.require_recent_login()?;
     let selected = fields.values("selected");
@@ -268,8 +268,8 @@ pub fn status_badge(approval: &admin::Approval) -> Markup {
     badge(tone, description)
 }
 
-/// Lists past decisions or expired requests, newest first. They come from the audit log, because the
-/// cluster keeps a request for only one hour after it ends.
+/// Lists past decisions or expired requests, newest first. They come from the audit log, because
+/// the cluster keeps a request for only one hour after it ends.
 pub async fn history(query: QueryParams, ctx: PageContext) -> Response {
     let body = history_body(&ctx, &query).await;
     ctx.page("Approvals", Refresh::Never, None, body)

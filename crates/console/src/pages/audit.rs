@@ -86,8 +86,8 @@ async fn page(ctx: &PageContext, query: &QueryParams, notice: Option<Notice>) ->
     ctx.page("Audit", Refresh::Never, notice, Ok(body))
 }
 
-/// Verifies the newest entries and renders the result. Verification needs the whole hash chain, which
-/// only cluster-wide auditors and admins can read.
+/// Verifies the newest entries and renders the result. Verification needs the whole hash chain,
+/// which only cluster-wide auditors and admins can read.
 async fn verification_status(ctx: &PageContext) -> Markup {
     if ctx.user.organization.is_some() || !ctx.can_call(Rpc::AuditStream) {
         return html! { p.quiet { "Only a cluster-wide auditor or admin can verify the signatures of the log." } };
@@ -164,7 +164,8 @@ fn search_request(query: &QueryParams) -> Result<AuditSearchRequest, ValidationE
     })
 }
 
-/// Parses a duration before `now`, a UTC date or a UTC time. An empty text is 0, which means no limit.
+/// Parses a duration before `now`, a UTC date or a UTC time. An empty text is 0, which means no
+/// limit.
 fn parse_time(text: &str, now: i64) -> Option<i64> {
     if text.is_empty() {
         return Some(0);

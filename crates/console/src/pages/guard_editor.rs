@@ -1,7 +1,7 @@
 //! Edits a guard in the TOML format of `haltgate guard put`.
 //!
-//! Before saving, the user can validate the draft, see how it differs from the stored guard, and test
-//! a call against it. All of this is one form, so no button loses what the user has typed.
+//! Before saving, the user can validate the draft, see how it differs from the stored guard, and
+//! test a call against it. All of this is one form, so no button loses what the user has typed.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -216,14 +216,15 @@ fn text_difference(stored: &str, draft: &str) -> Markup {
     }
 }
 
-/// Renders the verdict that a hypothetical call would get if the draft were saved. It changes no state.
+/// Renders the verdict that a hypothetical call would get if the draft were saved. It changes no
+/// state.
 async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Result<Markup, RpcError> {
     let subject = match draft.subject.starts_with("org/") {
         true => Subject::Agent(draft.subject.clone()),
         false => Subject::SessionId(draft.subject.clone()),
     };
-    // An unchanged guard is not sent as a draft, so that users of an organization can also test calls
-    // against the default guard, which they may not preview.
+    // An unchanged guard is not sent as a draft, so that users of an organization can also test
+    // calls against the default guard, which they may not preview.
     let mut drafts = Vec::new();
     if draft.config != stored_text(ctx, &draft.scope).await?.trim() {
         drafts.push(admin::Guard {

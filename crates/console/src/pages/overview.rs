@@ -1,7 +1,7 @@
 //! The first page: what the agents spent and did, and what needs attention now.
 //!
-//! Each section comes from its own RPC. The RPCs run concurrently, and a section that fails does not
-//! affect the others.
+//! Each section comes from its own RPC. The RPCs run concurrently, and a section that fails does
+//! not affect the others.
 
 use axum::response::Response;
 use futures::FutureExt as _;
@@ -135,7 +135,8 @@ fn halts_tile(halts: &Result<admin::HaltsListResponse, RpcError>) -> Markup {
     tile("Active halts", count, note, tone, Some(url("/console/stop")))
 }
 
-/// Renders the health of the cluster. The result is empty if the user's role cannot see the cluster.
+/// Renders the health of the cluster. The result is empty if the user's role cannot see the
+/// cluster.
 async fn cluster_tile(ctx: &PageContext) -> Markup {
     if !ctx.can_call(Rpc::ClusterMembers) {
         return Markup::default();

@@ -1,8 +1,8 @@
 //! Shows the timeline of one session, and lets operators pause, resume, reset or terminate it.
 //!
-//! The timeline comes from the audit log, so it is also available long after the cluster has removed
-//! the session. A session's circuit breaker trips on problems such as loops, and its calls are then
-//! denied until an operator resets it. Its labels record what kind of data it has read.
+//! The timeline comes from the audit log, so it is also available long after the cluster has
+//! removed the session. A session's circuit breaker trips on problems such as loops, and its calls
+//! are then denied until an operator resets it. Its labels record what kind of data it has read.
 
 use axum::extract::Path;
 use axum::response::Response;

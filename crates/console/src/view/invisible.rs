@@ -15,9 +15,9 @@ const TEXT_ONLY_ELEMENTS: [&str; 4] = ["option", "text", "textarea", "title"];
 /// Replaces each invisible character with a `\uXXXX` escape. If HTML permits it, the escape is
 /// highlighted, so that it is distinct from a literal backslash sequence.
 ///
-/// The input must come from `maud`, which escapes `<` and `>` in text and in attribute values. Those
-/// two characters therefore occur only as the delimiters of tags. The elements that are listed above
-/// must not have child elements.
+/// The input must come from `maud`, which escapes `<` and `>` in text and in attribute values.
+/// Those two characters therefore occur only as the delimiters of tags. The elements that are
+/// listed above must not have child elements.
 pub fn reveal(html: &str) -> String {
     let mut output = String::with_capacity(html.len());
     for piece in html.split_inclusive('<') {

@@ -1,5 +1,5 @@
-//! Tables that fit any screen. On a phone, each row becomes a block in which every value is preceded
-//! by the title of its column.
+//! Tables that fit any screen. On a phone, each row becomes a block in which every value is
+//! preceded by the title of its column.
 
 use maud::{Markup, html};
 

@@ -94,7 +94,8 @@ pub fn or_unavailable(content: Result<Markup, &RpcError>) -> Markup {
     })
 }
 
-/// Renders links to alternative views. Each has a label, a target and whether it is the current one.
+/// Renders links to alternative views. Each has a label, a target and whether it is the current
+/// one.
 pub fn tabs(label: &str, links: impl IntoIterator<Item = (&'static str, Url, bool)>) -> Markup {
     html! {
         nav.tabs aria-label=(label) {
