@@ -94,6 +94,7 @@ impl LoopbackConsole {
         let sign_in = Arc::new(SignIn::new(
             AuthenticatedUser {
                 name: user.identity.to_string(),
+                approver_name: approver.as_ref().map(|approver| approver.identity.to_string()),
                 organization: user.identity.organization().map(|id| id.as_str().to_owned()),
                 allowed_rpcs: Rpc::ALL.iter().copied().filter(is_permitted).collect(),
                 login: Login::Browser,

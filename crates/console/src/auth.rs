@@ -41,6 +41,8 @@ const RECENT_LOGIN_MAX_AGE: Duration = Duration::from_secs(15 * 60);
 pub struct AuthenticatedUser {
     /// The user's identity, such as `org/acme/approver/ada`.
     pub name: String,
+    /// The identity that decides approval requests, if the user has a second certificate for that.
+    pub approver_name: Option<String>,
     /// The user's organization, or `None` for a user with cluster-wide scope.
     pub organization: Option<String>,
     /// The RPCs that the user's role permits. Pages use this only to hide controls; the RPCs
@@ -105,6 +107,11 @@ impl PageContext {
         self.client.subscribe(request).await
     }
 
+    /// Returns the identity under which the user's decisions about approval requests are recorded.
+    pub fn approver_name(&self) -> &str {
+        self.user.approver_name.as_ref().unwrap_or(&self.user.name)
+    }
+
     /// Returns whether the user's role permits an RPC.
     pub fn can_call(&self, rpc: Rpc) -> bool {
         self.user.allowed_rpcs.contains(&rpc)
@@ -141,6 +148,7 @@ impl FromRequestParts<RpcClient> for PageContext {
 fn anonymous() -> CsrfSession {
     let user = AuthenticatedUser {
         name: String::new(),
+        approver_name: None,
         organization: None,
         allowed_rpcs: BTreeSet::new(),
         login: Login::Certificate,

@@ -209,6 +209,7 @@ mod tests {
     fn new_sign_in(now: Instant) -> SignIn {
         let user = AuthenticatedUser {
             name: "cluster/admin/root".to_owned(),
+            approver_name: None,
             organization: None,
             allowed_rpcs: BTreeSet::new(),
             login: Login::Browser,

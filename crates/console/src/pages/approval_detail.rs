@@ -61,7 +61,7 @@ async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Resu
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
     if let Ok(current) = fetch(ctx, &approval_id, false).await
-        && current.decided_by != ctx.user.name
+        && current.decided_by != ctx.approver_name()
     {
         let message = format!(
             "{} has already decided approval {}",
@@ -166,7 +166,7 @@ async fn open_request(
     let session = fetch_session(ctx, approval).await;
     let budget = lowest_budget(ctx, approval, &session).await;
     let properties = properties(approval, &session).optional("Budget with the least money left", budget);
-    let may_decide = ctx.can_call(Rpc::ApprovalsDecide) && ctx.user.name != approval.requested_by;
+    let may_decide = ctx.can_call(Rpc::ApprovalsDecide) && ctx.approver_name() != approval.requested_by;
     let arguments = html! {
         (secrets_notice(approval, show_secrets, may_decide))
         @if approval.params_json.is_empty() {

@@ -97,6 +97,7 @@ impl HttpState {
         let is_permitted = |rpc: &&Rpc| permits(identity, **rpc, Target::CheckedLater);
         let user = AuthenticatedUser {
             name: identity.to_string(),
+            approver_name: None,
             organization: identity.organization().map(|id| id.as_str().to_owned()),
             allowed_rpcs: Rpc::ALL.iter().filter(is_permitted).copied().collect(),
             login,

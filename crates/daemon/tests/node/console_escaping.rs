@@ -58,6 +58,7 @@ where
     });
     let user = AuthenticatedUser {
         name: HOSTILE.to_owned(),
+        approver_name: None,
         organization: None,
         allowed_rpcs: Rpc::ALL.iter().copied().collect(),
         login: Login::Certificate,

@@ -57,10 +57,11 @@ def test_one_session_approves_and_administers(cluster: Cluster, page: Page) -> N
     response = cluster.submit_call("pay", amount=250)
     page.get_by_role("link", name="pay").first.click()
     page.get_by_role("button", name="Approve this call").click()
+    expect(page.get_by_role("status").filter(has_text="Approved.")).to_be_visible()
     assert response.result(30)["verdict"] == "ALLOW"
     # An approver alone may not read the audit log.
     page.get_by_role("link", name="Audit", exact=True).first.click()
-    expect(page.get_by_text("approver/ada").first).to_be_visible()
+    expect(page.get_by_title("org/acme/approver/ada").first).to_be_visible()
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_role("heading", name="Signed out")).to_be_visible()
 
