@@ -1,5 +1,7 @@
 //! Tests of `Usage.Get` (docs/how-to/report-usage.md).
 
+#![expect(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+
 use tonic::Code;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::usage_client::UsageClient;
