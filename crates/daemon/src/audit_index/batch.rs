@@ -94,6 +94,10 @@ impl Batch {
                 MapEntry::Occupied(known) => known.into_mut(),
                 MapEntry::Vacant(unknown) => {
                     let stored = Session::load(&mut select_session, entry)?;
+                    // An entry without an agent can name a session that never existed.
+                    if stored.is_none() && entry.agent_id.is_empty() {
+                        continue;
+                    }
                     unknown.insert(stored.unwrap_or_else(|| new_session(entry)))
                 }
             };
