@@ -1,7 +1,6 @@
 //! `haltgate audit search`: prints the audit entries that match a set of filters.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use audit::{Entry, Kind};
 use decision::{NanoUsd, Verdict};
@@ -151,10 +150,10 @@ fn print_table(hits: &[Hit]) {
 
 fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
     let first_set = |first: &String, second: &String| if first.is_empty() { second } else { first }.clone();
-    let duration = hit
-        .duration_ms
-        .map(Duration::from_millis)
-        .map(humantime::format_duration);
+    let duration = hit.duration_ms.map(|millis| match millis {
+        ..1000 => format!("{millis}ms"),
+        1000.. => format!("{}.{}s", millis / 1000, millis % 1000 / 100),
+    });
     let agent = match entry.agent_id.as_str() {
         "" => entry.organization_id.clone(),
         agent => format!("{}/{agent}", entry.organization_id),
@@ -171,7 +170,7 @@ fn row(entry: &Entry, hit: &proto::AuditSearchHit) -> Value {
         "tool": entry.tool_name,
         "reason": entry.reason,
         "cost_usd": hit.cost_nanos.map_or(String::new(), |nanos| NanoUsd::new(nanos).to_string()),
-        "duration": duration.map_or(String::new(), |duration| duration.to_string()),
+        "duration": duration.unwrap_or_default(),
         "user": first_set(&entry.operator_id, &hit.approver),
         "detail": if is_repeated { "" } else { entry.detail.as_str() },
     })
