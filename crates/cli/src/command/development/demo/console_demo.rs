@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::{Client, Credentials};
 use daemon::{Clock as _, Config, PrivateNode, PrivateOptions, SystemClock};
@@ -15,9 +16,9 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
+use wire::proto::haltgate::audit::v1::AuditSearchRequest;
 
 use crate::args::Output;
-use crate::command::access::console;
 use crate::command::access::pki::{self, CertificateAuthority, CertificateSpec};
 use crate::command::development::demo::simulation::clock::DemoClock;
 use crate::command::development::demo::simulation::schedule::Calendar;
@@ -27,6 +28,7 @@ use crate::command::development::runtime_dir::RuntimeDir;
 use crate::command::development::{local_cluster, private_node};
 use crate::connection::{APPROVER_CERT_VARIABLE, APPROVER_KEY_VARIABLE, Remote};
 use crate::error::CliError;
+use crate::loopback_console::{ConsoleUser, LoopbackConsole};
 use crate::output::{self, outln};
 
 /// The identities of the person who runs the demo. An admin may not decide approvals.
@@ -34,6 +36,7 @@ const VISITOR_ADMIN: &str = "cluster/admin/you";
 const VISITOR_APPROVER: &str = "org/acme/approver/you";
 /// The size of the node's data above which it denies calls. The history needs a few megabytes.
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The configuration, with paths that are relative to the temporary directory. The rate limits use
 /// real time, so they would slow down the creation of the history.
@@ -42,6 +45,7 @@ node = { id = 1, data_dir = "data", min_free_disk_mib = 128 }
 listen.socket = "agent.sock"
 tls = { ca = "ca.crt", cert = "node.crt", key = "node.key" }
 cluster = { bootstrap = true, members = [{ id = 1, grpc = "127.0.0.1:0", peer = "127.0.0.1:0" }] }
+guard.record_arguments = "all"
 log.level = "error,openraft=off"
 
 [limits]
@@ -72,10 +76,9 @@ pub async fn run(output: Output) -> Result<(), CliError> {
         }
         let agents = Client::connect(&[files.url("agent.sock")], &files.authority.cert_path())?;
         let mut simulation = Simulation::new(clock, calendar, users);
-        output::note("simulating a week of work by five agents");
         simulation.set_up(&agents.timeout(STARTUP_TIMEOUT)).await?;
         simulation.create_history(calendar.slot_at(now)).await?;
-        announce(&files, output).await?;
+        let _console = open_console(&files, output).await?;
         simulation.keep_working().await;
         Ok(())
     };
@@ -91,6 +94,7 @@ pub async fn run(output: Output) -> Result<(), CliError> {
 
 async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode, CliError> {
     let mut config = Config::parse(SETTINGS, Path::new("demo"), &files.dir, std::iter::empty())?;
+    // `haltgate console --link` needs the node's own console.
     config.listen.https = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
     files.issue_as("node/1", "node", &local_cluster::hosts())?;
     let options = PrivateOptions {
@@ -103,9 +107,10 @@ async fn start_node(files: &Files, clock: Arc<DemoClock>) -> Result<PrivateNode,
         .map_err(CliError::failure)
 }
 
-/// Writes the file with the visitor's connection variables, and prints a sign-in link.
-async fn announce(files: &Files, output: Output) -> Result<(), CliError> {
+/// Writes the file with the visitor's connection variables, and opens the console.
+async fn open_console(files: &Files, output: Output) -> Result<LoopbackConsole, CliError> {
     let (admin, approver) = (files.issue(VISITOR_ADMIN)?, files.issue(VISITOR_APPROVER)?);
+    wait_for_index(&files.connect(&admin)?).await?;
     let text = |path: &Path| path.display().to_string();
     let variables = BTreeMap::from([
         ("HALTGATE_ENDPOINTS", files.url("admin.sock")),
@@ -120,18 +125,34 @@ async fn announce(files: &Files, output: Output) -> Result<(), CliError> {
         .map(|(name, value)| format!("export {name}='{value}'\n"));
     let env_file = files.dir.join("env");
     pki::write_private_file(&env_file, &String::from_iter(script))?;
-    let url = console::open(&files.connect(&admin)?).await?.url;
+    let connect = |user| ConsoleUser::new(&[files.url("admin.sock")], user, STARTUP_TIMEOUT);
+    let console = LoopbackConsole::start(connect(&admin)?, Some(connect(&approver)?), 0).await?;
     if output == Output::Json {
-        output::announce(&json!({ "console_url": url, "env": variables, "env_file": env_file }).to_string());
-        return Ok(());
+        let line = json!({ "console_url": console.link(), "env": variables, "env_file": env_file });
+        output::announce(&line.to_string());
+        return Ok(console);
     }
     outln!("The demo is running. Press Ctrl+C to stop it and discard its data.\n");
-    outln!("Sign in to the console with this link, which works once and expires in a minute:");
-    outln!("  {url}\n");
-    outln!("To use the CLI or get a new link, run these commands in another terminal:");
+    console.announce(true);
+    outln!("\nTo run `haltgate` commands against the demo, load its settings in another terminal:");
     outln!("  . {}", env_file.display());
-    outln!("  haltgate console");
-    Ok(())
+    Ok(console)
+}
+
+/// Waits until searches find the whole history. A problem with the index does not stop the demo,
+/// because the console reports it.
+async fn wait_for_index(admin: &Remote) -> Result<(), CliError> {
+    let request = AuditSearchRequest {
+        page_size: 1,
+        ..AuditSearchRequest::default()
+    };
+    loop {
+        let page = admin.call(request.clone()).await?;
+        if page.indexed_sequence >= page.head_sequence || !page.index_problem.is_empty() {
+            return Ok(());
+        }
+        tokio::time::sleep(INDEX_POLL_INTERVAL).await;
+    }
 }
 
 /// The temporary directory with the node's sockets and all certificates.

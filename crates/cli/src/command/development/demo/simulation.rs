@@ -25,7 +25,7 @@ use self::tasks::{Agent, CENT, GPT_MINI, Generator, MARIA, Review, TOM, Task};
 use crate::command::guard::files;
 use crate::connection::Remote;
 use crate::error::CliError;
-use crate::output;
+use crate::{output, progress};
 
 const ORGANIZATION: &str = "org/acme";
 /// The organization's total budget and its daily limit, in nano-USD.
@@ -96,7 +96,9 @@ impl Simulation {
 
     /// Plays all events before the slot `now`, and then moves the clock to the present.
     pub async fn create_history(&mut self, now: u64) -> Result<(), CliError> {
+        let bar = progress::percentage("Simulating a week of work");
         for (slot, event) in schedule::events(now, &mut self.generator) {
+            progress::update(&bar, slot, now);
             let delay = DurationNs::from_millis(self.generator.number(0, 180_000));
             self.clock.skip_to(self.calendar.start_of(slot).plus(delay));
             Box::pin(self.play(slot, event)).await?;
