@@ -26,6 +26,10 @@ help:
 demo: build ## Stop an agent at its LLM budget and with the kill switch, on a three-node cluster.
 	@$(CARGO_TARGET_DIR)/debug/haltgate demo
 
+.PHONY: demo-console
+demo-console: build ## Open the web console with a week of simulated history.
+	@$(CARGO_TARGET_DIR)/debug/haltgate demo --console
+
 .PHONY: build
 build: setup-build ## Build the haltgate binary for development.
 	@$(STEP) build $(CARGO) build --locked --package haltgate
@@ -42,6 +46,11 @@ dist: setup-test release ## Build the archive, .deb, wheels, chart and image in 
 .PHONY: docs
 docs: setup-docs ## Build the documentation site in target/book.
 	@mdbook build docs
+
+.PHONY: screenshots
+screenshots: build setup-screenshots ## Update docs/images; with ALL=DIR, capture every console page there.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/debug/haltgate UV_PYTHON_DOWNLOADS=never \
+	  uv run --quiet --script scripts/capture-screenshots $(if $(ALL),--all $(ALL))
 
 ##@ Check (CI runs `make lint test`)
 

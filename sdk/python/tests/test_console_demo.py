@@ -1,4 +1,4 @@
-"""Tests that `haltgate demo --console` contains what docs/tour.md describes."""
+"""Tests that `haltgate demo --console` has the history that docs/tour.md describes."""
 
 from __future__ import annotations
 
