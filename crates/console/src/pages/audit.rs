@@ -19,7 +19,7 @@ use crate::data::verification::verify_recent;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
 use crate::view::format::{
-    agent_link, dollars, identity, now, number, relative_time, sentence_case, session_label,
+    agent_link, counted, dollars, identity, now, number, relative_time, sentence_case, session_label,
 };
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, entry_url, session_url, url};
@@ -120,7 +120,7 @@ fn filter_form(ctx: &PageContext, query: &QueryParams) -> Markup {
     let kinds = Vec::from_iter([("", "Any")].into_iter().chain(kinds));
     html! {
         form.filters.grid action="/console/audit" {
-            (field("From (UTC)", "since", "24h or 2026-03-01"))
+            (field("From (UTC)", "since", "24h or a date"))
             (field("Before (UTC)", "until", "Now"))
             @if ctx.user.organization.is_none() { (field("Organization", "organization", "Any")) }
             (field("Agent", "agent", "Any"))
@@ -262,7 +262,13 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     {
         return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
     }
+    let viewed = format!(
+        "calls of {}",
+        counted(entry.detail.matches("session/").count(), "session")
+    );
     let texts = match entry.kind.as_str() {
+        // The detail lists the ID of every session, which only the entry's own page shows.
+        "arguments_viewed" => vec![viewed.as_str()],
         "verdict" => return explanation(entry, messages),
         "approval_decided" => vec![entry.detail.as_str()],
         _ => vec![entry.detail.as_str(), entry.reason.as_str()],

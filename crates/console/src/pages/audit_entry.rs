@@ -48,7 +48,7 @@ async fn body(ctx: &PageContext, sequence: &str) -> Result<Markup, RpcError> {
         .row("Detail", &entry.detail);
     let integrity = PropertyList::default()
         .row("Signed", if response.sealed { "Yes" } else { "Not yet" })
-        .row("Authenticated by", identity(&entry.authenticated_by_node))
+        .row("Authenticated by node", &entry.authenticated_by_node)
         .row("Raft log index", entry.log_index)
         .row("Idempotency key of the request", &entry.request_id)
         .row("Hash of this entry", html! { code { (hex(&response.hash)) } })

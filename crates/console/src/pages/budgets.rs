@@ -91,7 +91,7 @@ async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option
             (heading("Budgets", "The budget that runs out first is at the top.", Markup::default()))
             (overdraft_warning(&budgets))
             form.filters action="/console/budgets" {
-                (text_field("Show the budgets of", "scope", scope, "org/acme or org/acme/agent/bot-1"))
+                (text_field("Show the budgets of", "scope", scope, "org/acme/agent/bot-1"))
                 button { "Filter" }
             }
             div.card { (budget_table(&budgets, can_edit)) }

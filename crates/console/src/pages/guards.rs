@@ -47,7 +47,7 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
             div.card { (table(columns, response.guards.iter().map(row), empty)) }
             (next_page_link(url("/console/guards"), &response.next_page_token))
             form.filters action="/console/guards/edit" {
-                (required_field("Scope of another guard", "scope", "", "org/acme or org/acme/agent/bot-1"))
+                (required_field("Scope of another guard", "scope", "", "org/acme/agent/bot-1"))
                 button { @if ctx.can_call(Rpc::GuardsPut) { "Add a guard" } @else { "Try a guard" } }
             }
         }

@@ -247,7 +247,7 @@ fn scope_filter(scope: &str, status: &str) -> Markup {
     html! {
         form.filters action="/console/sessions" {
             (hidden("status", status))
-            (text_field("Scope", "scope", scope, "org/acme or org/acme/agent/bot-1"))
+            (text_field("Scope", "scope", scope, "org/acme/agent/bot-1"))
             button { "Filter" }
         }
     }

@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use wire::agent::labels::describe_findings;
 use wire::proto::shackle::v1::{AuditEntry, Verdict};
 
-use crate::view::format::{dollars, sentence_case};
+use crate::view::format::{dollars, scope_name, sentence_case};
 use crate::view::widgets::{Tone, badge};
 
 /// The messages of policy rules, by rule ID.
@@ -59,6 +59,11 @@ pub fn reason_text(code: &str) -> Markup {
         Some(Reason::Observed(inner)) => {
             html! { "Observe mode did not stop this call. " (reason_text(&inner.code())) }
         }
+        // The payload names a meter as `SCOPE#METER`.
+        Some(Reason::ParentGuardDenied(blocker)) if blocker.contains('#') => {
+            let (scope, meter) = blocker.split_once('#').unwrap_or_default();
+            html! { "The limit “" (meter) "” of " b { (scope_name(scope).0) } " has too little left." }
+        }
         // The later sentences of an explanation tell the agent what to do instead.
         Some(reason) => {
             html! { (reason.explanation().split_inclusive(". ").next().unwrap_or_default().trim_end()) }
@@ -102,15 +107,26 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         ) => html! {
             "The call was estimated at " (dollars(enforced.estimate.nanos())) "."
             @if let Some(meter) = metadata.exceeded_meter {
-                " It would exceed this meter: " (meter)
+                " " (meter_usage(meter))
             } @else if let Some(budget) = &enforced.budget {
                 " The budget had " (dollars(budget.available.nanos())) " of " (dollars(budget.initial.nanos())) " left."
             }
         },
         Some(Reason::MaxRepeatExceeded) => html! {
-            @if let Some(limit) = enforced.max_repeat { "The guard's limit is " (limit) "." }
+            @if let Some(limit) = enforced.max_repeat { "The guard allows at most " (limit) "." }
         },
         _ => Markup::default(),
     };
     html! { (reason_text(&entry.reason)) " " (details) }
+}
+
+/// Rewords the usage that a verdict records for the meter that it would exceed.
+fn meter_usage(recorded: &str) -> String {
+    match recorded.split(' ').collect::<Vec<_>>().as_slice() {
+        [_, "spent", spent, "held", held, "of", limit, unit, ..] => {
+            let unit = unit.replace("usd", "USD");
+            format!("Of {limit} {unit}, {spent} had been used and {held} was on hold.")
+        }
+        _ => format!("It would exceed this meter: {recorded}"),
+    }
 }
