@@ -265,7 +265,7 @@ def test_guard_can_be_previewed_saved_and_checked(cluster: Cluster, signed_in: O
     page.get_by_role("textbox", name="Tool", exact=True).fill("search")
     page.get_by_role("button", name="Test this call").click()
     expect(page.get_by_text("Would be denied")).to_be_visible()
-    assert cluster.shell("haltgate guard show org/acme/agent/bot-2").returncode
+    assert "No guard is stored" in cluster.shell("haltgate guard show org/acme/agent/bot-2").stdout
     page.get_by_label("Justification").fill("a trial")
     page.get_by_role("button", name="Save guard").click()
     expect(page.get_by_text("The guard for org/acme/agent/bot-2 was saved.")).to_be_visible()

@@ -48,7 +48,7 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
 
         page = signed_in("admin", on_cluster=cluster)
         page.goto(f"{cluster.url}/console/sessions/{pending['session']}")
-        expect(page.get_by_text("untrusted")).to_be_visible()
+        expect(page.get_by_text("is labeled untrusted")).to_be_visible()
         page.get_by_label("Justification").fill("the source is trusted")
         assert press(page, "Clear labels") == 200
         assert mail("cem")["verdict"] == "ALLOW"
@@ -56,4 +56,5 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         assert "org/acme#mails" in mail("dan")["model_message"]
         page.goto(f"{cluster.url}/console/budgets")
         meter = page.get_by_role("row", name="mails")
-        expect(meter).to_contain_text("2 of 2 calls")
+        for text in ["1 of 2 calls", "1 on hold", "100%"]:
+            expect(meter).to_contain_text(text)
