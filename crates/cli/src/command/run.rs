@@ -60,7 +60,10 @@ pub async fn run(args: Run) -> Result<(), CliError> {
     let mut connection = AgentConnection::open_for_run().await?;
     let (client, is_local) = (connection.client.clone(), connection.is_local());
     let registration = sp::RegisterRequest {
-        session_key: format!("run-{}", attempt_token()),
+        session_key: args
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("run-{}", attempt_token())),
         framework: "haltgate-run".to_owned(),
         // The arguments are not recorded, because they can contain a prompt or a key.
         metadata: [("program".to_owned(), program_name(&args.command))].into(),
