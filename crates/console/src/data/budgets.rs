@@ -32,6 +32,8 @@ const WARNING_TIME: i64 = 3 * DAY;
 #[derive(Debug)]
 pub struct Budget {
     pub scope: String,
+    /// The name of the meter, or an empty string for the total limit.
+    pub meter: String,
     /// The name and period of the meter, or a description of the total limit.
     pub description: String,
     unit: MeterUnit,
@@ -141,6 +143,7 @@ impl Budget {
         };
         Self {
             scope: account.scope.clone(),
+            meter: String::new(),
             description: match account.allocated_from.as_str() {
                 "" => "Total limit".to_owned(),
                 source => format!("Allocated from {}", format::scope_name(source).0),
@@ -185,6 +188,7 @@ impl Budget {
         let unspent = meter.amount.saturating_sub(state.spent);
         Self {
             scope: scope.to_owned(),
+            meter: meter.name.clone(),
             description,
             unit: meter.unit(),
             limit: Some(meter.amount),
@@ -193,6 +197,15 @@ impl Budget {
             resets_at: state.period_end_ns,
             outlook: outlook(unspent, rate, state.period_end_ns, now),
             estimated: 0,
+        }
+    }
+
+    /// Returns the name of the unit in which the limit is entered.
+    pub const fn unit_name(&self) -> &'static str {
+        match self.unit {
+            MeterUnit::Usd | MeterUnit::Unspecified => "USD",
+            MeterUnit::Tokens => "tokens",
+            MeterUnit::Calls => "calls",
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use ::audit::{Detail, Kind};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
-use decision::NanoUsd;
+use decision::{Limit, NanoUsd};
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use wire::proto::haltgate::audit::v1::{AuditSearchHit, AuditSearchRequest};
@@ -19,7 +19,8 @@ use crate::data::verification::verify_recent;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
 use crate::view::format::{
-    agent_link, counted, dollars, identity, now, number, relative_time, sentence_case, session_label,
+    agent_link, counted, dollars, dollars_text, identity, now, number, relative_time, scope_name,
+    sentence_case, session_label,
 };
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, entry_url, session_url, url};
@@ -257,22 +258,47 @@ pub fn entry_badge(entry: &AuditEntry) -> Markup {
 
 /// Explains the verdict of a call, or states who made a change and why.
 pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
-    if entry.kind == "settlement"
-        && let Ok(Detail::Settled { charged, success, .. }) = Detail::parse(Kind::Settlement, &entry.detail)
-    {
-        return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
-    }
-    let viewed = format!(
-        "calls of {}",
-        counted(entry.detail.matches("session/").count(), "session")
-    );
-    let texts = match entry.kind.as_str() {
-        // The detail lists the ID of every session, which only the entry's own page shows.
-        "arguments_viewed" => vec![viewed.as_str()],
-        "verdict" => return explanation(entry, messages),
-        "approval_decided" => vec![entry.detail.as_str()],
-        _ => vec![entry.detail.as_str(), entry.reason.as_str()],
+    let Some(kind) = Kind::ALL.iter().find(|kind| kind.as_str() == entry.kind) else {
+        return html! { (entry.detail) };
     };
+    let change = match (kind, Detail::parse(*kind, &entry.detail)) {
+        (Kind::Verdict, _) => return explanation(entry, messages),
+        (_, Ok(Detail::Settled { charged, success, .. })) => {
+            return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
+        }
+        (_, Ok(Detail::Expired { charged, .. })) => {
+            return html! { "The agent reported no outcome. Charged " (dollars(charged.nanos())) "." };
+        }
+        (_, Ok(Detail::SessionOpened { guard, .. })) if !guard.is_empty() => {
+            format!("with the guard {guard}")
+        }
+        (_, Ok(Detail::SessionOpened { .. })) | (Kind::ConsoleSignedIn, _) => String::new(),
+        (_, Ok(Detail::Engaged { scope, mode, .. })) => format!("{} ({mode})", scope_name(&scope).0),
+        (_, Ok(Detail::HaltLifted { scope, .. } | Detail::ReleaseRequested { scope, .. })) => {
+            scope_name(&scope).0
+        }
+        (_, Ok(Detail::AccountLimit { account, limit })) => {
+            let limit = match limit {
+                Limit::Amount(amount) => dollars_text(amount.nanos()),
+                other => other.to_string(),
+            };
+            format!("the limit of {} is {limit}", scope_name(&account).0)
+        }
+        (_, Ok(Detail::GuardVersion { guard, version })) => {
+            format!("{}, version {version}", scope_name(&guard).0)
+        }
+        // The detail lists the ID of every session, which only the entry's own page shows.
+        (Kind::ArgumentsViewed, _) => {
+            format!(
+                "calls of {}",
+                counted(entry.detail.matches("session/").count(), "session")
+            )
+        }
+        _ => entry.detail.clone(),
+    };
+    // For these kinds, the reason only repeats the title or the badge.
+    let has_reason = !matches!(kind, Kind::ArgumentsViewed | Kind::ApprovalDecided);
+    let texts = [change.as_str(), if has_reason { &entry.reason } else { "" }];
     let text = Vec::from_iter(texts.into_iter().filter(|text| !text.is_empty())).join(" · ");
     html! {
         @if !entry.operator_id.is_empty() {

@@ -19,7 +19,7 @@ use crate::view::format::{self, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
 use crate::view::widgets::{
-    Tone, action_button, banner, card, empty_state, heading, justification_field, next_page_link,
+    Tone, action_button, banner, card, empty_state, heading, hidden, justification_field, next_page_link,
     required_field, text_field,
 };
 
@@ -27,8 +27,8 @@ use crate::view::widgets::{
 const NAMED_OVERDRAFTS_MAX: usize = 3;
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
-    let scope = query_param(&query, "scope");
-    page(&ctx, &scope, query_param(&query, "after"), None).await
+    let [scope, meter, after] = ["scope", "meter", "after"].map(|name| query_param(&query, name));
+    page(&ctx, &scope, &meter, after, None).await
 }
 
 pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
@@ -36,7 +36,7 @@ pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
     let result = apply_change(&ctx, &fields).await;
     let result = result.map(|message| format!("{scope}: {message}."));
     let notice = Notice::for_change(result, "Could not change the budget.");
-    page(&ctx, &scope, String::new(), Some(notice)).await
+    page(&ctx, &scope, &fields.text("meter"), String::new(), Some(notice)).await
 }
 
 /// Performs the change that the pressed button selects through the `act` field. Returns the text
@@ -67,6 +67,7 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
         }
         "set" => {
             let limit = match fields.text("amount").as_str() {
+                _ if fields.has("meter") => NewLimit::Meter(changed_meter(ctx, fields).await?),
                 "unlimited" => NewLimit::Unlimited(()),
                 "suspended" => NewLimit::Suspended(()),
                 _ => NewLimit::AmountNanos(fields.nanos("amount")?),
@@ -84,9 +85,39 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
     }
 }
 
-async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option<Notice>) -> Response {
+/// Returns the current definition of the form's meter, with the new amount.
+async fn changed_meter(ctx: &PageContext, fields: &CsrfForm) -> Result<admin::Meter, RpcError> {
+    let (scope, name) = (fields.text("scope"), fields.text("meter"));
+    let account = ctx.call(admin::BudgetsGetRequest { scope }).await?.account;
+    let states = account.unwrap_or_default().meters.into_iter();
+    let meter = states
+        .filter_map(|state| state.meter)
+        .find(|meter| meter.name == name);
+    let meter = meter.ok_or_else(|| ValidationError::new("meter", "no longer exists"))?;
+    let amount = match meter.unit() {
+        admin::MeterUnit::Usd => fields.nanos("amount")?,
+        _ => (fields.text("amount").parse())
+            .map_err(|_| ValidationError::new("amount", "must be a whole number"))?,
+    };
+    Ok(admin::Meter { amount, ..meter })
+}
+
+/// Renders the budgets at or below `scope`. The form changes the meter of that scope with the name
+/// `meter`, or else a total limit.
+async fn page(
+    ctx: &PageContext,
+    scope: &str,
+    meter: &str,
+    page_token: String,
+    notice: Option<Notice>,
+) -> Response {
     let can_edit = ctx.can_call(Rpc::BudgetsSet);
     let body = budgets::load(ctx, scope, page_token).await.map(|(budgets, next_page_token)| {
+        let is_selected = |budget: &&Budget| !meter.is_empty() && budget.meter == meter && budget.scope == scope;
+        let editor = match budgets.iter().find(is_selected) {
+            Some(budget) => card("Change a limit", Markup::default(), meter_form(ctx, budget)),
+            None => card("Change a total limit", Markup::default(), form(ctx, scope)),
+        };
         html! {
             (heading("Budgets", "The budget that runs out first is at the top.", Markup::default()))
             (overdraft_warning(&budgets))
@@ -100,7 +131,7 @@ async fn page(ctx: &PageContext, scope: &str, page_token: String, notice: Option
                 "A forecast assumes that spending continues at its average rate: over the current period for "
                 "a limit that resets, and over the last 7 days for the total limit of an organization or agent."
             }
-            @if can_edit { (card("Change a total limit", Markup::default(), form(ctx, scope))) }
+            @if can_edit { div #change { (editor) } }
         }
     });
     ctx.page("Budgets", Refresh::Never, notice, body)
@@ -126,8 +157,9 @@ fn budget_table(budgets: &[Budget], can_edit: bool) -> Markup {
             },
             budget.outlook_badge(),
             html! {
-                @if can_edit && budget.resets_at == 0 {
-                    a.button.small href=(url("/console/budgets").query("scope", &budget.scope)) { "Change" }
+                @if can_edit {
+                    @let target = url("/console/budgets").query("scope", &budget.scope).query("meter", &budget.meter);
+                    a.button.small href={ (target) "#change" } { "Change" }
                 }
             },
         ]
@@ -168,8 +200,22 @@ fn form(ctx: &PageContext, scope: &str) -> Markup {
         }
         p.quiet {
             "To set the limit, you can also enter " code { "unlimited" } " or " code { "suspended" }
-            ". To change a limit that resets, use " code { "haltgate budget meter set" } "."
+            ". To add a limit that resets, use " code { "haltgate budget meter set" } "."
         }
+    };
+    ctx.form(&url("/console/budgets"), content)
+}
+
+fn meter_form(ctx: &PageContext, budget: &Budget) -> Markup {
+    let content = html! {
+        p { (budget.name()) }
+        (hidden("scope", &budget.scope))
+        (hidden("meter", &budget.meter))
+        div.fields {
+            (required_field(&format!("New limit in {}", budget.unit_name()), "amount", "", ""))
+            (justification_field(""))
+        }
+        div.buttons { (action_button("set", "primary", "Set the limit")) }
     };
     ctx.form(&url("/console/budgets"), content)
 }

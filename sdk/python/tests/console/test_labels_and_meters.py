@@ -58,3 +58,9 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         meter = page.get_by_role("row", name="mails")
         for text in ["1 of 2 calls", "1 on hold", "100%"]:
             expect(meter).to_contain_text(text)
+
+        meter.get_by_role("link", name="Change").click()
+        page.get_by_label("New limit in calls").fill("5")
+        page.get_by_label("Justification").fill("more mail today")
+        assert press(page, "Set the limit") == 200
+        expect(meter).to_contain_text("1 of 5 calls")
