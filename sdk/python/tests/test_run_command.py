@@ -207,11 +207,12 @@ post(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body)
     assert "Shortened 1 response" in user.run(code, "--budget", "0.10").stderr
 
 
-def test_named_run_is_found_by_its_name_and_gets_a_new_budget_each_time(user: User) -> None:
-    for budget in ["0.02", "0.02", "0.50"]:
-        result = user.run(ASK_ONCE, "--name", "ticket-4707", "--budget", budget)
-        assert result.stdout == "200\n", result.stderr
-    assert "of $0.50" in result.stderr
+def test_named_run_is_found_by_its_name_and_keeps_its_budget(user: User) -> None:
+    options = ["--name", "ticket-4707", "--budget", "0.03"]
+    first = user.run(ASK_ONCE + "; ask(); ask(); ask()", *options)
+    assert first.stdout == "200\n", first.stderr
+    second = user.run(ASK_ONCE, *options)
+    assert second.stdout == "402\n", second.stderr
     shown = user.haltgate("local", "session", "show", "ticket-4707")
     assert "ses_" in shown.stdout, shown.stderr
 

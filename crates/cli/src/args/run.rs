@@ -13,7 +13,8 @@ pub struct Run {
     /// The most that the command and its child processes may spend, in US dollars.
     #[arg(long, value_name = "USD", allow_negative_numbers = true)]
     pub budget: Option<String>,
-    /// Name under which the console and searches show this run. The default is a random name.
+    /// Name under which the console and searches show this run. A later command with the same
+    /// name continues the run, with the rest of its budget. The default is a random name.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub name: Option<String>,
     /// Guard file with further limits and policy rules for this run.
