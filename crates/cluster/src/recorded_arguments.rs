@@ -1,8 +1,8 @@
 //! Records the arguments of calls, and finds and erases them on all nodes.
 //!
 //! The node that receives a call puts its arguments into a bounded queue and responds without
-//! waiting. A background task redacts and stores them, and the other nodes copy them from there (see
-//! `replication`). None of this uses the Raft log, from which data cannot be erased on demand.
+//! waiting. A background task redacts and stores them, and the other nodes copy the stored records
+//! (see `replication`). The records bypass the Raft log, which cannot be erased on demand.
 //!
 //! An erasure is a tombstone in the replicated state. A node checks the tombstones before it stores
 //! or returns a record, and deletes its matching records when it finds a new tombstone.
@@ -139,8 +139,8 @@ impl ArgumentRecorder {
         }
     }
 
-    /// Returns the calls that any reachable node has recorded. The caller must first catch up with
-    /// the leader, so that this node knows all erasures.
+    /// Returns the matching calls from all reachable nodes. The caller must first perform a
+    /// linearizable read, so that this node has applied all erasures.
     ///
     /// # Errors
     /// Fails if the replicated state cannot be read.
@@ -179,7 +179,7 @@ impl ArgumentRecorder {
     }
 
     /// Waits until all nodes have carried out the erasure in the log entry `log_index`. Returns the
-    /// names of those that have not confirmed this within `limit`.
+    /// names of the nodes that have not confirmed the erasure within `limit`.
     pub async fn confirm_erasure(self: &Arc<Self>, log_index: u64, limit: Duration) -> Vec<String> {
         let confirm = async |other: MemberStatus| {
             let request = peer::ConfirmErasureRequest {
@@ -208,6 +208,7 @@ impl ArgumentRecorder {
         self.is_closed.send_replace(true);
     }
 
+    /// Returns this node's records that match a peer's query.
     pub(crate) async fn serve_find(
         self: &Arc<Self>,
         query: CallQuery,
@@ -284,6 +285,8 @@ impl ArgumentRecorder {
         }
     }
 
+    /// Converts a queued record to its stored form. Returns `None` if its session no longer exists
+    /// or its arguments are not a JSON object.
     fn redacted(&self, new: NewRecord) -> Option<RecordedCall> {
         // The node has checked the session's owner for this call, so it has the session's row.
         let session = self.replica.reader.cached().get::<Session>(&new.session).ok()??;
@@ -330,6 +333,7 @@ impl ArgumentRecorder {
         retained?.map_err(corrupt)
     }
 
+    /// Deletes erased and expired records periodically, and whenever there is a new erasure.
     async fn run_cleanup_loop(self: Arc<Self>) {
         let (mut attempted, mut next_expiry) = ((None, false), Instant::now());
         loop {
@@ -365,7 +369,7 @@ impl ArgumentRecorder {
         }
     }
 
-    /// Returns the cluster's time. The local clock alone must not make records expire.
+    /// Returns the log time. The local clock is not used, because a wrong one would delete records.
     fn now(&self) -> Timestamp {
         let applied = || self.replica.progress().log_time;
         self.clock.log_time().unwrap_or_else(applied)

@@ -2,8 +2,8 @@
 //!
 //! Each node builds its own index from its own copy of the log, in an SQLite database. The index is
 //! disposable: it is not replicated or backed up, and it is rebuilt if it is missing, is damaged or
-//! belongs to another log. It stores where entries are, and a search reads the entries themselves
-//! from the log.
+//! belongs to another log. It stores the sequence numbers of entries, and a search reads the
+//! entries themselves from the log.
 //!
 //! The request path shares no lock or queue with the index. A low-priority thread (`indexer`) polls
 //! the log and adds new entries (`batch`). If that thread is slow or fails, searches (`query`)
@@ -104,7 +104,7 @@ pub enum IndexError {
     /// The audit log could not be read.
     #[error("cannot read the audit log: {0}")]
     Log(#[from] StoreError),
-    /// The remaining disk space is left to the Raft log and the state.
+    /// Disk space is low, and the remainder is reserved for the Raft log and the state.
     #[error("disk space is low")]
     DiskLow,
     /// A query did not finish before its deadline.

@@ -55,7 +55,8 @@ decision::stored! {
 }
 
 decision::numbers! {
-    /// The event that caused a record. If a call has several records, the highest stage is shown.
+    /// The event that caused a record. If a call has several records, the one whose stage has the
+    /// highest number is shown.
     pub enum Stage {
         /// An approver replaced the call's arguments with these.
         0 Edited,
@@ -77,7 +78,7 @@ impl CallQuery {
         let mut groups = BTreeMap::<_, Vec<RecordedCall>>::new();
         for record in records {
             let item = match self {
-                // The call that uses an approval can have another number than the one that opened it.
+                // The call that uses an approval can differ in number from the one that opened it.
                 Self::Approvals(_) => (0, record.approval.clone()),
                 Self::Numbers(..) | Self::After(..) => (record.call_number, None),
             };

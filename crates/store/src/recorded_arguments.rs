@@ -41,8 +41,10 @@ const RECORDS_PER_EVICTION: usize = 32;
 /// The number of peers whose replication positions are remembered.
 const CURSORS_MAX: usize = 64;
 
-/// `position` orders the records for replication. `erasures` has the number of erasures that the
-/// cluster had made when the file was last rewritten.
+/// The settings and tables of the database. The column `position` orders the records for
+/// replication. The table `usage` contains the size of each organization's records. The table
+/// `erasures` contains the number of erasures that the cluster had made when the file was last
+/// rewritten.
 const SCHEMA: &str = "
     PRAGMA auto_vacuum = FULL;
     PRAGMA locking_mode = EXCLUSIVE;
@@ -139,7 +141,8 @@ impl RecordedArguments {
     /// records that were evicted to stay within the size limit.
     ///
     /// INVARIANT: `retain` runs while the database is locked, and must remove the records that have
-    /// been erased. A concurrent erasure is thus either seen by `retain`, or runs after the insertion.
+    /// been erased. Either `retain` sees a concurrent erasure, or that erasure runs after the
+    /// insertion.
     ///
     /// # Errors
     /// Fails if the disk is almost full, if the database fails or if `retain` fails.
@@ -173,8 +176,8 @@ impl RecordedArguments {
         Ok(evicted)
     }
 
-    /// Returns the records that match a query and have not expired, but only the newest one for each
-    /// stage of a call. The caller must remove those that have been erased.
+    /// Returns the newest unexpired record for each stage of each call that matches a query. The
+    /// caller must remove the records that have been erased.
     ///
     /// # Errors
     /// Fails if the database fails.
@@ -261,9 +264,9 @@ impl RecordedArguments {
 
     /// Deletes the records that the erasures apply to. When this returns, no file contains them.
     ///
-    /// `count` is the number of erasures that the cluster has made. This does nothing if an earlier
-    /// call with that number has succeeded. Otherwise it rewrites the file even if no record matches,
-    /// because a matching record may have expired or been evicted, and left a stale copy.
+    /// `count` is the number of erasures that the cluster has made. This does nothing if it has
+    /// already succeeded with that number. Otherwise it rewrites the file even if no record
+    /// matches, because an expired or evicted record may have left a stale copy.
     ///
     /// # Errors
     /// Fails if the database fails or if there is no space for the new file. The next call then
@@ -381,8 +384,9 @@ fn open(dir: Option<&Path>) -> Result<Connection, Error> {
     Ok(connection)
 }
 
-/// Returns a position that is higher than all earlier ones. Positions follow the clock, so that the
-/// cursors of peers stay valid if the database is discarded or a power failure undoes recent writes.
+/// Returns a position that is higher than all earlier ones. A position is at least the system time
+/// in nanoseconds, so that the cursors of peers stay valid if the database is discarded or a power
+/// failure undoes recent writes.
 fn next_position(connection: &Connection) -> rusqlite::Result<i64> {
     let last = number(
         connection,
@@ -437,7 +441,8 @@ fn save_cursor(connection: &Connection, cursor: Cursor) -> rusqlite::Result<()> 
 /// Deletes records until the database fits into `bytes_max`, and returns their number.
 ///
 /// The records come from the organization that uses the most space, so that one tenant cannot
-/// displace a smaller one. Its oldest calls go first, but those with an approval go last.
+/// displace a smaller one. The oldest records are deleted first, and records with an approval are
+/// deleted only if the organization has no others.
 fn evict(connection: &Connection, bytes_max: u64) -> rusqlite::Result<usize> {
     let size = "SELECT (page_count - freelist_count) * page_size \
                 FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
@@ -471,7 +476,8 @@ fn condition(erasure: &Erasure) -> (&'static str, Vec<Value>) {
             "called_at <= ? AND organization = ? AND agent = ?",
             vec![id.to_string(), agent.to_string()],
         ),
-        // The plus sign makes SQLite use the index of sessions.
+        // The unary plus keeps SQLite from using an index on `organization`, so that it uses the
+        // more selective one on `session`.
         ErasureScope::Session(id, session) => (
             "called_at <= ? AND +organization = ? AND session = ?",
             vec![id.to_string(), session.to_string()],

@@ -63,7 +63,7 @@ impl Indexer {
                 store::lower_thread_priority();
                 self.follow(&node);
                 self.index.close();
-                // The node keeps the data directory locked, so release it before reporting the end.
+                // The node keeps the data directory locked, so drop it before `stopped` returns.
                 drop((node, self));
                 drop(running);
             });
@@ -121,8 +121,8 @@ impl Indexer {
     }
 }
 
-/// Returns whether the index may grow. It stops a little before the node would refuse calls, so
-/// that it never takes the last of the space that verdicts need.
+/// Returns whether the index may grow. Indexing stops at 125% of the free space at which the node
+/// refuses calls, so that the index does not use the space that verdicts need.
 fn has_space(disk: DiskSpace) -> bool {
     disk.free_bytes >= disk.min_free_bytes.saturating_add(disk.min_free_bytes / 4)
 }

@@ -3,7 +3,7 @@
 //! The log is divided into blocks of consecutive entries. For each block and term, one row contains
 //! a *posting list*: the offsets of the matching entries in the block, as ascending 16-bit numbers.
 //! A search intersects the lists of its terms, block by block. Its cost therefore depends on the
-//! number of blocks, and hardly on which filters are combined.
+//! number of blocks, and is about the same for every combination of filters.
 
 use std::ops::Range;
 
@@ -22,7 +22,8 @@ pub const BLOCK_ENTRIES: u64 = 4096;
 pub const SELECT_POSTINGS: &str =
     "SELECT offsets FROM postings WHERE block = ?1 AND field = ?2 AND value = ?3";
 
-/// The property of an entry that a term describes. The numbers are stored.
+/// The property of an entry that a term describes. The numbers are stored in the database, so
+/// changing one requires a new schema version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Field(pub u8);
 
@@ -55,7 +56,7 @@ pub fn entry_terms(entry: &Entry) -> impl Iterator<Item = Term<'_>> {
     let model = model(entry);
     // A provider can report a more specific model than the one that was requested.
     let requested = requested_model(entry).filter(|requested| *requested != model);
-    // A justification is also a reason, and can be too long to search for.
+    // The reason of an admin entry is a user's text, which can be too long to search for.
     let reason = Some(entry.reason.as_str()).filter(|reason| reason.len() <= VALUE_BYTES_MAX);
     let terms = [
         (Field::APPROVAL, entry.approval_id.as_str()),

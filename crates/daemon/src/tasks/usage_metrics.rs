@@ -21,9 +21,9 @@ use crate::telemetry::metrics::Metrics;
 
 const COLLECT_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_READ_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of organizations that have their own label value.
+/// The maximum number of organizations that have their own label value.
 const ORGANIZATIONS_MAX: usize = 100;
-/// The number of models of each organization that have their own label value.
+/// The maximum number of models of each organization that have their own label value.
 const MODELS_MAX: usize = 20;
 /// The number of accounts of one kind that one scan reads. Agents can create any number of
 /// accounts, so the rest of an organization's accounts are skipped if they fill a scan.

@@ -324,7 +324,7 @@ async fn store_pending_params(
     Ok(())
 }
 
-/// Queues the call's arguments for recording if its guard asks for that. This never waits.
+/// Queues the call's arguments for recording if its guard records the call. This never waits.
 fn record_arguments(
     state: &ServerState,
     ctx: &RequestContext,

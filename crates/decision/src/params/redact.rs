@@ -43,7 +43,7 @@ const CREDENTIAL_NAMES: [&str; 13] = [
 pub struct Redacted {
     /// A JSON object of at most [`RECORDED_BYTES_MAX`] bytes.
     pub json: String,
-    /// Whether anything other than secrets was left out.
+    /// Whether the arguments were shortened to fit the size limit.
     pub truncated: bool,
 }
 

@@ -54,7 +54,7 @@ pub struct Successor {
 
 impl Successor {
     /// Converts the protobuf message. Returns `None` after the successor has run, because its
-    /// arguments are then erased.
+    /// complete arguments are then deleted.
     pub fn from_proto(successor: proto::Successor, note: String) -> Option<Self> {
         let params = String::from_utf8(successor.params_json).ok()?;
         Some(Self {

@@ -520,7 +520,7 @@ impl UnappliedDecision<'_> {
             repeats,
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
-            // INVARIANT: nothing of a model call is recorded, whatever the request contains.
+            // INVARIANT: model calls are never recorded, so that prompts are not stored.
             record_for: guard
                 .argument_retention(match (&outcome.approval, decision.verdict) {
                     (Some(_), _) => RecordArguments::Approvals,

@@ -84,8 +84,8 @@ fn detail(scope: &Scope, older_than: DurationNs) -> String {
     format!("{scope} older_than_seconds {}", older_than.secs())
 }
 
-/// Removes some of the organization's tombstones that no longer have an effect. Fails if `new` needs
-/// another row and there is no room for it.
+/// Removes a bounded number of the organization's tombstones that no longer have an effect. Fails
+/// if `new` needs another row and the organization has reached its limit of tombstones.
 fn remove_obsolete(ctx: &mut ApplyContext<'_>, new: &Erasure, needs_row: bool) -> ApplyResult<()> {
     let Some(organization) = new.scope.organization() else {
         return Ok(());

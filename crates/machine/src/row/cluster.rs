@@ -39,7 +39,7 @@ decision::stored! {
         9 unrecorded_from: Option<GuardScope>,
         /// The total number of entries in the audit chains that this cluster was restored from.
         10 entries_before: Option<u64>,
-        /// The number of times that recorded arguments were erased. Nodes poll it.
+        /// The number of erasures of recorded arguments. Nodes poll it to detect new tombstones.
         11 erasures: Option<u64>,
     }
 

@@ -11,11 +11,11 @@ use decision::{AgentId, OrganizationId, SessionId, Timestamp};
 pub const ERASURES_PER_ORGANIZATION_MAX: usize = 5_000;
 
 decision::stored! {
-    /// States that the arguments of some calls must not be stored or shown.
+    /// A tombstone that prevents the arguments of some calls from being stored or shown.
     pub struct Erasure {
-        /// The callers whose arguments are erased.
+        /// The calls whose arguments are erased.
         0 scope: ErasureScope,
-        /// The log time of the last call whose arguments are erased.
+        /// The erasure applies to the calls that were made at or before this log time.
         1 until: Timestamp,
     }
 

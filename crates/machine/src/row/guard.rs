@@ -729,8 +729,8 @@ impl Guard {
         self.agents.iter().any(|pattern| pattern.matches(agent))
     }
 
-    /// Returns how long to store the arguments of a call that is recorded from the level `needed`
-    /// on, or `None` if this guard does not record it.
+    /// Returns the retention period of a call's arguments, or `None` if this guard does not record
+    /// the call. `needed` is the lowest value of `record_arguments` that includes the call.
     pub fn argument_retention(&self, needed: RecordArguments) -> Option<DurationNs> {
         (self.record_arguments >= needed).then(|| days(self.argument_retention_days))
     }

@@ -162,7 +162,7 @@ decision::stored! {
         16 max_output_tokens: Option<u64>,
         /// For some denials, a message that replaces the general explanation of the reason.
         17 explanation: Option<String>,
-        /// If the call's arguments must be recorded, the time for which they are stored.
+        /// The retention period of the call's arguments, or `None` if they are not recorded.
         18 record_for: Option<DurationNs>,
     }
 }

@@ -180,7 +180,8 @@ impl UsageName {
         }
     }
 
-    /// Returns whether this name counts toward [`NAMES_MAX`]. Only four names do not.
+    /// Returns whether this name counts toward [`NAMES_MAX`]. It does not if its model and its tool
+    /// are each either empty or [`OTHER`].
     pub(crate) fn is_limited(&self) -> bool {
         [&self.model, &self.tool]
             .iter()
@@ -215,7 +216,7 @@ impl UsagePeriod {
         self.entries.iter().any(|(listed, _)| listed == name)
     }
 
-    /// Returns `name` if the row lists it or has room for it, and otherwise its replacement.
+    /// Returns `name` if the row lists it or is below its limits, and otherwise its replacement.
     pub(crate) fn limit(&self, name: UsageName) -> UsageName {
         let limited = || self.entries.iter().filter(|(listed, _)| listed.is_limited());
         let tools = limited().filter(|(listed, _)| listed.model.is_empty());

@@ -13,7 +13,8 @@ use crate::agent::{nanoseconds, text_or_empty};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::validate::{ValidationError, max_items, parse_enum, reject};
 
-/// Usage has larger pages than other lists, because each page adds up the whole time range again.
+/// The default number of rows in a page. It is larger than for other lists, because the node adds
+/// up the whole time range again for each page.
 const USAGE_PAGE_DEFAULT: u32 = 1_000;
 /// The maximum number of rows in a page.
 pub const USAGE_PAGE_MAX: u32 = 10_000;

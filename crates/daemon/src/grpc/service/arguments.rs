@@ -18,14 +18,14 @@ use crate::auth::rbac::scope_target;
 use crate::state::ServerState;
 use crate::state::cluster_access::storage_error;
 
-/// Returns recorded arguments, but only after the audit entry for that has been committed.
+/// Returns recorded arguments after committing an `arguments_viewed` audit entry.
 pub async fn get(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
     message: proto::ArgumentsGetRequest,
 ) -> Result<proto::ArgumentsGetResponse, RpcError> {
     let query = recorded_arguments::query(&message)?;
-    // An empty linearizable read returns once this node knows all erasures.
+    // An empty linearizable read returns once this node has applied all erasures.
     state.cluster.read(ctx, |_| Ok(())).await?;
     let found = state.node.arguments().find(&query).await.map_err(storage_error)?;
     let by = ctx.principal();
@@ -123,8 +123,8 @@ async fn session_organization(
 }
 
 /// Returns the records to store if a decision is committed: the approver's edit, and the original
-/// call. The original is taken from the parameters of the pending call, so it is recorded even if the
-/// node that received it failed before it could do so.
+/// call. The original is taken from the parameters of the pending call, so it is recorded even if
+/// the node that received the call failed before recording it.
 pub(super) fn records_for_decision(
     state: &ServerState,
     decide: &Decide,
@@ -165,7 +165,8 @@ pub(super) fn records_for_decision(
         approval: Some(id.clone()),
         digest,
         params,
-        // With this time, an erasure during the wait for the decision covers both records.
+        // Both records get the time of the original call, so that an erasure covers them even if it
+        // was committed while the call was waiting for approval.
         called_at: approval.opened_at,
         retention,
     };
