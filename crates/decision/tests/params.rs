@@ -250,6 +250,52 @@ fn secrets_are_removed_and_other_values_are_kept() {
 }
 
 #[test]
+fn values_under_the_name_of_a_credential_are_redacted() {
+    // The parts between `<` and `>` must be redacted.
+    for row in [
+        r#"{"AWS_SESSION_TOKEN":"<a>","github_token":"<b>"}"#,
+        r#"{"api_keys":["<a>","<b>"],"secret":{"a":["<c>"],"b":true}}"#,
+        r#"{"cost_per_token":2,"next_token":"a","page_token":"b"}"#,
+    ] {
+        let (json, expected) = input_and_redacted(row);
+        assert_eq!(redacted(&json, &[]).unwrap().json, expected);
+    }
+    let result = redacted(r#"{"secret":{"a":1,"b":2}}"#, &["/secret/a"]).unwrap();
+    assert_eq!(
+        result.json,
+        r#"{"secret":{"a":"[masked: /secret/a]","b":"[redacted]"}}"#
+    );
+}
+
+#[test]
+fn credentials_within_strings_are_redacted() {
+    // The parts between `<` and `>` must be redacted.
+    for row in [
+        "AWS_SECRET_ACCESS_KEY=<a/b+c> aws s3 ls",
+        "https://host/?api_key=<é1>&page_token=2",
+        "login --password=<a> --token <b> --secret --verbose",
+        r#"{"password": "<a \" b>", "user": "é", "secret": <["a", "b"]>}"#,
+        r#"curl -d "{\"password\":\"<a b>\"}" host"#,
+        "token=<a,password=>'<b>'",
+        "-H 'Authorization: Basic <abc>' -H 'Cookie: <a=1; b=2>' -v",
+        "Basic <dXNlcjpwYXNzd29yZA==> or bearer <7hQ27hQ2.a>",
+        r"é\n<KEY> and a%20<KEY>",
+        "https://x-access-token:<a>@host/path",
+        "basic usage of a bearer token, token::Kind, TOKEN=$(cat file), password=",
+    ] {
+        let row = row.replace("<KEY>", &format!("<ghp_{}>", "7hQ2".repeat(9)));
+        let (json, expected) = input_and_redacted(&format!(r#"{{"a":{row:?}}}"#));
+        assert_eq!(redacted(&json, &[]).unwrap().json, expected);
+    }
+}
+
+/// Returns `text` without its angle brackets, and `text` with the parts between them redacted.
+fn input_and_redacted(text: &str) -> (String, String) {
+    let kept = Vec::from_iter(text.split(['<', '>']).step_by(2));
+    (text.replace(['<', '>'], ""), kept.join("[redacted]"))
+}
+
+#[test]
 fn malformed_arguments_are_not_recorded() {
     for json in ["", "[1]", r#"{"a":"secret"#] {
         assert_eq!(redacted(json, &[]), None);

@@ -95,13 +95,39 @@ pub(super) fn detect_except_examples(text: &str) -> Signals {
     found
 }
 
-/// Returns `text` with each secret replaced by `replacement`, or `None` if it has no secret. In
-/// addition to the secrets that [`detect`] finds, this replaces the passwords in URLs.
-pub(crate) fn replace(text: &str, replacement: &str) -> Option<String> {
+/// Returns the positions of the secrets in `text`, which are unordered and can overlap. In addition
+/// to the secrets that [`detect`] finds, this finds the passwords in URLs and the secrets that
+/// directly follow an escape sequence.
+pub(crate) fn positions(text: &str) -> Vec<Range<usize>> {
     let mut ranges = Vec::from_iter(url_passwords(text));
     for marker in PRIVATE_KEY_MARKERS {
         ranges.extend(private_key_ranges(text, marker));
     }
+    ranges.extend(token_ranges(text));
+    if text.contains(['\\', '%']) {
+        ranges.extend(token_ranges(&blank_escapes(text)));
+    }
+    ranges
+}
+
+/// Replaces escape sequences such as `\n` and `%20` with spaces, without changing any position.
+fn blank_escapes(text: &str) -> String {
+    let (mut result, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some(first) = rest.chars().next() {
+        let (part, length) = match rest.as_bytes() {
+            [b'\\', b'n' | b'r' | b't', ..] => ("  ", 2),
+            [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => ("   ", 3),
+            _ => (rest.get(..first.len_utf8()).unwrap_or_default(), first.len_utf8()),
+        };
+        result.push_str(part);
+        rest = rest.get(length..).unwrap_or_default();
+    }
+    result
+}
+
+/// Returns the positions of the keys and tokens that have a known format.
+fn token_ranges(text: &str) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
     let mut token_end = 0;
     visit_words(text, |_, word| {
         // A token can continue after its first word, as a JSON Web Token does.
@@ -116,16 +142,7 @@ pub(crate) fn replace(text: &str, replacement: &str) -> Option<String> {
                 .count();
         ranges.push(word.start..token_end);
     });
-    ranges.sort_by_key(|range| range.start);
-    let (mut result, mut copied) = (String::new(), 0);
-    for range in &ranges {
-        // A range that overlaps the previous one only extends it.
-        if let Some(before) = text.get(copied..range.start) {
-            result.extend([before, replacement]);
-        }
-        copied = copied.max(range.end);
-    }
-    (!ranges.is_empty()).then(|| result + text.get(copied..).unwrap_or_default())
+    ranges
 }
 
 /// Iterates over the positions of the passwords in URLs such as `https://user:password@host`.

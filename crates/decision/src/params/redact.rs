@@ -3,6 +3,8 @@
 //! Secrets are removed first, and the result is shortened afterward. In the opposite order, a secret
 //! that was cut in half would no longer be recognized.
 
+mod credentials;
+
 use std::borrow::Cow;
 
 use crate::inspect::secrets;
@@ -21,22 +23,6 @@ const ELLIPSIS: &str = "…";
 /// The limits that are tried in turn until the arguments fit: the bytes of a string, and the items
 /// of a list.
 const LIMITS: [(usize, usize); 5] = [(7_000, 512), (3_000, 128), (1_000, 32), (250, 8), (60, 2)];
-/// The endings of field names whose values are credentials, in lowercase and without separators.
-const CREDENTIAL_NAMES: [&str; 13] = [
-    "password",
-    "passwd",
-    "passphrase",
-    "secret",
-    "secretkey",
-    "secretaccesskey",
-    "privatekey",
-    "apikey",
-    "accesstoken",
-    "refreshtoken",
-    "authtoken",
-    "authorization",
-    "cookie",
-];
 
 /// The arguments of a call in the form in which they are recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,12 +63,8 @@ fn remove_secrets(value: &mut Value<'_>) {
         Value::Array(items) => items.iter_mut().for_each(remove_secrets),
         Value::Object(fields) => {
             for (name, field) in fields.iter_mut() {
-                let is_plain_value = match field {
-                    Value::String(text) => !text.starts_with(MASK_PREFIX),
-                    _ => matches!(field, Value::Number(_)),
-                };
-                if is_plain_value && is_credential_name(name) {
-                    *field = Value::String(REDACTED.into());
+                if credentials::is_credential_name(name, matches!(field, Value::Number(_))) {
+                    remove_values(field);
                 }
                 remove_secrets(field);
                 remove_from_text(name);
@@ -95,15 +77,34 @@ fn remove_secrets(value: &mut Value<'_>) {
     }
 }
 
-fn remove_from_text(text: &mut Cow<'_, str>) {
-    if let Some(redacted) = secrets::replace(text, REDACTED) {
-        *text = redacted.into();
+/// Replaces all strings and numbers in `value`, except for masks.
+fn remove_values(value: &mut Value<'_>) {
+    match value {
+        Value::String(text) if text.starts_with(MASK_PREFIX) => {}
+        Value::String(_) | Value::Number(_) => *value = Value::String(REDACTED.into()),
+        Value::Array(items) => items.iter_mut().for_each(remove_values),
+        Value::Object(fields) => fields.iter_mut().for_each(|(_, field)| remove_values(field)),
+        Value::Null | Value::Bool(_) => {}
     }
 }
 
-fn is_credential_name(name: &str) -> bool {
-    let name = name.replace(['-', '_'], "").to_ascii_lowercase();
-    name == "token" || CREDENTIAL_NAMES.iter().any(|ending| name.ends_with(ending))
+fn remove_from_text(text: &mut Cow<'_, str>) {
+    let mut ranges = secrets::positions(text);
+    ranges.extend(credentials::positions(text));
+    if ranges.is_empty() {
+        return;
+    }
+    ranges.sort_by_key(|range| range.start);
+    let (mut result, mut copied) = (String::new(), 0);
+    for range in ranges {
+        // A range that overlaps the previous one only extends it.
+        if let Some(before) = text.get(copied..range.start) {
+            result.extend([before, REDACTED]);
+        }
+        copied = copied.max(range.end);
+    }
+    result.push_str(text.get(copied..).unwrap_or_default());
+    *text = result.into();
 }
 
 fn shorten(value: &mut Value<'_>, text_max: usize, items_max: usize) {
