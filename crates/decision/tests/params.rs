@@ -296,6 +296,15 @@ fn input_and_redacted(text: &str) -> (String, String) {
 }
 
 #[test]
+fn repeated_markers_and_names_are_redacted_as_one_value() {
+    for (start, repeated) in [("END ", "PuTTY-User-Key-File-"), ("", "password=")] {
+        let json = format!(r#"{{"a":"{start}{}"}}"#, repeated.repeat(50_000));
+        let expected = format!(r#"{{"a":"{start}{repeated}[redacted]"}}"#);
+        assert_eq!(redacted(&json, &[]).unwrap().json, expected);
+    }
+}
+
+#[test]
 fn malformed_arguments_are_not_recorded() {
     for json in ["", "[1]", r#"{"a":"secret"#] {
         assert_eq!(redacted(json, &[]), None);

@@ -38,6 +38,10 @@ const PRIVATE_KEY_MARKERS: [&str; 3] = [
     "PuTTY-User-Key-File-",
 ];
 
+/// How far before a marker the start of an end line, such as `-----END RSA `, is searched for, in
+/// bytes. Without a limit, a text with many markers would take quadratic time.
+const END_LINE_BYTES_MAX: usize = 64;
+
 /// A kind of secret that starts with a known prefix.
 struct Format {
     prefix: &'static str,
@@ -166,10 +170,12 @@ fn private_key_ranges(text: &str, marker: &str) -> Vec<Range<usize>> {
     let (mut ranges, mut end) = (Vec::new(), 0);
     for (index, _) in text.match_indices(marker) {
         // Skip a marker within the previous key, and the marker in an end line.
-        let label = text
-            .get(end..index)
-            .and_then(|before| before.rsplit("-----").next());
-        if label.is_some_and(|label| !label.starts_with("END ")) {
+        let from = text.floor_char_boundary(index.saturating_sub(END_LINE_BYTES_MAX));
+        let is_end_line = text
+            .get(from..index)
+            .and_then(|before| before.rsplit_once("-----"))
+            .is_some_and(|(_, label)| label.starts_with("END "));
+        if index >= end && !is_end_line {
             let start = index + marker.len();
             let length = text.get(start..).and_then(|data| data.find("-----END "));
             end = length.map_or(text.len(), |length| start + length);
