@@ -23,7 +23,7 @@ use machine::row::{Cluster, Erasure, Fault, Read as _, Session};
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use store::{Cursor, RECORDS_PER_BATCH, RecordedArguments, StoreError};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use wire::proto::haltgate::peer::v1 as peer;
 
@@ -39,6 +39,9 @@ use crate::transport::connection::TrafficClass;
 const QUEUE_BYTES: usize = 32 << 20;
 /// The approximate memory that a queued record needs in addition to its arguments, in bytes.
 const QUEUED_RECORD_BYTES: usize = 512;
+/// The number of blocking jobs that run at once. All jobs wait while an erasure rewrites the
+/// database, and they must not fill Tokio's blocking pool, which Raft needs to apply log entries.
+const BLOCKING_JOBS_MAX: usize = 4;
 /// How long the writer collects records before it stores them in one transaction.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// How often the node checks for new erasures.
@@ -86,6 +89,7 @@ pub struct ArgumentRecorder {
     other_memory: Arc<QuotaPool>,
     /// Held while records move from the queue to the store, so that a query cannot miss them.
     writing: Mutex<()>,
+    blocking_jobs: Arc<Semaphore>,
     is_closed: watch::Sender<bool>,
     dropped: AtomicU64,
     evicted: AtomicU64,
@@ -108,6 +112,7 @@ impl ArgumentRecorder {
             approval_memory: QuotaPool::new(QUEUE_BYTES),
             other_memory: QuotaPool::new(QUEUE_BYTES),
             writing: Mutex::default(),
+            blocking_jobs: Arc::new(Semaphore::new(BLOCKING_JOBS_MAX)),
             is_closed: watch::Sender::default(),
             dropped: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
@@ -380,7 +385,13 @@ impl ArgumentRecorder {
         job: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let recorder = self.clone();
-        self.replica.reader.run(move || job(&recorder)).await?
+        let permit = Arc::clone(&self.blocking_jobs).acquire_owned().await;
+        let run = move || {
+            // The job keeps its permit until it ends, even if the request has been canceled.
+            let _permit = permit;
+            job(&recorder)
+        };
+        self.replica.reader.run(run).await?
     }
 }
 

@@ -26,6 +26,7 @@ use machine::{Command, Overlay, Refusal, Reply};
 use pipeline::evaluate::Protected;
 use pipeline::proposal::{parse_reply, simulate};
 use store::StateView;
+use tokio::sync::Semaphore;
 use wire::RpcError;
 use wire::rpc::Rpc;
 
@@ -48,6 +49,10 @@ use crate::state::rate_limits::RateLimits;
 use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 
+/// The number of usage queries that run at once. Each one occupies a thread of Tokio's blocking
+/// pool, which Raft needs to apply log entries.
+const USAGE_QUERIES_MAX: usize = 4;
+
 /// The components of a running node that request handlers use.
 pub struct ServerState {
     pub node: Node,
@@ -62,6 +67,8 @@ pub struct ServerState {
     pub cluster: ClusterAccess,
     /// The search index of the audit log.
     pub indexer: Arc<Indexer>,
+    /// Limits the number of usage queries that run at once.
+    pub usage_queries: Arc<Semaphore>,
     pub health: Health,
     pub emergency: Arc<EmergencyStop>,
     /// The notification channels. Only the leader sends to them.
@@ -102,6 +109,7 @@ impl ServerState {
                 election_min_ms: config.timing.election_min_ms,
             },
             indexer: Arc::new(Indexer::new(audit_index)),
+            usage_queries: Arc::new(Semaphore::new(USAGE_QUERIES_MAX)),
             health,
             emergency: Arc::new(EmergencyStop::open(&config.node.data_dir)),
             channels: config

@@ -34,10 +34,13 @@ pub async fn get(
         let report = report.map_err(usage::limit_error)?;
         Ok(usage::response(&report, &page, log_index(view)))
     };
+    let slot = tokio::time::timeout(ctx.time_left(), Arc::clone(&state.usage_queries).acquire_owned()).await;
+    let slot =
+        slot.map_err(|_| RpcError::unavailable("the node is busy with other usage queries; try again"))?;
     // A long time range has many rows, and this runtime also serves Raft and the kill switch.
     let read = tokio::task::spawn_blocking(move || {
         // The request counts as in flight until the work ends, even if its client has left.
-        let _permit = permit;
+        let _permits = (permit, slot);
         node.reader().at_time(now, respond).map_err(storage_error)?
     });
     read.await.map_err(storage_error)?
