@@ -43,8 +43,8 @@ const CURSORS_MAX: usize = 64;
 
 /// The settings and tables of the database. The column `position` orders the records for
 /// replication. The table `usage` contains the size of each organization's records. The table
-/// `erasures` contains the number of erasures that the cluster had made when the file was last
-/// rewritten.
+/// `erasures` contains the number of the cluster's erasures that this node has completed. The table
+/// `needs_rewrite` has a row if a record has been deleted since the file was last rewritten.
 const SCHEMA: &str = "
     PRAGMA auto_vacuum = FULL;
     PRAGMA locking_mode = EXCLUSIVE;
@@ -75,6 +75,10 @@ const SCHEMA: &str = "
     END;
     CREATE TABLE IF NOT EXISTS cursors (peer TEXT NOT NULL UNIQUE, position INTEGER NOT NULL);
     CREATE TABLE IF NOT EXISTS erasures (count INTEGER NOT NULL);
+    CREATE TABLE IF NOT EXISTS needs_rewrite (id INTEGER PRIMARY KEY);
+    CREATE TRIGGER IF NOT EXISTS note_delete AFTER DELETE ON calls BEGIN
+        INSERT OR IGNORE INTO needs_rewrite VALUES (1);
+    END;
     COMMIT;
 ";
 
@@ -265,8 +269,9 @@ impl RecordedArguments {
     /// Deletes the records that the erasures apply to. When this returns, no file contains them.
     ///
     /// `count` is the number of erasures that the cluster has made. This does nothing if it has
-    /// already succeeded with that number. Otherwise it rewrites the file even if no record
-    /// matches, because an expired or evicted record may have left a stale copy.
+    /// already succeeded with that number. Otherwise it rewrites the file if any record has been
+    /// deleted since the last rewrite. That includes expired and evicted records, because they may
+    /// have left stale copies that an erasure applies to.
     ///
     /// # Errors
     /// Fails if the database fails or if there is no space for the new file. The next call then
@@ -289,8 +294,14 @@ impl RecordedArguments {
         let Some(dir) = self.0.dir.as_ref().filter(|_| is_new) else {
             return Ok(());
         };
-        self.rewrite(&mut locked, dir)?;
+        let deleted = self.run_locked(&mut locked, false, |connection| {
+            Ok(number(connection, "SELECT count(*) FROM needs_rewrite", [])?)
+        })?;
+        if deleted > 0 {
+            self.rewrite(&mut locked, dir)?;
+        }
         self.run_locked(&mut locked, false, |connection| {
+            connection.execute("DELETE FROM needs_rewrite", [])?;
             connection.execute(
                 "REPLACE INTO erasures (rowid, count) VALUES (1, ?)",
                 [integer(count)],

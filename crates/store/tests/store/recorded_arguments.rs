@@ -1,5 +1,6 @@
 //! Tests the database of recorded arguments: erasure, expiry, eviction and corruption.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use decision::{AgentId, ApprovalId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
@@ -95,6 +96,33 @@ fn erasure_removes_its_scope_from_the_files_and_keeps_the_rest() {
     store.erase(&[by_age, foreign], 4).unwrap();
     drop(store);
     assert_eq!(numbers(&open(dir.path(), 64 << 20), "kept"), [149, 150]);
+}
+
+#[test]
+fn erasure_without_matches_rewrites_the_file_only_after_a_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_rewritten = |store: &RecordedArguments, count: u64| {
+        let inode = || {
+            std::fs::metadata(dir.path().join("arguments/calls.sqlite"))
+                .unwrap()
+                .ino()
+        };
+        let erasure = Erasure {
+            scope: ErasureScope::Organization(record("old", 1).organization),
+            until: Timestamp::ZERO,
+        };
+        let before = inode();
+        store.erase(&[erasure], count).unwrap();
+        inode() != before
+    };
+    let store = open(dir.path(), 64 << 20);
+    insert(&store, [record("old", 1), record("new", 2)]);
+    assert!(!is_rewritten(&store, 1));
+    store.expire(Timestamp::from_nanos(10_001)).unwrap();
+    drop(store);
+    let store = open(dir.path(), 64 << 20);
+    assert!(is_rewritten(&store, 2));
+    assert!(!is_rewritten(&store, 3));
 }
 
 #[test]
