@@ -9,6 +9,7 @@
 //!
 //! All methods that access the database block.
 
+use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use decision::Timestamp;
-use machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall};
+use machine::recorded_call::{CALLS_PER_QUERY_MAX, CallQuery, RecordedCall, Stage};
 use machine::row::erasure::{Erasure, ErasureScope};
 use parking_lot::Mutex;
 use rusqlite::types::Value;
@@ -413,15 +414,26 @@ fn next_position(connection: &Connection) -> rusqlite::Result<i64> {
 fn insert(connection: &Connection, records: Vec<RecordedCall>) -> rusqlite::Result<usize> {
     let sql = "INSERT INTO calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING";
     let (mut statement, mut inserted) = (connection.prepare(sql)?, 0);
-    for (mut record, position) in records.into_iter().zip(next_position(connection)?..) {
+    let mut records = VecDeque::from(records);
+    for position in next_position(connection)?.. {
+        let Some(mut record) = records.pop_front() else {
+            break;
+        };
         let approval = record.approval.as_ref().map(ToString::to_string);
         let digest = record.digest.as_bytes().to_vec();
-        // INVARIANT: the first record of an approval determines which values are masked. Otherwise
-        // the agent could reveal or hide a value when it repeats the call.
+        // INVARIANT: the approval request or the approver's edit determines which values are
+        // masked. Otherwise the agent could reveal or hide a value when it repeats the call.
         if approval.is_some() {
-            let sql = "SELECT record FROM calls WHERE approval = ? AND digest = ? LIMIT 1";
-            if let Some(first) = select(connection, sql, params![approval, digest])?.pop() {
-                (record.params_json, record.truncated) = (first.params_json, first.truncated);
+            let sql = "SELECT record FROM calls WHERE approval = ? AND digest = ? ORDER BY stage = ? LIMIT 1";
+            let approved = integer(Stage::Approved.number());
+            match select(connection, sql, params![approval, digest, approved])?.pop() {
+                // The repeated call arrived first. Insert it again, so that it gets these masks.
+                Some(first) if first.stage == Stage::Approved && record.stage != Stage::Approved => {
+                    let sql = "DELETE FROM calls WHERE approval = ? AND digest = ? RETURNING record";
+                    records.extend(select(connection, sql, params![approval, digest])?);
+                }
+                Some(first) => (record.params_json, record.truncated) = (first.params_json, first.truncated),
+                None => {}
             }
         }
         inserted += statement.execute(params![

@@ -187,6 +187,27 @@ fn repeated_call_keeps_the_masks_of_the_approval_request() {
 }
 
 #[test]
+fn late_approval_request_masks_the_repeated_call() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), 64 << 20);
+    for (stage, number, params) in [
+        (Stage::Approved, 2, "<secret>"),
+        (Stage::Requested, 1, "<masked>"),
+    ] {
+        let call = RecordedCall {
+            stage,
+            approval: ApprovalId::parse("apr_1").ok(),
+            params_json: params.to_owned(),
+            ..record("acme", number)
+        };
+        insert(&store, [call]);
+    }
+    assert_eq!(numbers(&store, "acme"), [1, 2]);
+    store.expire(Timestamp::ZERO).unwrap();
+    assert!(is_on_disk(dir.path(), "masked") && !is_on_disk(dir.path(), "secret"));
+}
+
+#[test]
 fn corrupt_database_is_discarded_and_positions_keep_increasing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), 64 << 20);
