@@ -83,8 +83,9 @@ pub async fn erase(
         scope: erase.erasure_scope().ok_or(Refusal::SessionNotFound)?,
         until: Timestamp::from_nanos(now.nanos().saturating_sub(erase.older_than.nanos())),
     };
-    // A failure of this node's database must not prevent the erasure on the other nodes.
-    let erased_calls = state.node.arguments().count(erasure).await.unwrap_or(0);
+    // A failed or slow database on this node must not prevent the erasure on the other nodes.
+    let count = tokio::time::timeout(ctx.time_left() / 4, state.node.arguments().count(erasure)).await;
+    let erased_calls = count.ok().and_then(Result::ok).unwrap_or(0);
     let position = state.propose(ctx, erase).await?;
     // Leave time for the response, so that the client does not retry a completed erasure.
     let limit = ctx.time_left() / 2;
@@ -107,19 +108,28 @@ async fn session_organization(
     ctx: &RequestContext,
     id: &SessionId,
 ) -> Result<OrganizationId, RpcError> {
-    let organization = match state.cluster.read(ctx, |view| view.session(id)).await? {
-        Some(session) => session.organization,
-        None => {
-            let query = CallQuery::After(id.clone(), 0);
-            let mut found = state.node.arguments().find(&query).await.map_err(storage_error)?;
-            let (call, _) = found.calls.pop().ok_or(Refusal::SessionNotFound)?;
-            call.organization
-        }
+    let session = state.cluster.read(ctx, |view| view.session(id)).await?;
+    let owner = match session.map(|session| session.organization) {
+        Some(organization) if ctx.principal().may_access(&organization) => return Ok(organization),
+        owner => owner,
     };
-    match ctx.principal().may_access(&organization) {
-        true => Ok(organization),
-        false => Err(state.admission.deny_foreign_session(ctx, id)),
+    // Another organization's session must get the same response as one that does not exist, so both
+    // take this path.
+    let query = CallQuery::After(id.clone(), 0);
+    let mut found = state.node.arguments().find(&query).await.map_err(storage_error)?;
+    let not_found = match owner.or(found.calls.pop().map(|(call, _)| call.organization)) {
+        Some(organization) if ctx.principal().may_access(&organization) => return Ok(organization),
+        Some(_) => state.admission.deny_foreign_session(ctx, id),
+        None => RpcError::from(Refusal::SessionNotFound),
+    };
+    if found.unreachable.is_empty() {
+        return Err(not_found);
     }
+    Err(RpcError::unavailable(format!(
+        "the session was not found, but these nodes did not respond and may have its records: {}; \
+         try again, or erase the arguments of its agent",
+        found.unreachable.join(", ")
+    )))
 }
 
 /// Returns the records to store if a decision is committed: the approver's edit, and the original
