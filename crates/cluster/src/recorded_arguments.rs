@@ -293,8 +293,11 @@ impl ArgumentRecorder {
     /// Converts a queued record to its stored form. Returns `None` if its session no longer exists
     /// or its arguments are not a JSON object.
     fn redacted(&self, new: NewRecord) -> Option<RecordedCall> {
-        // The node has checked the session's owner for this call, so it has the session's row.
-        let session = self.replica.reader.cached().get::<Session>(&new.session).ok()??;
+        // The node has checked the session's owner for this call, so the row is rarely missing.
+        let Ok(Some(session)) = self.replica.reader.cached().get::<Session>(&new.session) else {
+            add(&self.dropped, 1);
+            return None;
+        };
         let params = redact(&new.params)?;
         Some(RecordedCall {
             organization: session.organization,
