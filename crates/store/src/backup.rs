@@ -46,19 +46,11 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens a backup and verifies all of its chunks.
+    /// Opens a backup and verifies all of its chunks. Passes the number of verified chunks and their
+    /// total number to `on_progress`.
     ///
     /// # Errors
     /// Fails if the file is unreadable, truncated or corrupt, or if it needs a newer binary.
-    pub fn open(file: &Path) -> Result<Self, StoreError> {
-        Self::open_with_progress(file, |_, _| {})
-    }
-
-    /// Works like [`Self::open`], and passes the number of verified chunks and their total number to
-    /// `on_progress`.
-    ///
-    /// # Errors
-    /// Fails for the same reasons as [`Self::open`].
     pub fn open_with_progress(file: &Path, on_progress: impl Fn(u64, u64)) -> Result<Self, StoreError> {
         let reject = |reason| StoreError::Backup {
             file: file.to_owned(),

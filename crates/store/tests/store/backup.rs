@@ -62,7 +62,11 @@ fn restore(backup: &Backup, into: &Path) -> Result<(), StoreError> {
 #[tokio::test]
 async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     let dir = TempDir::new().unwrap();
-    let backup = Backup::open(&write_backup_file(&dir, &backup_bytes(snapshot(&dir).await))).unwrap();
+    let backup = Backup::open_with_progress(
+        &write_backup_file(&dir, &backup_bytes(snapshot(&dir).await)),
+        |_, _| {},
+    )
+    .unwrap();
     let new = dir.path().join("new");
     restore(&backup, &new).unwrap();
     // A restore must not overwrite an existing data directory.
@@ -121,10 +125,11 @@ async fn truncated_or_modified_backup_is_rejected_with_a_reason() {
     // Test every byte of the footer, both sides of a chunk boundary, and some offsets within
     // chunks.
     let offsets = (intact.len() - 160..intact.len()).chain([0, 31, 32, frame - 1, frame, frame + 32]);
-    let rejection = |bytes: &[u8]| match Backup::open(&write_backup_file(&dir, bytes)) {
-        Err(StoreError::Backup { reason, .. }) => reason.to_string(),
-        other => unreachable!("{other:?}"),
-    };
+    let rejection =
+        |bytes: &[u8]| match Backup::open_with_progress(&write_backup_file(&dir, bytes), |_, _| {}) {
+            Err(StoreError::Backup { reason, .. }) => reason.to_string(),
+            other => unreachable!("{other:?}"),
+        };
     for offset in offsets.chain((1..8).map(|part| intact.len() / 8 * part)) {
         let message = rejection(&intact[..offset]);
         assert!(message.contains("truncated"), "{offset}: {message}");
@@ -167,7 +172,7 @@ async fn backup_of_newer_version_reports_the_required_version() {
         .into_iter()
         .for_each(|chunk| receiving.chunk(chunk).unwrap());
     let newer = backup_bytes(receiving.finish().await.unwrap());
-    let error = Backup::open(&write_backup_file(&dir, &newer)).unwrap_err();
+    let error = Backup::open_with_progress(&write_backup_file(&dir, &newer), |_, _| {}).unwrap_err();
     let StoreError::Backup {
         reason: BackupError::Version(fault),
         ..
