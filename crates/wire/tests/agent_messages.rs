@@ -537,7 +537,7 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         authorization: None,
         retry_after: None,
         hold_ttl: None,
-        record_for: None,
+        argument_retention: None,
         max_output_tokens: None,
         explanation: None,
         replayed: false,

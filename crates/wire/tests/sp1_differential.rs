@@ -477,7 +477,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             authorization: None,
             retry_after: None,
             hold_ttl: None,
-            record_for: None,
+            argument_retention: None,
             max_output_tokens: None,
             explanation: None,
             findings: None,

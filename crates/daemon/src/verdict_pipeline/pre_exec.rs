@@ -332,9 +332,11 @@ fn record_arguments(
     reply: &VerdictReply,
     message: &proto::PreExecRequest,
 ) {
-    let (Some(retention), Some(digest), false) =
-        (reply.record_for, call.digest, message.params_json.is_empty())
-    else {
+    let (Some(retention), Some(digest), false) = (
+        reply.argument_retention,
+        call.digest,
+        message.params_json.is_empty(),
+    ) else {
         return;
     };
     let (stage, approval) = match (reply.verdict, reply.approval_id.clone()) {

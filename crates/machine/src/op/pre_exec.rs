@@ -521,7 +521,7 @@ impl UnappliedDecision<'_> {
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
             // INVARIANT: model calls are never recorded, so that prompts are not stored.
-            record_for: guard
+            argument_retention: guard
                 .argument_retention(match (&outcome.approval, decision.verdict) {
                     (Some(_), _) => RecordArguments::Approvals,
                     (None, Verdict::Deny) => RecordArguments::Denials,

@@ -163,7 +163,7 @@ decision::stored! {
         /// For some denials, a message that replaces the general explanation of the reason.
         17 explanation: Option<String>,
         /// The retention period of the call's arguments, or `None` if they are not recorded.
-        18 record_for: Option<DurationNs>,
+        18 argument_retention: Option<DurationNs>,
     }
 }
 

@@ -109,7 +109,7 @@ pub(crate) fn answer_retry(
         hold_ttl: None,
         max_output_tokens: None,
         explanation: None,
-        record_for: None,
+        argument_retention: None,
         warnings: Vec::new(),
         replayed: false,
         position: ctx.position(sequence),
