@@ -1,7 +1,8 @@
 //! Sign-in and sign-out.
 //!
-//! Both `haltgate console` and an OIDC login produce a single-use sign-in link. Opening the link
-//! exchanges its secret for a session cookie.
+//! Both `haltgate console --link` and an OIDC login produce a single-use sign-in link for a node.
+//! Opening the link exchanges its secret for a session cookie. The console that the CLI serves on a
+//! loopback port has its own sign-in, and uses only the pages of this module.
 
 use axum::extract::RawQuery;
 use axum::http::request::Parts;
@@ -136,9 +137,10 @@ pub fn sign_in_page(failure: &RpcError, provider: Option<&str>) -> Response {
         h1 { "Sign in" }
         p.notice.warn role="alert" { (failure.message) }
         @if let Some(host) = provider { (button_link(&url(OIDC_PATH), &format!("Sign in with {host}"))) }
-        p { "Run this command on a machine that has your certificate, and open the printed link within one minute:" }
+        p { "Run this command on a machine that has your certificate. It prints a link for that machine, which works once and expires after ten minutes." }
         pre { "haltgate console" }
-        p.quiet { "If your browser has your client certificate, you can view pages and stop agents without a link. Reload this page and select the certificate when prompted." }
+        p { "To sign in on another device, add " code { "--link" } ". That link expires after one minute." }
+        p.quiet { "At a node's HTTPS address, a browser that has your client certificate can view pages and stop agents without a link. Reload the page and select the certificate when prompted." }
     };
     standalone_page(gateway::status(failure.code), "Sign in", content)
 }
