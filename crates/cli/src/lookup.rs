@@ -9,7 +9,7 @@
 //! - Any other argument is a complete name. If several agents use it, it is ambiguous, regardless
 //!   of which of their sessions are open or most recent.
 //!
-//! A complete ID needs no request. A lookup reads only what the user may list.
+//! A complete ID needs no request. A lookup finds only the sessions that the user may list.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub enum Among {
     /// The sessions and runs in the replicated state. Commands that stop a session use this, so
     /// that they do not depend on the search index.
     Current,
-    /// Those, and the earlier sessions in the search index if it is available.
+    /// The current sessions and runs, and also the ended sessions in the search index.
     All,
 }
 
@@ -208,7 +208,7 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
 }
 
 /// Returns the sessions in the search index that match an argument. If the index is unavailable or
-/// behind, this prints a warning and returns what it has.
+/// behind, this prints a warning and returns the sessions that were found.
 async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candidate>, CliError> {
     let is_name = !argument.starts_with(SESSION_ID_PREFIX);
     let mut request = AuditFindSessionsRequest {

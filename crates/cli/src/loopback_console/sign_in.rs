@@ -94,8 +94,8 @@ impl SignIn {
         self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the response to a request that must not reach the pages. Otherwise, this prepares the
-    /// request for them and returns `None`.
+    /// Returns a response if the request must not reach the pages. Otherwise, this adds the user to
+    /// the request and returns `None`.
     fn intercept(&self, request: &mut Parts, now: Instant) -> Option<Response> {
         let host = request.headers.get(HOST);
         let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -185,7 +185,7 @@ fn is_cross_origin(request: &Parts, host: &Authority) -> bool {
     has_wrong_origin || site.is_some_and(|site| site != "same-origin" && site != "none")
 }
 
-/// Compares digests, so that the time that it takes reveals nothing about the secret.
+/// Returns whether `text` is the token's secret. It compares digests to prevent a timing attack.
 fn is_secret_of(token: &ConsoleToken, text: &str) -> bool {
     ConsoleToken::parse(text).is_some_and(|presented| presented.digest() == token.digest())
 }

@@ -47,7 +47,7 @@ pub struct Budget {
     estimated: i64,
 }
 
-/// What will happen to a budget. The variants are ordered from the most to the least urgent.
+/// The forecast for a budget. The variants are ordered from the most to the least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outlook {
     Overdrawn,

@@ -1,4 +1,4 @@
-//! Renders the results of the search index: denial reasons, sessions and the state of the index.
+//! Renders denial reasons and sessions from the search index, and warns if the index is behind.
 
 use maud::{Markup, html};
 use wire::RpcError;

@@ -60,7 +60,7 @@ pub async fn reject_selected(query: QueryParams, ctx: PageContext, fields: CsrfF
 }
 
 /// Rejects each selected request. The value of a checkbox is the request's ID and digest, so that
-/// the cluster refuses a decision about anything other than what the list displayed.
+/// the decision fails if the request differs from the one that the list displayed.
 async fn reject(ctx: &PageContext, fields: &CsrfForm) -> Result<Notice, RpcError> {
     ctx.require_recent_login()?;
     let selected = fields.values("selected");

@@ -1,7 +1,7 @@
 //! Edits a guard in the TOML format of `haltgate guard put`.
 //!
 //! Before saving, the user can validate the draft, see how it differs from the stored guard, and
-//! test a call against it. All of this is one form, so no button loses what the user has typed.
+//! test a call against it. The page is a single form, so every button preserves all fields.
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -25,9 +25,9 @@ use crate::view::widgets::{
     hidden, text_field,
 };
 
-/// The number of unchanged lines around each change in the difference.
+/// The number of unchanged lines around each change in the diff.
 const CONTEXT_LINES: usize = 2;
-/// The time after which the comparison settles for a longer difference. It bounds the CPU time.
+/// The time limit for computing a diff. After it, the diff is correct but may not be minimal.
 const DIFF_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The values of the form's fields.

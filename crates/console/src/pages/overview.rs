@@ -1,4 +1,4 @@
-//! The first page: what the agents spent and did, and what needs attention now.
+//! The console's first page, which summarizes spend, verdicts, budgets, approvals and halts.
 //!
 //! Each section comes from its own RPC. The RPCs run concurrently, and a section that fails does
 //! not affect the others.
@@ -26,8 +26,10 @@ use crate::view::url::url;
 use crate::view::widgets::{Tone, banner, card, empty_state, heading, or_unavailable, tile};
 
 const REFRESH_INTERVAL_SECS: u8 = 30;
-/// The number of rows in each table, and the most halts that have their own banner.
+/// The maximum number of budgets, of pending approvals and of halts that the page lists.
 const ROWS_MAX: usize = 5;
+/// The maximum number of agents that the page lists.
+const AGENTS_MAX: usize = 7;
 
 pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
     let body = body(&ctx, &query).await;
@@ -163,7 +165,7 @@ fn top_agents(usage: &UsageReport, range: TimeRange) -> Markup {
         Column::number("Calls"),
         Column::number("Denied"),
     ];
-    let rows = usage.agents().into_iter().take(ROWS_MAX + 2).map(|agent| {
+    let rows = usage.agents().into_iter().take(AGENTS_MAX).map(|agent| {
         [
             agent.name(range),
             html! { b { (dollars(agent.total.cost_nanos)) } },

@@ -255,8 +255,9 @@ async fn timeline(ctx: &PageContext, session: &AuditSession, page_token: String)
         ..Default::default()
     };
     let response = ctx.call(request).await?;
-    // The verdict of a call already has the cost and the duration from its settlement. The search
-    // also matches sessions whose name is this session's ID, which must not appear here.
+    // Settlements are omitted, because the verdict of a call already has its cost and duration. If
+    // the index does not have this ID yet, the search treats it as a name, which any agent can
+    // choose. The entries of other sessions are therefore omitted too.
     let hits = response
         .hits
         .iter()

@@ -1,4 +1,4 @@
-//! Formats amounts, times, identities and scopes for people to read.
+//! Formats amounts, times, identities and scopes for display.
 //!
 //! If a value is rounded or shortened, its `title` attribute contains the exact value.
 
@@ -29,8 +29,8 @@ pub fn dollars(nanos: i64) -> Markup {
     html! { span.amount title={ (NanoUsd::new(nanos).to_string()) " USD" } { (dollars_text(nanos)) } }
 }
 
-/// Formats an amount in cents. An amount below ten cents has up to four decimal places, because a
-/// model call often costs less than a cent.
+/// Formats an amount as dollars, rounded to cents. An amount below ten cents has up to four decimal
+/// places, because a model call often costs less than a cent.
 pub fn dollars_text(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let amount = nanos.unsigned_abs();
@@ -182,7 +182,7 @@ pub fn identity(text: &str) -> Markup {
     html! { span.identity title=(text) { b { (name) } " " span.quiet { (description) } } }
 }
 
-/// Returns the name of the thing that a scope selects, and a description of what it is.
+/// Returns a short name and a description for a scope, such as `bot-1` and `agent in acme`.
 pub fn scope_name(scope: &str) -> (String, String) {
     let (name, description) = match scope.splitn(6, '/').collect::<Vec<_>>().as_slice() {
         ["global"] => ("All agents", "every organization".to_owned()),

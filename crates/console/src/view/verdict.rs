@@ -42,7 +42,7 @@ pub fn decision_badge(decision: &str) -> Markup {
     }
 }
 
-/// Returns the model if a tool name stands for a model call.
+/// Returns the model if the tool name is that of a model call.
 pub fn called_model(tool_name: &str) -> Option<&str> {
     tool_name.strip_prefix(ToolName::MODEL_CALL_PREFIX)
 }

@@ -41,8 +41,8 @@ const OVERDRAWN_PERCENT: i64 = 132;
 const RESEARCH_TASKS_MAX: u64 = 20;
 /// The time between the starts of two tasks after the end of the history.
 const LIVE_INTERVAL_MILLIS: u64 = 60_000;
-/// The agents that take turns after the end of the history. The research agent rests, so that its
-/// daily limit stays nearly used up.
+/// The agents that take turns after the end of the history. The research agent is excluded, so
+/// that its daily limit stays nearly used up.
 const LIVE_AGENTS: [Agent; 6] = [
     Agent::Support,
     Agent::Coding,

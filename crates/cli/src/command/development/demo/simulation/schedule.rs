@@ -29,7 +29,7 @@ const HOURLY_ACTIVITY: [u64; 24] = [
 const DAILY_ACTIVITY: [u64; 8] = [85, 95, 45, 35, 100, 110, 115, 110];
 /// The share of routine tasks that include a call which the guard stops.
 const MISTAKE_PERCENT: u64 = 15;
-/// The ticket with the large refund, and its slot. The other serial numbers count from there.
+/// The ticket with the large refund, and its slot. Other serial numbers are relative to these.
 const REFUND_TICKET: u64 = 4_707;
 const REFUND_SLOT: u64 = slot(TODAY - 1, 16, 20);
 
