@@ -12,9 +12,10 @@
 //! A complete ID needs no request. A lookup finds only the sessions that the user may list.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use wire::proto::haltgate::admin::v1 as admin;
-use wire::proto::haltgate::audit::v1::AuditFindSessionsRequest;
+use wire::proto::haltgate::audit::v1::{AuditFindSessionsRequest, AuditFindSessionsResponse};
 use wire::proto::shackle::v1::SessionStatus;
 
 use crate::connection::Remote;
@@ -31,6 +32,8 @@ const PREFIX_DIGITS_MIN: usize = 4;
 const CANDIDATES_SHOWN_MAX: usize = 10;
 /// The number of pages of the search index that one lookup reads.
 const INDEX_PAGES_MAX: usize = 100;
+/// The time between two requests to a search index that is catching up.
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The sessions among which a lookup searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +43,10 @@ pub enum Among {
     Current,
     /// The current sessions and runs, and also the ended sessions in the search index.
     All,
+    /// Like `All`, but the lookup fails if the index is unavailable or stays behind. Commands
+    /// that erase data or loosen a restriction use this, because a name that is ambiguous could
+    /// otherwise select another agent's session.
+    AllOrFail,
 }
 
 /// Returns the session ID for an ID, an ID prefix, a name or the scope of a run. A name and a scope
@@ -55,11 +62,38 @@ pub async fn session(remote: &Remote, argument: &str, among: Among) -> Result<St
     if argument.is_empty() || argument.starts_with(SESSION_ID_PREFIX) && is_complete(argument)? {
         return Ok(argument.to_owned());
     }
-    let mut known = current_sessions(remote).await?;
-    if among == Among::All {
-        known.extend(earlier_sessions(remote, argument).await?);
+    let known = known_sessions(remote, argument, among).await?;
+    announce(argument, select(argument, known)?)
+}
+
+/// Like [`session`], but fails if a name or the scope of a run has more than one session. This is
+/// for commands whose effect does not extend to the other sessions of the run.
+pub async fn only_session(remote: &Remote, argument: &str) -> Result<String, CliError> {
+    if argument.is_empty() || argument.starts_with(SESSION_ID_PREFIX) {
+        return session(remote, argument, Among::AllOrFail).await;
     }
-    let found = select(argument, known)?;
+    let is_run = argument.starts_with("org/");
+    let name = match argument.parse::<machine::RunId>() {
+        Ok(run) if is_run => run.key.to_string(),
+        Err(_) if is_run => return Err(CliError::usage(format!("{argument:?} is not the scope of a run"))),
+        Ok(_) | Err(_) => argument.to_owned(),
+    };
+    let mut known = known_sessions(remote, &name, Among::AllOrFail).await?;
+    known.retain(|candidate| !is_run || candidate.run() == argument);
+    announce(argument, select_only(&name, known)?)
+}
+
+/// Returns the sessions that an ID prefix or a name may refer to.
+async fn known_sessions(remote: &Remote, argument: &str, among: Among) -> Result<Vec<Candidate>, CliError> {
+    let mut known = current_sessions(remote).await?;
+    if among != Among::Current {
+        known.extend(earlier_sessions(remote, argument, among).await?);
+    }
+    Ok(known)
+}
+
+/// Prints the session that an argument has selected, and returns its ID.
+fn announce(argument: &str, found: Candidate) -> Result<String, CliError> {
     if found.id.is_empty() {
         return Err(
             CliError::failure(format!("the run {} has no session", found.run()))
@@ -208,8 +242,9 @@ async fn current_sessions(remote: &Remote) -> Result<Vec<Candidate>, CliError> {
 }
 
 /// Returns the sessions in the search index that match an argument. If the index is unavailable or
-/// behind, this prints a warning and returns the sessions that were found.
-async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candidate>, CliError> {
+/// behind, this fails for [`Among::AllOrFail`]. Otherwise, it prints a warning and returns the
+/// sessions that were found.
+async fn earlier_sessions(remote: &Remote, argument: &str, among: Among) -> Result<Vec<Candidate>, CliError> {
     let is_name = !argument.starts_with(SESSION_ID_PREFIX);
     let mut request = AuditFindSessionsRequest {
         query: argument.to_owned(),
@@ -218,9 +253,19 @@ async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candida
         ..Default::default()
     };
     let mut found = Vec::new();
+    let (is_strict, mut required_sequence) = (among == Among::AllOrFail, None);
     for _ in 0..INDEX_PAGES_MAX {
-        let page = match remote.call(request.clone()).await {
+        let result = match is_strict {
+            true => complete_page(remote, &request, &mut required_sequence).await,
+            false => remote.call(request.clone()).await,
+        };
+        let page = match result {
             Ok(page) => page,
+            Err(error) if is_strict => {
+                return Err(error
+                    .context(format!("cannot determine which session {argument} refers to"))
+                    .with_hint("nothing was changed; repeat the command with the complete ID"));
+            }
             Err(error) => {
                 output::warning(&format!("cannot search for sessions that have ended: {error}"));
                 return Ok(found);
@@ -234,7 +279,8 @@ async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candida
             name: session.name,
         }));
         if page.next_page_token.is_empty() {
-            if !page.index_problem.is_empty() || page.indexed_sequence < page.head_sequence {
+            let is_behind = !page.index_problem.is_empty() || page.indexed_sequence < page.head_sequence;
+            if is_behind && !is_strict {
                 output::warning("the search index is behind, so sessions that have ended may be missing");
             }
             return Ok(found);
@@ -244,6 +290,47 @@ async fn earlier_sessions(remote: &Remote, argument: &str) -> Result<Vec<Candida
     // An agent could otherwise hide another agent's session behind many of its own.
     Err(CliError::usage(format!("{argument} matches too many sessions"))
         .with_hint("nothing was changed; repeat the command with the complete ID"))
+}
+
+/// Returns a page of sessions as soon as the index contains the audit entry `required_sequence`.
+///
+/// The first response sets `required_sequence` to the newest entry at that time. Later entries are
+/// not required, because the index of a busy cluster may always lack a few.
+async fn complete_page(
+    remote: &Remote,
+    request: &AuditFindSessionsRequest,
+    required_sequence: &mut Option<u64>,
+) -> Result<AuditFindSessionsResponse, CliError> {
+    let start = Instant::now();
+    loop {
+        let page = remote.call(request.clone()).await?;
+        let required = *required_sequence.get_or_insert(page.head_sequence);
+        if page.indexed_sequence >= required {
+            return Ok(page);
+        }
+        if !page.index_problem.is_empty() || start.elapsed() >= remote.timeout {
+            let message = format!(
+                "the search index has only {} of {required} audit entries. {}",
+                page.indexed_sequence,
+                output::one_line(&page.index_problem)
+            );
+            return Err(CliError::unavailable(message.trim_end_matches(['.', ' '])));
+        }
+        tokio::time::sleep(INDEX_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the only session with a name, and fails if there are several, even in one run.
+fn select_only(name: &str, mut known: Vec<Candidate>) -> Result<Candidate, CliError> {
+    known.sort_by_key(|candidate| candidate.recency);
+    let named = known
+        .iter()
+        .filter(|candidate| candidate.name == name && !candidate.id.is_empty());
+    let distinct = BTreeMap::from_iter(named.map(|candidate| (candidate.id.clone(), candidate.describe())));
+    if distinct.len() > 1 {
+        return Err(ambiguous(name, "sessions", distinct.into_values()));
+    }
+    select(name, known)
 }
 
 /// Returns the only session with an ID prefix, or the latest session of the only run with a name.
@@ -299,7 +386,7 @@ fn agent_scope(organization: &str, agent: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Candidate, Recency, is_complete, select};
+    use super::{Candidate, Recency, is_complete, select, select_only};
 
     fn candidate(id: &str, agent: &str, name: &str, recency: Recency) -> Candidate {
         Candidate {
@@ -330,6 +417,21 @@ mod tests {
                 .unwrap_err()
                 .contains("no session is named")
         );
+    }
+
+    #[test]
+    fn name_with_several_sessions_is_ambiguous_if_only_one_may_be_selected() {
+        let known = [
+            candidate("ses_aaaa1", "a", "job", Recency::Open),
+            candidate("ses_aaaa1", "a", "job", Recency::Ended(9)),
+            candidate("ses_bbbb1", "a", "job", Recency::Ended(5)),
+        ];
+        let message = select_only("job", known.to_vec()).unwrap_err().to_string();
+        assert!(
+            message.contains("ses_aaaa1  open") && message.contains("ses_bbbb1  ended"),
+            "{message}"
+        );
+        assert_eq!(select_only("job", known[..2].to_vec()).unwrap().id, "ses_aaaa1");
     }
 
     #[test]

@@ -6,7 +6,9 @@ import contextlib
 import json
 import os
 import pty
+import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -208,3 +210,27 @@ def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
     verify = ["audit", "verify", str(backup / "audit.jsonl"), "--self-signed-ok"]
     assert "Verifying the audit log" in terminal_output(*verify)
     assert user.run("backup", str(user.home / "second")).stderr == ""
+
+
+def test_only_stopping_commands_accept_a_name_without_the_index(user: User) -> None:
+    session = user.call(VICTIM, "ticket-1", "search")["session"]
+    erased = user.json("arguments", "erase", "session/ticket-1", "--reason=test")
+    assert erased["scope"] == f"session/{session}"
+
+    # The node's open files reveal the index directory. A file in its place prevents a rebuild.
+    files = Path(f"/proc/{user.node.pid}/fd").iterdir()
+    targets = [Path(os.path.realpath(file)) for file in files]
+    directory = next(target.parent for target in targets if target.parent.name == "search")
+    while not directory.is_file():
+        shutil.rmtree(directory, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            directory.touch()
+
+    user.run("kill", "engage", "session/ticket-1", "--reason=test")
+    deadline = time.monotonic() + 60
+    while "sessions that have ended" not in user.run("session", "show", "ticket-1").stderr:
+        assert time.monotonic() < deadline
+    release = [str(BINARY), "kill", "release", "session/ticket-1", "--reason=test"]
+    result = subprocess.run(release, env=user.env, capture_output=True, text=True, check=False)
+    assert result.returncode != 0 and "cannot determine which session" in result.stderr, result
+    user.run("kill", "release", f"session/{session}", "--reason=test")

@@ -110,7 +110,10 @@ fn call_json(call: &admin::RecordedCall) -> Value {
 
 async fn erase(mut args: EraseArguments, output: Output) -> Result<(), CliError> {
     let remote = args.remote.connect()?;
-    args.scope = lookup::scope(&remote, &args.scope, Among::All).await?;
+    if let Some(session) = args.scope.strip_prefix("session/") {
+        let session_id = lookup::only_session(&remote, session).await?;
+        args.scope = format!("session/{session_id}");
+    }
     // Round up, because zero would erase the newest calls too.
     let seconds = args
         .older_than

@@ -129,7 +129,8 @@ pub async fn run(mut command: Budget, output: Output) -> Result<(), CliError> {
 async fn resolve_scope(command: &mut Budget) -> Result<(), CliError> {
     let among = match command {
         Budget::Set { limit, .. } if limit == "suspended" => Among::Current,
-        _ => Among::All,
+        Budget::Show { .. } | Budget::List { .. } | Budget::Meter(Meter::Show { .. }) => Among::All,
+        _ => Among::AllOrFail,
     };
     let (remote, scope) = match command {
         Budget::Show { remote, scope }

@@ -140,7 +140,7 @@ async fn release(args: ReleaseKill, output: Output) -> Result<(), CliError> {
         incident,
     } = args;
     let remote = remote.connect()?;
-    let scope = lookup::scope(&remote, &scope, Among::All).await?;
+    let scope = lookup::scope(&remote, &scope, Among::AllOrFail).await?;
     let request = admin::HaltsReleaseRequest {
         request_id: request_id(),
         scope: scope.clone(),

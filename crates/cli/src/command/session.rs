@@ -103,12 +103,12 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         }
         Session::Resume(mut args) => {
             let remote = args.remote.connect()?;
-            args.session = lookup::session(&remote, &args.session, Among::All).await?;
+            args.session = lookup::session(&remote, &args.session, Among::AllOrFail).await?;
             warn_if_halted(&remote, &args.session).await;
             change_status!(
                 SessionsResumeRequest,
                 args,
-                All,
+                AllOrFail,
                 "has ended, and its run is no longer paused"
             );
         }
@@ -180,7 +180,12 @@ async fn list(remote: &Remote, scope: &str, output: Output) -> Result<(), CliErr
 
 async fn labels(args: SessionLabels, output: Output) -> Result<(), CliError> {
     let remote = args.target.remote.connect()?;
-    let session_id = lookup::session(&remote, &args.target.session, Among::All).await?;
+    let among = if args.clear.is_some() {
+        Among::AllOrFail
+    } else {
+        Among::All
+    };
+    let session_id = lookup::session(&remote, &args.target.session, among).await?;
     if let Some((labels, justification)) = args.clear.zip(args.justification) {
         let clear = admin::SessionsClearLabelsRequest {
             request_id: request_id(),
@@ -225,7 +230,7 @@ pub async fn latched(remote: &Remote) -> Result<Vec<String>, CliError> {
 /// Resets the circuit breaker of a session, an agent or a guard.
 async fn reset_circuit(reset: ResetCircuit, output: Output) -> Result<(), CliError> {
     let remote = reset.remote.connect()?;
-    let session_id = lookup::session(&remote, &reset.session.unwrap_or_default(), Among::All).await?;
+    let session_id = lookup::session(&remote, &reset.session.unwrap_or_default(), Among::AllOrFail).await?;
     let scope = reset.scope.unwrap_or_default();
     let request = admin::SessionsResetCircuitRequest {
         request_id: request_id(),
