@@ -39,7 +39,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Setup(args) => Box::pin(setup::run(args, output)).await,
         Command::Run(args) => Box::pin(run::run(args)).await,
         Command::Local(args) => Box::pin(development::local_node::run(args, output)).await,
-        Command::Dev(args) => Box::pin(development::dev_node::run(args, output)).await,
+        Command::Dev(args) => Box::pin(development::dev_node::run(args, context::selected(), output)).await,
         Command::Context(command) => context::run(command, output),
         Command::Call(args) => Box::pin(call::run(*args, output)).await,
         Command::Session(command) => Box::pin(session::run(command, output)).await,

@@ -223,6 +223,12 @@ def test_run_does_not_pass_on_the_approvers_certificate(user: User) -> None:
     assert "HOME=" in inherited and "HALTGATE_APPROVER" not in inherited
 
 
+def test_dev_reports_that_a_selected_context_takes_precedence(user: User) -> None:
+    with user.dev(HALTGATE_CONTEXT="prod") as terminal:
+        assert "use the selected context prod" in terminal.output
+        assert "find this node automatically" not in terminal.output
+
+
 def test_dev_opens_the_browser_with_its_link(user: User) -> None:
     opened, browser = user.home / "opened", user.home / "browser"
     os.mkfifo(opened)

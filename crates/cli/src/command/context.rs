@@ -106,6 +106,11 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     Ok(arguments)
 }
 
+/// Returns the name of the context that applies without `--context`, if one is selected.
+pub fn selected() -> Option<String> {
+    Contexts::load().ok()?.selected()
+}
+
 /// Returns whether flags and variables provide complete credentials. The context is then ignored
 /// entirely, so that its addresses cannot redirect a command that relies on the default address.
 fn has_credentials(command: &str, matches: &ArgMatches) -> bool {

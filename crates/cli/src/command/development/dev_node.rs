@@ -55,7 +55,8 @@ const API_KEY_VARIABLE: &str = "HALTGATE_API_KEY";
 /// The directory with a file for each running development node, within the state directory.
 const REGISTRY_DIR: &str = "dev-nodes";
 
-pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
+/// Runs the node. `selected_context` is the context that other commands use instead of this node.
+pub async fn run(args: Dev, selected_context: Option<String>, output: Output) -> Result<(), CliError> {
     let file = args.dir.join("node-1.toml");
     if !file.exists() {
         let ports = match args.base_port {
@@ -96,6 +97,7 @@ pub async fn run(args: Dev, output: Output) -> Result<(), CliError> {
         socket: config.listen.socket.clone(),
         is_persistent: memory.is_none(),
         open_browser: !args.no_browser,
+        selected_context,
     };
     // The node runs only while its future is polled, so poll it during the setup too.
     let node = daemon::run(config, || {});
@@ -179,6 +181,7 @@ struct DevNode {
     /// Whether the node's data survives a restart.
     is_persistent: bool,
     open_browser: bool,
+    selected_context: Option<String>,
 }
 
 impl DevNode {
@@ -278,7 +281,14 @@ impl DevNode {
         outln!("To connect as the agent {AGENT}, load its API key and request a verdict:");
         outln!("  . {dir}/{AGENT_ENV_FILE}");
         outln!("{CURL}\n");
-        outln!("Other commands, including `haltgate console`, find this node automatically:");
+        if let Some(context) = &self.selected_context {
+            let context = output::one_line(context);
+            outln!("Other commands use the selected context {context} instead of finding this node.");
+            outln!("To use this node, load its variables first:");
+            outln!("  . {dir}/env");
+        } else {
+            outln!("Other commands, including `haltgate console`, find this node automatically:");
+        }
         outln!("  haltgate budget show org/{ORGANIZATION}");
     }
 }
