@@ -296,6 +296,10 @@ fn properties(approval: &admin::Approval, session: &SessionState) -> PropertyLis
     // Signals are risks that were found in the call's arguments. Labels record what kind of data
     // the session has read, such as untrusted or private data.
     PropertyList::default()
+        .optional(
+            "Working directory",
+            (!approval.cwd.is_empty()).then(|| html! { code { (approval.cwd) } }),
+        )
         .row("Estimated cost", dollars(approval.estimate_nanos))
         .row(
             "Signals and labels",

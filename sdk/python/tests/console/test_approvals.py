@@ -47,6 +47,14 @@ def test_new_approval_appears_within_a_second_and_keeps_the_focus(
     expect(page.get_by_role("link", name="earlier")).to_be_focused()
 
 
+def test_approval_shows_the_working_directory(cluster: Cluster, signed_in: OpenPage) -> None:
+    body = {"session_key": "cwd", "tool": "build", "params": {}, "estimate": "2.00"}
+    approval = cluster.send(body | {"cwd": "/srv/app"}, "call-cwd").result(60)["approval"]["id"]
+    page = signed_in("approver")
+    page.goto(f"{cluster.url}/console/approvals/{approval}")
+    expect(page.get_by_text("/srv/app")).to_be_visible()
+
+
 def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in: OpenPage) -> None:
     page = signed_in("approver", PHONE)
     response = cluster.submit_call("typed", amount=1)
