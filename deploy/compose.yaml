@@ -30,6 +30,8 @@ x-settings: &settings
   HALTGATE_NODE_DATA_DIR: /var/lib/haltgate
   HALTGATE_TLS_CA: /pki/ca.crt
   HALTGATE_LISTEN_HTTP: 0.0.0.0:9091
+  # The spend dashboard needs the names of organizations and models. Port 9091 is not published.
+  HALTGATE_LISTEN_TENANT_LABELS: "true"
   HALTGATE_LISTEN_HTTPS: 0.0.0.0:8443
   HALTGATE_CLUSTER_BOOTSTRAP: "true"
   # `grpc` is the address at which clients on the host reach the node.

@@ -24,6 +24,9 @@ tls:
   hosts: []
 
 # Additional configuration for every node, in TOML. See docs/reference/configuration.md.
+#
+# The spend dashboard shows `(all)` in place of organizations and models unless the first line is
+# `listen.tenant_labels = true`. Any pod that can reach the metrics port can then read those names.
 config: |
   [log]
   format = "json"

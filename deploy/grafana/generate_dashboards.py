@@ -437,7 +437,10 @@ def spend() -> Dashboard:
             ),
         ]],
     }
-    description = "Spend, tokens and budget use by organization and model."
+    description = (
+        "Spend, tokens and budget use by organization and model. "
+        "If the only name is (all), set listen.tenant_labels to true on the nodes."
+    )
     organization = label_variable("organization", "haltgate_spend_usd_total")
     return build_dashboard("spend", "spend", description, rows, since="now-24h", variables=(organization,))
 
