@@ -330,14 +330,27 @@ pub async fn export(query: QueryParams, ctx: PageContext) -> Response {
     }
 }
 
-/// Returns all hits, or fails if there are too many. A file cannot say that it is incomplete, so a
-/// partial export would mislead its reader.
+/// Returns all hits, or fails if there are too many or if the search index is behind. A file cannot
+/// say that it is incomplete, so a partial export would mislead its reader.
 async fn matching_hits(ctx: &PageContext, query: &QueryParams) -> Result<Vec<AuditSearchHit>, RpcError> {
     let mut request = search_request(query)?;
     request.page_size = EXPORT_PAGE_SIZE;
     let mut hits = Vec::new();
+    let mut first_head = None;
     for _ in 0..EXPORT_PAGES_MAX {
         let response = ctx.call(request.clone()).await?;
+        // Later pages contain older entries, so they do not need the entries that were added since.
+        let head = *first_head.get_or_insert(response.head_sequence);
+        if response.indexed_sequence < head || !response.index_problem.is_empty() {
+            let message = format!(
+                "the search index has {} of {head} audit entries, so the export could be incomplete; try again later, or run `haltgate audit export`. {}",
+                response.indexed_sequence, response.index_problem
+            );
+            return Err(RpcError::new(
+                Code::FailedPrecondition,
+                message.trim_end().to_owned(),
+            ));
+        }
         hits.extend(response.hits);
         if hits.len() > EXPORT_ENTRIES_MAX {
             break;

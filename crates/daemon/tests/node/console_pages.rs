@@ -159,6 +159,28 @@ async fn audit_export_applies_filters_and_neutralizes_formulas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn audit_export_fails_while_the_index_is_behind() {
+    let (node, root, key) = start_with_api_key().await;
+    let ann = node.authority.issue("org/acme/admin/ann").unwrap();
+    get_indexed(&node, browser(&ann), "/console/audit").await;
+    // A file in place of the index's directory prevents a rebuild.
+    let directory = node.dir.join("data/search");
+    while std::fs::write(&directory, "").is_err() {
+        let _may_fail = std::fs::remove_dir_all(&directory);
+    }
+    create_pending_call(&node, &root, &key.key, "call-1", "{}").await;
+    let start = std::time::Instant::now();
+    loop {
+        let export = get(&node, browser(&ann), "/console/audit/export").await;
+        if export.text.contains("the export could be incomplete") {
+            break;
+        }
+        assert!(start.elapsed().as_secs() < 20, "{}", export.text);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_show_nothing_of_another_organization() {
     let (node, root, key) = start_with_api_key().await;
     let approval = create_pending_call(&node, &root, &key.key, "call-1", "{}").await;
