@@ -17,6 +17,7 @@ mod openapi;
 mod problem_details;
 mod routes;
 mod rpc_client;
+mod text_formats;
 
 pub use adapters::{fail_closed, hook};
 use axum::Router;
@@ -30,6 +31,7 @@ pub use openapi::openapi_document;
 pub use problem_details::{Problem, status};
 pub use routes::approvals::status_name as approval_status_name;
 pub use rpc_client::{AdapterMetrics, Caller, CallerClient, RpcClient, Rpcs};
+pub use text_formats::{TIME_FORMS, parse_time, spreadsheet_text};
 
 const OPENAPI_PATH: &str = "/v1/openapi.json";
 

@@ -171,22 +171,15 @@ fn to_csv(rows: &[admin::UsageRow], groups: &[&str]) -> Result<String, csv::Erro
         writer.write_record(columns.iter().map(|column| match (*column, value.get(column)) {
             ("start", _) => output::utc(row.start_ns),
             ("last_activity", _) => output::utc(row.last_activity_ns),
-            (_, Some(Value::String(name))) if groups.contains(column) => name_cell(name),
+            (_, Some(Value::String(name))) if groups.contains(column) => {
+                gateway::spreadsheet_text(&output::one_line(name))
+            }
             (_, Some(Value::String(amount))) => amount.clone(),
             (_, count) => count.map(Value::to_string).unwrap_or_default(),
         }))?;
     }
     writer.flush()?;
     Ok(String::from_utf8_lossy(writer.get_ref()).into_owned())
-}
-
-/// Formats a name that an agent chose, so that a spreadsheet does not evaluate it as a formula.
-fn name_cell(name: &str) -> String {
-    let name = output::one_line(name);
-    match name.trim_start().starts_with(['=', '+', '-', '@']) {
-        true => format!("'{name}"),
-        false => name,
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Searches the audit log, exports the results, and shows whether the newest entries verify.
 
-use std::time::UNIX_EPOCH;
-
 use ::audit::{Detail, Kind};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
@@ -143,14 +141,9 @@ fn search_request(query: &QueryParams) -> Result<AuditSearchRequest, ValidationE
         name => Verdict::from_str_name(name)
             .ok_or_else(|| ValidationError::new("verdict", "must be ALLOW, DENY or HITL"))?,
     };
-    let time = |name| {
-        let reason =
-            "must be a duration such as 24h, a date such as 2026-03-01, or a time such as 2026-03-01 14:30";
-        parse_time(&query_param(query, name), now()).ok_or_else(|| ValidationError::new(name, reason))
-    };
     Ok(AuditSearchRequest {
-        since_ns: time("since")?,
-        until_ns: time("until")?,
+        since_ns: time_filter(query, "since")?,
+        until_ns: time_filter(query, "until")?,
         organization_id: query_param(query, "organization"),
         agent_id: query_param(query, "agent"),
         session: query_param(query, "session"),
@@ -165,19 +158,14 @@ fn search_request(query: &QueryParams) -> Result<AuditSearchRequest, ValidationE
     })
 }
 
-/// Parses a duration before `now`, a UTC date or a UTC time. An empty text is 0, which means no
-/// limit.
-fn parse_time(text: &str, now: i64) -> Option<i64> {
+/// Parses a time filter. The result is 0, which means no limit, only if the filter is empty.
+fn time_filter(query: &QueryParams, name: &'static str) -> Result<i64, ValidationError> {
+    let text = query_param(query, name);
     if text.is_empty() {
-        return Some(0);
+        return Ok(0);
     }
-    if let Ok(duration) = humantime::parse_duration(text) {
-        return Some(now.saturating_sub(duration.as_nanos().try_into().ok()?).max(1));
-    }
-    let mut completions = ["", ":00", " 00:00:00"].into_iter();
-    let time =
-        completions.find_map(|suffix| humantime::parse_rfc3339_weak(&format!("{text}{suffix}")).ok())?;
-    time.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+    let time = gateway::parse_time(&text, now()).map(|time| time.max(1));
+    time.ok_or_else(|| ValidationError::new(name, format!("must be {}", gateway::TIME_FORMS)))
 }
 
 async fn results(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
@@ -403,39 +391,10 @@ fn to_csv(hits: &[AuditSearchHit]) -> Result<Vec<u8>, csv::Error> {
         writer.write_record(
             fixed
                 .into_iter()
-                .chain(untrusted.map(|text| spreadsheet_text(text))),
+                .chain(untrusted.map(|text| gateway::spreadsheet_text(text))),
         )?;
     }
     writer.flush()?;
     drop(writer);
     Ok(output)
-}
-
-/// Prevents a spreadsheet from evaluating untrusted text as a formula (CSV injection).
-fn spreadsheet_text(text: &str) -> String {
-    match text.trim_start().starts_with(['=', '+', '-', '@']) {
-        true => format!("'{text}"),
-        false => text.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_time;
-    use crate::view::format::{DAY, HOUR, MINUTE};
-
-    #[test]
-    fn filters_accept_durations_dates_and_times() {
-        for (text, expected) in [
-            ("", Some(0)),
-            ("24h", Some(9 * DAY)),
-            ("1970-01-03", Some(2 * DAY)),
-            ("1970-01-03 14:30", Some(2 * DAY + 14 * HOUR + 30 * MINUTE)),
-            ("1970-01-03T01:00:00Z", Some(2 * DAY + HOUR)),
-            ("last week", None),
-            ("1970-13-01", None),
-        ] {
-            assert_eq!(parse_time(text, 10 * DAY), expected, "{text}");
-        }
-    }
 }
