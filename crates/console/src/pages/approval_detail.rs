@@ -96,7 +96,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
         && confirmation != WITHOUT_PARAMS_PHRASE
     {
         let message =
-            format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose parameters are unavailable");
+            format!("type {WITHOUT_PARAMS_PHRASE:?} to approve a call whose arguments are unavailable");
         return Err(RpcError::new(Code::FailedPrecondition, message));
     }
     Ok(admin::ApprovalsDecideRequest {
@@ -170,8 +170,8 @@ async fn open_request(
     let arguments = html! {
         (secrets_notice(approval, show_secrets, may_decide))
         @if approval.params_json.is_empty() {
-            (banner(Tone::Bad, "The parameters of this call cannot be shown because no reachable node has them."))
-            p { "SHA-256 digest of the parameters: " code { (hex(&approval.params_hash)) } }
+            (banner(Tone::Bad, "The arguments of this call cannot be shown because no reachable node has them."))
+            p { "SHA-256 digest of the arguments: " code { (hex(&approval.params_hash)) } }
         } @else {
             (params::render(&approval.params_json))
         }
@@ -378,10 +378,10 @@ fn secrets_notice(approval: &admin::Approval, show_secrets: bool, may_decide: bo
     let pointers = approval.secret_params.join(", ");
     let message = html! {
         @if show_secrets {
-            "The agent marked these parameters as secret, and they are shown: " (pointers) ". "
+            "The agent marked these arguments as secret, and they are shown: " (pointers) ". "
             a href=(page) { "Mask the secret values" }
         } @else {
-            "The agent hid the values of these parameters by marking them as secret: " (pointers) ". "
+            "The agent hid the values of these arguments by marking them as secret: " (pointers) ". "
             @if may_decide {
                 a href=(page.query("secrets", "show")) { "Show the secret values" }
                 " (this is recorded in the audit log)."

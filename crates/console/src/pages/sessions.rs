@@ -73,7 +73,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     };
     let links = STATUS_FILTERS.map(|(value, label)| (label, page(value), value == status));
     Ok(html! {
-        (heading("Sessions", "A session is one run of an agent. Open one to see its calls.", tabs("Status", links)))
+        (heading("Sessions", "A run of an agent has one or more sessions. Open a session to see its calls.", tabs("Status", links)))
         (content)
     })
 }

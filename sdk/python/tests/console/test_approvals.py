@@ -170,7 +170,7 @@ def test_approving_without_the_arguments_requires_confirmation(signed_in: OpenPa
             shutil.rmtree(directory)
         cluster.start(0, 1, 2)
         assert press(page, "Approve this call") == 409
-        expect(page.get_by_text("SHA-256 digest of the parameters")).to_be_visible()
+        expect(page.get_by_text("SHA-256 digest of the arguments")).to_be_visible()
         assert press(page, "Approve without reviewing") == 409
         page.get_by_label("type: approve without reviewing").fill("approve without reviewing")
         assert press(page, "Approve without reviewing") == 200

@@ -81,7 +81,7 @@ pub async fn get(
 async fn authorize_reveal(state: &ServerState, ctx: &RequestContext, id: ApprovalId) -> Result<(), RpcError> {
     if !permits(&ctx.identity, Rpc::ApprovalsDecide, Target::CheckedLater) {
         let reason = format!(
-            "permission denied for {}: only a user with the approver role may see the secret parameters of a call",
+            "permission denied for {}: only a user with the approver role may see the secret arguments of a call",
             ctx.identity
         );
         return Err(state.admission.deny(ctx, "role", reason));
@@ -171,7 +171,7 @@ async fn prepare_params(
         ApprovalDecision::Approve
             if !message.without_params && load_params(&state.node, id, &row).await.call.json.is_empty() =>
         {
-            let reason = "no reachable node has the parameters of this call; have the agent retry the call, or approve it with --without-params";
+            let reason = "no reachable node has the arguments of this call; have the agent retry the call, or approve it with --without-params";
             Err(RpcError::new(Code::FailedPrecondition, reason))
         }
         ApprovalDecision::Modify(successor) => {
@@ -189,7 +189,7 @@ async fn prepare_params(
                 return Ok(());
             }
             let reason =
-                "the storage for the parameters of pending calls is full; decide some pending calls first";
+                "the storage for the arguments of pending calls is full; decide some pending calls first";
             Err(RpcError::unavailable(reason))
         }
         ApprovalDecision::Approve
