@@ -229,6 +229,13 @@ def test_dev_reports_that_a_selected_context_takes_precedence(user: User) -> Non
         assert "find this node automatically" not in terminal.output
 
 
+def test_command_finds_a_development_node_with_json_output(user: User) -> None:
+    with user.terminal("dev", "--memory", "--base-port=0", "--output=json") as terminal:
+        terminal.wait_for('"grpc"')
+        shown = user.haltgate("budget", "show", "org/acme")
+        assert "5.00" in shown.stdout, shown
+
+
 def test_dev_opens_the_browser_with_its_link(user: User) -> None:
     opened, browser = user.home / "opened", user.home / "browser"
     os.mkfifo(opened)

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use wire::proto::haltgate::admin::v1 as admin;
 
-use crate::args::{Dev, Output};
+use crate::args::{DEV_DIR, Dev, Output};
 use crate::command::access::pki;
 use crate::command::agent_connection::{CLUSTER_TIMEOUT, ProcessFile, open_if_locked};
 use crate::command::development::local_cluster::{self, Ports};
@@ -185,8 +185,9 @@ struct DevNode {
 }
 
 impl DevNode {
-    /// Creates the budget and the API key, and prints instructions for connecting. Unless the output is
-    /// for a program, this also registers the node and, in a terminal, starts the console.
+    /// Creates the budget and the API key, and prints instructions for connecting. This also
+    /// registers the node and, in a terminal, starts the console. If the output is for a program,
+    /// it starts no console and registers only a node in the default directory.
     async fn set_up(
         &self,
         output: Output,
@@ -201,15 +202,22 @@ impl DevNode {
             "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
             "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
         });
-        if output == Output::Json {
-            output::announce(&value.to_string());
-            return Ok((None, None));
-        }
         let record = RunningDevNode {
             dir: self.dir.clone(),
             endpoint: self.grpc.clone(),
             url: format!("https://{}", self.https),
         };
+        if output == Output::Json {
+            // Commands must not find the temporary nodes of test suites. They do look for a node
+            // in the default directory, and would report it as stopped if it were not registered.
+            let registration = self
+                .dir
+                .ends_with(DEV_DIR)
+                .then(|| record.register().ok())
+                .flatten();
+            output::announce(&value.to_string());
+            return Ok((registration, None));
+        }
         let registration = record.register();
         if let Err(error) = &registration {
             output::warning(&format!("other commands will not find this node: {error}"));
