@@ -227,12 +227,12 @@ fn secrets_are_removed_and_other_values_are_kept() {
             r#"{"a":"-H 'Authorization: Bearer [redacted]' -v"}"#,
         ),
         (
-            r#"{"a":"-----BEGIN PRIVATE KEY-----\nMIIE\n-----END PRIVATE KEY----- and"}"#,
-            r#"{"a":"-----BEGIN PRIVATE KEY-----[redacted]-----END PRIVATE KEY----- and"}"#,
+            r#"{"a":"-----BEGIN PRIVATE KEY-----\nMIIE7hQ27hQ27hQ2\nAQ==\n-----END PRIVATE KEY----- and"}"#,
+            r#"{"a":"-----BEGIN PRIVATE KEY-----\n[redacted]\n[redacted]\n-----END PRIVATE KEY----- and"}"#,
         ),
         (
-            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----\nMIIE"}"#,
-            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----[redacted]"}"#,
+            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----\nMIIE7hQ27hQ27hQ2"}"#,
+            r#"{"a":"-----BEGIN RSA PRIVATE KEY-----\n[redacted]"}"#,
         ),
         (
             r#"{"a":"psql postgres://app:p@ss@db:5432/x http://host:80/a@b"}"#,
@@ -289,6 +289,28 @@ fn credentials_within_strings_are_redacted() {
     }
 }
 
+#[test]
+fn redaction_does_not_hide_commands() {
+    // Only the parts between `<` and `>` may be redacted.
+    for row in [
+        "cookie=<1>; touch /tmp/X",
+        "echo Cookie: <a=1; b=2>; touch /tmp/X",
+        "echo token=<[> ; touch /tmp/X\nls ]",
+        "token=<[> touch /tmp/X ]",
+        "token=<1>;touch${IFS}/tmp/X",
+        "token=<1>|sh; token=<1>`id`; token=<1>$(id); token=\"<1>$(id)\"",
+        "token= touch /tmp/X; token=<basic> touch /tmp/X",
+        r#"echo "enter password:"; touch /tmp/X; echo "done""#,
+        r#"A="token=" touch /tmp/X """#,
+        "echo http://a:<b>;reboot;@host",
+        "echo -----BEGIN PRIVATE KEY-----; touch /tmp/X",
+        "echo -----BEGIN PRIVATE KEY-----\ntouch /tmp/X\necho -----END PRIVATE KEY-----",
+    ] {
+        let (json, expected) = input_and_redacted(&format!(r#"{{"a":{row:?}}}"#));
+        assert_eq!(redacted(&json, &[]).unwrap().json, expected);
+    }
+}
+
 /// Returns `text` without its angle brackets, and `text` with the parts between them redacted.
 fn input_and_redacted(text: &str) -> (String, String) {
     let kept = Vec::from_iter(text.split(['<', '>']).step_by(2));
@@ -296,11 +318,18 @@ fn input_and_redacted(text: &str) -> (String, String) {
 }
 
 #[test]
-fn repeated_markers_and_names_are_redacted_as_one_value() {
-    for (start, repeated) in [("END ", "PuTTY-User-Key-File-"), ("", "password=")] {
-        let json = format!(r#"{{"a":"{start}{}"}}"#, repeated.repeat(50_000));
-        let expected = format!(r#"{{"a":"{start}{repeated}[redacted]"}}"#);
-        assert_eq!(redacted(&json, &[]).unwrap().json, expected);
+fn repeated_markers_and_names_are_redacted_in_linear_time() {
+    for (repeated, start) in [
+        ("PuTTY-User-Key-File-", "PuTTY-User-Key-File-PuTTY"),
+        ("password=", "password=[redacted]\""),
+        ("token=[, ", "token=[redacted] token=[redacted] "),
+    ] {
+        let json = format!(r#"{{"a":"{}"}}"#, repeated.repeat(50_000));
+        let expected = format!(r#"{{"a":"{start}"#);
+        assert!(
+            redacted(&json, &[]).unwrap().json.starts_with(&expected),
+            "{repeated}"
+        );
     }
 }
 

@@ -42,6 +42,9 @@ const PRIVATE_KEY_MARKERS: [&str; 3] = [
 /// bytes. Without a limit, a text with many markers would take quadratic time.
 const END_LINE_BYTES_MAX: usize = 64;
 
+/// The minimum length of a line of key data, except for the last line of a key.
+const KEY_LINE_BYTES_MIN: usize = 16;
+
 /// A kind of secret that starts with a known prefix.
 struct Format {
     prefix: &'static str,
@@ -103,7 +106,7 @@ pub(super) fn detect_except_examples(text: &str) -> Signals {
 /// to the secrets that [`detect`] finds, this finds the passwords in URLs and the secrets that
 /// directly follow an escape sequence.
 pub(crate) fn positions(text: &str) -> Vec<Range<usize>> {
-    let mut ranges = Vec::from_iter(url_passwords(text));
+    let mut ranges = Vec::from_iter(url_passwords(text).filter(|range| !range.is_empty()));
     for marker in PRIVATE_KEY_MARKERS {
         ranges.extend(private_key_ranges(text, marker));
     }
@@ -112,6 +115,26 @@ pub(crate) fn positions(text: &str) -> Vec<Range<usize>> {
         ranges.extend(token_ranges(&blank_escapes(text)));
     }
     ranges
+}
+
+/// Returns the length of the start of `text` that contains neither shell syntax nor a byte for
+/// which `is_end` is true. `is_end` receives the bytes in order.
+///
+/// INVARIANT: a redacted value ends at shell syntax, even within quotes. Otherwise, an agent could
+/// hide a command from the record by making it look like a part of a secret.
+pub(crate) fn value_length(text: &str, mut is_end: impl FnMut(u8) -> bool) -> usize {
+    let mut rest = text.as_bytes();
+    while let [first, tail @ ..] = rest {
+        let is_syntax = matches!(
+            rest,
+            [b';' | b'|' | b'&' | b'`' | b'<' | b'>' | b'\n', ..] | [b'$', b'(' | b'{', ..]
+        );
+        if is_syntax || is_end(*first) {
+            break;
+        }
+        rest = tail;
+    }
+    text.len() - rest.len()
 }
 
 /// Replaces escape sequences such as `\n` and `%20` with spaces, without changing any position.
@@ -159,13 +182,14 @@ fn url_passwords(text: &str) -> impl Iterator<Item = Range<usize>> {
             .split(ends_authority)
             .next()?
             .rsplit_once('@')?;
-        let (user, _) = credentials.split_once(':')?;
-        Some(start + user.len() + 1..start + credentials.len())
+        let (user, password) = credentials.split_once(':')?;
+        let start = start + user.len() + 1;
+        Some(start..start + value_length(password, |_| false))
     })
 }
 
-/// Returns the positions of the data of private keys. A key without an end line extends to the end
-/// of the text.
+/// Returns the positions of the data of private keys. If a key has no end line, its data is searched
+/// for up to the end of the text.
 fn private_key_ranges(text: &str, marker: &str) -> Vec<Range<usize>> {
     let (mut ranges, mut end) = (Vec::new(), 0);
     for (index, _) in text.match_indices(marker) {
@@ -179,8 +203,29 @@ fn private_key_ranges(text: &str, marker: &str) -> Vec<Range<usize>> {
             let start = index + marker.len();
             let length = text.get(start..).and_then(|data| data.find("-----END "));
             end = length.map_or(text.len(), |length| start + length);
-            ranges.push(start..end);
+            ranges.extend(key_lines(text.get(start..end).unwrap_or_default(), start));
         }
+    }
+    ranges
+}
+
+/// Returns the positions of the lines of Base64 data in `body`, which starts at `offset`. Any other
+/// text is kept, because it can be a command.
+fn key_lines(body: &str, offset: usize) -> Vec<Range<usize>> {
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=');
+    let (mut ranges, mut start, mut follows_line) = (Vec::new(), offset, false);
+    for word in blank_escapes(body).as_bytes().split(|byte| !is_base64(byte)) {
+        if !word.is_empty() {
+            let is_data = word
+                .iter()
+                .any(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+            let is_line = is_data && word.len() >= KEY_LINE_BYTES_MIN;
+            if is_line || (is_data && follows_line) {
+                ranges.push(start..start + word.len());
+            }
+            follows_line = is_line;
+        }
+        start += word.len() + 1;
     }
     ranges
 }

@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use base64ct::{Base64Unpadded, Encoding as _};
 
+use crate::inspect::secrets::value_length;
+
 /// The endings of names whose values are credentials, in lowercase and without separators.
 const CREDENTIAL_NAMES: [&str; 14] = [
     "password",
@@ -46,6 +48,8 @@ pub(super) fn is_credential_name(name: &str, is_number: bool) -> bool {
 pub(super) fn positions(text: &str) -> Vec<Range<usize>> {
     let is_separator = |byte: &u8| !byte.is_ascii_alphanumeric() && !matches!(byte, b'_' | b'-');
     let (mut ranges, mut next, mut scanned) = (Vec::new(), 0, 0);
+    // The position at which the last search for a closing quote or bracket failed.
+    let mut unclosed = 0;
     for word in text.as_bytes().split(is_separator) {
         let (start, end) = (next, next + word.len());
         next = end + 1;
@@ -56,9 +60,17 @@ pub(super) fn positions(text: &str) -> Vec<Range<usize>> {
         let is_in_url = text.get(..start).is_some_and(|before| before.ends_with("://"));
         if !is_in_url && let Some(value) = assigned_value(name, rest) {
             let offset = text.len() - value.len();
-            // INVARIANT: no value is scanned if it starts within another, so the time is linear.
+            // INVARIANT: no value is scanned if it starts within another, and no text is searched
+            // twice for a closing quote or bracket, so the time is linear.
             if offset >= scanned {
-                let range = value_range(name, value);
+                let range = match (offset >= unclosed).then(|| enclosed_range(value)).flatten() {
+                    Some(Ok(range)) => range,
+                    Some(Err(searched)) => {
+                        unclosed = offset + searched;
+                        word_range(name, rest, value)
+                    }
+                    None => word_range(name, rest, value),
+                };
                 scanned = offset + range.end;
                 ranges.push(offset + range.start..scanned);
             }
@@ -81,67 +93,100 @@ fn assigned_value<'a>(name: &str, rest: &'a str) -> Option<&'a str> {
     } else {
         return None;
     };
+    // In a shell, the word after an empty assignment is a command.
+    let is_empty = rest.starts_with("= ") || rest.starts_with("=\t");
     let value = value.trim_start_matches([' ', '\t']);
-    // A shell substitution is not a secret, and it can contain a command that an auditor must see.
-    let unquoted = value.strip_prefix('"').unwrap_or(value);
-    let is_substitution = unquoted.starts_with("$(") || unquoted.starts_with("${");
-    (!is_substitution && is_credential_name(name, false)).then_some(value)
+    (!is_empty && is_credential_name(name, false)).then_some(value)
 }
 
-/// Returns the position of the value at the start of `text`, without its quotes or scheme.
-fn value_range(name: &str, text: &str) -> Range<usize> {
-    // The quotes are escaped if the value is inside another string.
+/// Returns the position of the quoted or bracketed value at the start of `text`, or `None` if there
+/// is no such value. If the value is not closed, the error is the number of bytes that were read.
+fn enclosed_range(text: &str) -> Option<Result<Range<usize>, usize>> {
+    if let Some((quote, body)) = split_quote(text) {
+        // A quote that is followed by a space usually closes a string, as in `"password:" file`.
+        return (!body.starts_with([' ', '\t'])).then(|| quoted_range(quote, body));
+    }
+    text.starts_with(['[', '{']).then(|| bracketed_range(text))
+}
+
+/// Splits `text` after its opening quote, which is escaped if the value is inside another string.
+fn split_quote(text: &str) -> Option<(&str, &str)> {
     let backslashes = text.bytes().take_while(|byte| *byte == b'\\').count();
-    if let Some((quote, body)) = text.split_at_checked(backslashes + 1)
-        && quote.ends_with(QUOTES)
-    {
-        return quote.len()..quote.len() + quoted_length(body, quote);
-    }
-    if text.starts_with(['[', '{']) {
-        return 0..bracketed_length(text);
-    }
-    if name.to_ascii_lowercase().ends_with("cookie") {
-        return 0..text.find(['"', '\'', '\n']).unwrap_or(text.len());
-    }
-    let ends_word = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '&');
-    let word_length = |text: &str| text.find(ends_word).unwrap_or(text.len());
-    let (first, rest) = text.split_at(word_length(text));
-    if SCHEMES.iter().any(|scheme| first.eq_ignore_ascii_case(scheme)) {
-        let credential = rest.trim_start_matches(' ');
-        let start = text.len() - credential.len();
-        return start..start + word_length(credential);
-    }
-    0..first.len()
+    text.split_at_checked(backslashes + 1)
+        .filter(|(quote, _)| quote.ends_with(QUOTES))
 }
 
-/// Returns the length of `body` up to the closing `quote`, or up to the end of the line.
-fn quoted_length(body: &str, quote: &str) -> usize {
-    let mut backslashes = 0;
-    for (index, byte) in body.bytes().enumerate() {
-        if byte == b'\n' {
-            return index;
-        }
+/// Returns the position of the text between `quote` and the closing quote in `body`.
+fn quoted_range(quote: &str, body: &str) -> Result<Range<usize>, usize> {
+    let (mut backslashes, mut is_closed) = (0, false);
+    let length = value_length(body, |byte| {
         // A quote with additional backslashes is part of the value.
-        if quote.as_bytes().last() == Some(&byte) && backslashes + 1 == quote.len() {
-            return index - backslashes;
-        }
+        is_closed = quote.as_bytes().last() == Some(&byte) && backslashes + 1 == quote.len();
         backslashes = if byte == b'\\' { backslashes + 1 } else { 0 };
+        is_closed
+    });
+    if is_closed {
+        Ok(quote.len()..length + 1)
+    } else {
+        Err(quote.len() + length)
     }
-    body.len()
 }
 
-/// Returns the length of the list or object at the start of `text`.
-fn bracketed_length(text: &str) -> usize {
-    let mut depth = 0_usize;
-    let last = text.bytes().position(|byte| {
+/// Returns the position of the list or object at the start of `text`.
+fn bracketed_range(text: &str) -> Result<Range<usize>, usize> {
+    let (mut depth, mut previous) = (0_usize, 0);
+    let length = value_length(text, |byte| {
         match byte {
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
         }
-        depth == 0
+        // Words that are separated only by spaces can be a command, as in `token=[ rm file ]`.
+        let separates_words = byte.is_ascii_whitespace() && !matches!(previous, b',' | b':');
+        previous = byte;
+        depth == 0 || separates_words
     });
-    last.map_or(text.len(), |last| last + 1)
+    if depth == 0 {
+        Ok(0..length + 1)
+    } else {
+        Err(length)
+    }
+}
+
+/// Returns the position of the first word of `value`, without an opening quote or a scheme. For a
+/// `Cookie` header, it includes the pairs that follow. `rest` is the text after `name`.
+fn word_range(name: &str, rest: &str, value: &str) -> Range<usize> {
+    if let Some((quote, body)) = split_quote(value) {
+        return quote.len()..quote.len() + word_length(body);
+    }
+    let (first, after) = value.split_at(word_length(value));
+    if rest.starts_with(':') && name.to_ascii_lowercase().ends_with("cookie") {
+        return 0..value.len() - skip_cookies(after).len();
+    }
+    if !rest.starts_with('=') && SCHEMES.iter().any(|scheme| first.eq_ignore_ascii_case(scheme)) {
+        let credential = after.trim_start_matches(' ');
+        let start = value.len() - credential.len();
+        return start..start + word_length(credential);
+    }
+    0..first.len()
+}
+
+fn word_length(text: &str) -> usize {
+    value_length(text, |byte| {
+        byte.is_ascii_whitespace() || matches!(byte, b'"' | b'\'')
+    })
+}
+
+/// Returns `text` without the `; name=value` pairs at its start. A shell runs no command for them.
+fn skip_cookies(mut text: &str) -> &str {
+    while let Some(pair) = text.strip_prefix(';').map(|pair| pair.trim_start_matches(' '))
+        && let Some(value) = pair
+            .trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "_-.".contains(c))
+            .strip_prefix('=')
+    {
+        text = value.split_at(word_length(value)).1;
+    }
+    text
 }
 
 /// Returns the position of the credential in `rest`, if `word` is `Basic` or `Bearer`. Both words
