@@ -208,6 +208,40 @@ async fn edited_refund_is_recorded_without_its_secrets() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn erasure_hides_an_edit_that_the_agent_has_not_used() {
+    let fixture = Fixture::start("", "").await;
+    let request = fixture.request(1, "refund", &json!({ "amount": 1250 }));
+    let approval = fixture.send(request).await.approval_id;
+    let edit = admin::ApprovalsDecideRequest {
+        decision: admin::ApprovalDecision::Modify.into(),
+        successor: Some(shackle::Successor {
+            params_json: br#"{"amount":900}"#.to_vec(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut approver = ApprovalsClient::new(fixture.node.connect("org/acme/approver/ada").await.unwrap());
+    decide(&mut approver, &approval, edit).await;
+    let get = admin::ApprovalsGetRequest {
+        approval_id: approval,
+        ..Default::default()
+    };
+    let before = approver
+        .get(get.clone())
+        .await
+        .unwrap()
+        .into_inner()
+        .approval
+        .unwrap();
+    assert!(!before.successor.unwrap().params_json.is_empty());
+    let scope = format!("session/{}", fixture.session);
+    fixture.erase(ADMIN, &scope, 0).await.unwrap();
+    let after = approver.get(get).await.unwrap().into_inner().approval.unwrap();
+    assert!(after.successor.unwrap().params_json.is_empty());
+    fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn model_calls_are_never_recorded() {
     let fixture = Fixture::start("", "record_arguments = 'all'").await;
     let request = shackle::PreExecRequest {

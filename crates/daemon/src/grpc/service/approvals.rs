@@ -11,7 +11,7 @@ use cluster::Node;
 use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest};
 use machine::command::{ApprovalDecision, Decide, Principal, RevealSecrets};
-use machine::row::{Approval, ApprovalStatus, Read as _};
+use machine::row::{Approval, ApprovalStatus, Erasure, Read as _};
 use machine::{Event, query};
 use store::ParamsKind;
 use tonic::Status;
@@ -63,7 +63,7 @@ pub async fn get(
         let resource = format!("approval/{id}");
         return Err(state.admission.deny_as_not_found(ctx, &resource, not_found(&id)));
     }
-    let arguments = load_params(&state.node, &id, &found).await;
+    let arguments = load_params_for_user(state, &id, &found).await?;
     let mut found = approval::approval(&id, &found, arguments);
     if !message.show_secrets {
         approval::mask_secrets(&mut found);
@@ -74,6 +74,24 @@ pub async fn get(
         approval: Some(found),
         log_index,
     })
+}
+
+/// Fetches the parameters that a user may see. An edit that an erasure covers is omitted, although
+/// the nodes keep it for the agent.
+async fn load_params_for_user(
+    state: &ServerState,
+    id: &ApprovalId,
+    row: &Approval,
+) -> Result<ApprovalParams, RpcError> {
+    let mut params = load_params(&state.node, id, row).await;
+    let caller = (&row.organization, &row.agent, &row.session);
+    if state
+        .cluster
+        .read_local(|view| Erasure::covers(view, caller, row.opened_at))?
+    {
+        params.successor = MarkedParams::default();
+    }
+    Ok(params)
 }
 
 /// Checks that the caller may decide the approval request, and records in the audit log that its
