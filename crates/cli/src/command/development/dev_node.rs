@@ -63,6 +63,7 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
             None => vec![DEFAULT_PORTS],
             Some(base) => local_cluster::ports(base, 1)?,
         };
+        create_ignored_dir(&args.dir)?;
         local_cluster::write(&args.dir, &ports, DEV_SETTINGS)?;
         add_approver_variables(&args.dir).map_err(file_error(&args.dir))?;
     }
@@ -107,6 +108,17 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
         result = Box::pin(dev_node.set_up(output)) => result?,
     };
     node.await.map_err(node_error)
+}
+
+/// Creates the node's directory with a `.gitignore` file, so that Git and ripgrep skip its keys. An
+/// existing directory is left unchanged, because it can contain the user's own files.
+fn create_ignored_dir(dir: &Path) -> Result<(), CliError> {
+    if dir.exists() {
+        return Ok(());
+    }
+    pki::create_private_dir(dir)?;
+    let path = dir.join(".gitignore");
+    std::fs::write(&path, "*\n").map_err(file_error(&path))
 }
 
 /// Adds the approver's certificate to the admin's environment file.
@@ -318,3 +330,18 @@ fn parse_api_key(environment: &str) -> Option<&str> {
 
 const CURL: &str = r#"  curl --cacert "$HALTGATE_CA" "$HALTGATE_URL/v1/calls" -H "Authorization: Bearer $HALTGATE_API_KEY" \
     -H "Idempotency-Key: call-$RANDOM" -d '{"session_key":"first","tool":"pay","params":{"amount":3},"estimate":"3.00"}'"#;
+
+#[cfg(test)]
+mod tests {
+    use super::create_ignored_dir;
+
+    #[test]
+    fn only_a_new_directory_is_ignored_by_git() {
+        let existing = tempfile::tempdir().unwrap();
+        assert!(create_ignored_dir(existing.path()).is_ok());
+        assert!(!existing.path().join(".gitignore").exists());
+        let new = existing.path().join("haltgate-dev");
+        assert!(create_ignored_dir(&new).is_ok());
+        assert_eq!(std::fs::read_to_string(new.join(".gitignore")).unwrap(), "*\n");
+    }
+}
