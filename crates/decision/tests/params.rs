@@ -255,6 +255,11 @@ fn values_under_the_name_of_a_credential_are_redacted() {
     for row in [
         r#"{"AWS_SESSION_TOKEN":"<a>","github_token":"<b>"}"#,
         r#"{"api_keys":["<a>","<b>"],"secret":{"a":["<c>"],"b":true}}"#,
+        r#"{"AccountKey":"<a>","DB_PASS":"<a>","ENCRYPTION_KEY":"<a>","SECRET_KEY_BASE":"<a>"}"#,
+        r#"{"api key":"<a>","api.key":"<a>","bypass":"a"}"#,
+        r#"{"a":["mysql","--password","<a>","db"],"b":["Authorization","<a>"]}"#,
+        r#"{"a":["cat secret","ls"],"b":["get","secret","a"],"c":["--token","<a>; ls"]}"#,
+        r#"{"a":{"name":"DB_PASSWORD","value":"<a>"},"b":{"name":"HOST","value":"a"}}"#,
         r#"{"cost_per_token":2,"next_token":"a","page_token":"b"}"#,
     ] {
         let (json, expected) = input_and_redacted(row);
@@ -276,6 +281,8 @@ fn credentials_within_strings_are_redacted() {
         "login --password=<a> --token <b> --secret --verbose",
         r#"{"password": "<a \" b>", "user": "é", "secret": <["a", "b"]>}"#,
         r#"curl -d "{\"password\":\"<a b>\"}" host"#,
+        r#"os.environ["API_KEY"] = "<a>""#,
+        r#"api_key: str = "<a>""#,
         "token=<a,password=>'<b>'",
         "-H 'Authorization: Basic <abc>' -H 'Cookie: <a=1; b=2>' -v",
         "Basic <dXNlcjpwYXNzd29yZA==> or bearer <7hQ27hQ2.a>",

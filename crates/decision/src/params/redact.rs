@@ -60,11 +60,27 @@ pub fn redact(params: &MarkedParams) -> Option<Redacted> {
 fn remove_secrets(value: &mut Value<'_>) {
     match value {
         Value::String(text) => remove_from_text(text),
-        Value::Array(items) => items.iter_mut().for_each(remove_secrets),
+        Value::Array(items) => {
+            // A name precedes its value in `["--password", "a"]` and in `["Authorization", "a"]`.
+            let (is_pair, mut follows_name) = (items.len() == 2, false);
+            for item in items {
+                if follows_name {
+                    remove_named_value(item);
+                }
+                follows_name = credential_name(item).is_some_and(|name| is_pair || name.starts_with("--"));
+                remove_secrets(item);
+            }
+        }
         Value::Object(fields) => {
+            // This is the form of `{"name": "DB_PASSWORD", "value": "a"}`.
+            let is_named = fields
+                .iter()
+                .any(|(name, field)| name.eq_ignore_ascii_case("name") && credential_name(field).is_some());
             for (name, field) in fields.iter_mut() {
                 if credentials::is_credential_name(name, matches!(field, Value::Number(_))) {
                     remove_values(field);
+                } else if is_named && name.eq_ignore_ascii_case("value") {
+                    remove_named_value(field);
                 }
                 remove_secrets(field);
                 remove_from_text(name);
@@ -74,6 +90,32 @@ fn remove_secrets(value: &mut Value<'_>) {
             fields.dedup_by(|(one, _), (other, _)| one == other);
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Returns the text of `value` if it is a single word that is the name of a credential.
+fn credential_name<'a>(value: &'a Value<'_>) -> Option<&'a str> {
+    let Value::String(text) = value else {
+        return None;
+    };
+    let text: &str = text;
+    let is_word = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'));
+    (is_word && credentials::is_credential_name(text, false)).then_some(text)
+}
+
+/// Redacts a string that follows the name of a credential, unless it is a mask or another option.
+/// The string can be part of a command line, so the redaction ends at shell syntax.
+fn remove_named_value(value: &mut Value<'_>) {
+    if let Value::String(text) = value
+        && !text.starts_with(MASK_PREFIX)
+        && !text.starts_with('-')
+    {
+        let length = secrets::value_length(text, |_| false);
+        if length > 0 {
+            *text = format!("{REDACTED}{}", text.get(length..).unwrap_or_default()).into();
+        }
     }
 }
 

@@ -10,13 +10,16 @@ use base64ct::{Base64Unpadded, Encoding as _};
 use crate::inspect::secrets::value_length;
 
 /// The endings of names whose values are credentials, in lowercase and without separators.
-const CREDENTIAL_NAMES: [&str; 14] = [
+const CREDENTIAL_NAMES: [&str; 17] = [
     "password",
     "passwd",
     "passphrase",
     "secret",
     "secretkey",
     "secretaccesskey",
+    "secretkeybase",
+    "encryptionkey",
+    "accountkey",
     "privatekey",
     "apikey",
     "accesstoken",
@@ -35,10 +38,14 @@ const QUOTES: [char; 2] = ['"', '\''];
 /// Returns whether the value of a field or variable with this name is a credential. Most names that
 /// end in `token` do not count for a number, which is usually a price or a count.
 pub(super) fn is_credential_name(name: &str, is_number: bool) -> bool {
-    let name = name.replace(['-', '_'], "").to_ascii_lowercase();
+    let name = name.to_ascii_lowercase();
+    // The separator distinguishes `db_pass` from `bypass`.
+    let is_pass = name.ends_with("_pass");
+    let name = name.replace(['-', '_', '.', ' '], "");
     let singular = name.strip_suffix('s').unwrap_or(&name);
     let is_token = name.ends_with("token") && !PAGINATION_NAMES.iter().any(|ending| name.ends_with(ending));
     name == "token"
+        || is_pass
         || (is_token && !is_number)
         || CREDENTIAL_NAMES.iter().any(|ending| singular.ends_with(ending))
 }
@@ -85,7 +92,12 @@ pub(super) fn positions(text: &str) -> Vec<Range<usize>> {
 /// Returns the text from the start of the value, if `name` is the name of a credential and `rest`
 /// assigns a value to it.
 fn assigned_value<'a>(name: &str, rest: &'a str) -> Option<&'a str> {
-    let operator = rest.trim_start_matches(['\\', '"', '\'', ' ', '\t']);
+    let operator = rest.trim_start_matches(['\\', '"', '\'', ']', ' ', '\t']);
+    // Skip a Python type annotation.
+    let operator = operator
+        .strip_prefix(": str ")
+        .filter(|after| after.starts_with('='))
+        .unwrap_or(operator);
     let value = if operator.starts_with(['=', ':']) && !operator.starts_with("::") {
         operator.trim_start_matches(['=', ':', '>'])
     } else if name.starts_with("--") && rest.starts_with(' ') && !operator.starts_with('-') {
