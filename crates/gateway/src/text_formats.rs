@@ -37,19 +37,30 @@ fn absolute_time(text: &str) -> Option<Duration> {
 }
 
 /// Prevents a spreadsheet from evaluating untrusted text as a formula (CSV injection).
+///
+/// In some locales, a spreadsheet starts a new cell at a semicolon, so each part is escaped.
 pub fn spreadsheet_text(text: &str) -> String {
-    match text.trim_start().starts_with(['=', '+', '-', '@']) {
-        true => format!("'{text}"),
-        false => text.to_owned(),
-    }
+    let escape = |part: &str| {
+        let start = part.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
+        match start.starts_with(['=', '+', '-', '@']) {
+            true => format!("'{part}"),
+            false => part.to_owned(),
+        }
+    };
+    Vec::from_iter(text.split(';').map(escape)).join(";")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::parse_time;
+    use super::{parse_time, spreadsheet_text};
 
     const MINUTE: i64 = 60_000_000_000;
     const HOUR: i64 = 60 * MINUTE;
+
+    #[test]
+    fn formulas_are_escaped_at_the_start_and_after_a_semicolon() {
+        assert_eq!(spreadsheet_text("=1;b; @c;d-e"), "'=1;b;' @c;d-e");
+    }
 
     #[test]
     fn times_are_relative_or_in_utc() {
