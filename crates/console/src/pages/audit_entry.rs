@@ -18,6 +18,15 @@ use crate::view::url::{approval_url, session_url, url};
 use crate::view::verdict::{RuleMessages, called_model, verdict_style};
 use crate::view::widgets::{PropertyList, Tone, banner, breadcrumb, card, heading};
 
+/// The recorded inputs that only the limit on repeated calls uses.
+const REPEAT_INPUTS: [&str; 5] = [
+    "max_repeat",
+    "repeats",
+    "same_tool",
+    "last_error_signal",
+    "error_amplification",
+];
+
 pub async fn show(Path(sequence): Path<String>, ctx: PageContext) -> Response {
     let body = body(&ctx, &sequence).await;
     ctx.page("Audit", Refresh::Never, None, body)
@@ -98,6 +107,11 @@ async fn session_link(ctx: &PageContext, entry: &AuditEntry) -> Option<Markup> {
 fn recorded_inputs(entry: &AuditEntry) -> Option<Markup> {
     let mut lines = ::audit::facts::lines(&wire::audit::entry(entry).ok()?)?;
     lines.retain(|(name, _)| !matches!(name.as_str(), "guards" | "rules" | "inspectors"));
+    // Nearly every verdict records the repeat limit, which would look like the cause of a denial.
+    let mut reasons = entry.all_reasons.iter().chain([&entry.reason]);
+    if !reasons.any(|reason| reason.ends_with("max_repeat_exceeded")) {
+        lines.retain(|(name, _)| !REPEAT_INPUTS.contains(&name.trim_start_matches("observed_")));
+    }
     let mut inputs = PropertyList::default();
     for (name, value) in &lines {
         inputs = inputs.row(&sentence_case(name), value);

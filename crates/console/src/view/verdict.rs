@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use audit::facts::DecisionInputs;
-use decision::{Reason, ToolName};
+use decision::{NanoUsd, Reason, ToolName};
 use maud::{Markup, html};
 use wire::agent::labels::describe_findings;
 use wire::proto::shackle::v1::{AuditEntry, Verdict};
 
-use crate::view::format::{dollars, scope_name, sentence_case};
+use crate::view::format::{SECOND, dollars, dollars_text, scope_name, sentence_case};
+use crate::view::url::{agent_url, url};
 use crate::view::widgets::{Tone, badge};
 
 /// The messages of policy rules, by rule ID.
@@ -84,6 +85,16 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     let DecisionInputs {
         metadata, enforced, ..
     } = inputs.unwrap_or_default();
+    let estimate = html! { "The call was estimated at " (dollars(enforced.estimate.nanos())) ". " };
+    let balance = enforced.budget.map(|budget| {
+        html! { "The budget had " (dollars(budget.available.nanos())) " of " (dollars(budget.initial.nanos())) " left." }
+    });
+    // The entry records the first meter that the call exceeds, even if the call was denied for
+    // another reason. The text starts with `SCOPE#METER`.
+    let meter = metadata.exceeded_meter.unwrap_or_default();
+    let guard_link = html! {
+        a href=(agent_url(&entry.organization_id, &entry.agent_id)) { "View the agent's effective guard" } "."
+    };
     let details = match &reason {
         Some(Reason::Policy(rule)) => {
             let signals = metadata.signals.iter();
@@ -97,21 +108,39 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
                 }
             }
         }
-        Some(
-            Reason::BudgetExhausted
-            | Reason::BudgetOverrun
-            | Reason::BudgetThreshold
-            | Reason::CallLimitExceeded
-            | Reason::OrganizationQuotaExceeded
-            | Reason::ParentGuardDenied(_),
-        ) => html! {
-            "The call was estimated at " (dollars(enforced.estimate.nanos())) "."
-            @if let Some(meter) = metadata.exceeded_meter {
-                " " (meter_usage(meter))
-            } @else if let Some(budget) = &enforced.budget {
-                " The budget had " (dollars(budget.available.nanos())) " of " (dollars(budget.initial.nanos())) " left."
-            }
+        Some(Reason::BudgetExhausted | Reason::BudgetOverrun) if enforced.meter.is_some() => {
+            html! { (estimate) (meter_usage(meter)) }
+        }
+        Some(Reason::BudgetExhausted | Reason::BudgetOverrun | Reason::BudgetThreshold) => {
+            html! { (estimate) (balance.unwrap_or_default()) }
+        }
+        Some(Reason::ParentGuardDenied(blocker)) => html! {
+            (estimate)
+            @if meter.starts_with(&format!("{blocker} ")) { (meter_usage(meter)) }
         },
+        // The entry does not record the balance of the organization's account.
+        Some(Reason::OrganizationQuotaExceeded) => html! {
+            (estimate)
+            @if meter.starts_with(&format!("org/{}#", entry.organization_id)) { (meter_usage(meter)) " " }
+            a href="/console/budgets" { "View the current balance" } "."
+        },
+        Some(Reason::CallLimitExceeded) => html! {
+            (estimate) "The setting " code { "max_call_usd" } " contains the limit. " (guard_link)
+        },
+        Some(
+            Reason::ToolNotAllowed
+            | Reason::ModelNotAllowed
+            | Reason::TypeNotAllowed
+            | Reason::OperationNotAllowed,
+        ) => guard_link,
+        Some(Reason::RunHalted(_)) => {
+            // The filter has a precision of one second and excludes its own value.
+            let until = gateway::time(entry.timestamp_ns.saturating_add(SECOND)).unwrap_or_default();
+            let halts = url("/console/audit")
+                .query("kind", "halt_engaged")
+                .query("until", &until);
+            html! { a href=(halts) { "View the halts before this call" } "." }
+        }
         Some(Reason::MaxRepeatExceeded) => html! {
             @if let Some(limit) = enforced.max_repeat { "The guard allows at most " (limit) "." }
         },
@@ -120,13 +149,24 @@ pub fn explanation(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     html! { (reason_text(&entry.reason)) " " (details) }
 }
 
-/// Rewords the usage that a verdict records for the meter that it would exceed.
-fn meter_usage(recorded: &str) -> String {
+/// Rewords the usage of a meter, which the audit log records in the form
+/// `org/acme#daily spent 3 held 1 of 10 calls since <time>`.
+pub fn meter_usage(recorded: &str) -> String {
     match recorded.split(' ').collect::<Vec<_>>().as_slice() {
-        [_, "spent", spent, "held", held, "of", limit, unit, ..] => {
-            let unit = unit.replace("usd", "USD");
-            format!("Of {limit} {unit}, {spent} had been used and {held} was on hold.")
+        [meter, "spent", spent, "held", held, "of", limit, unit, ..] => {
+            let name = meter.rsplit('#').next().unwrap_or_default();
+            let [spent, held, limit] = [spent, held, limit].map(|amount| quantity(amount, unit));
+            format!("The limit “{name}” was {limit}, with {spent} used and {held} on hold.")
         }
-        _ => format!("It would exceed this meter: {recorded}"),
+        _ => recorded.to_owned(),
+    }
+}
+
+/// Formats a recorded amount in the unit `usd`, `tokens` or `calls`.
+pub fn quantity(amount: &str, unit: &str) -> String {
+    match (unit, amount.parse::<NanoUsd>()) {
+        ("usd", Ok(money)) => dollars_text(money.nanos()),
+        ("calls" | "tokens", _) if amount == "1" => format!("1 {}", unit.trim_end_matches('s')),
+        _ => format!("{amount} {unit}"),
     }
 }
