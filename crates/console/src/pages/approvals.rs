@@ -22,7 +22,7 @@ use crate::view::format::{agent_link, counted, dollars, identity, relative_time,
 use crate::view::params;
 use crate::view::table::{Column, table};
 use crate::view::url::{approval_url, session_url, url};
-use crate::view::verdict::{call_name, decision_badge, reason_text};
+use crate::view::verdict::{call_name, decision_badge, meter_usage, reason_text};
 use crate::view::widgets::{
     Tone, badge, empty_state, heading, hidden, live_summary, next_page_link, tabs, text_field,
 };
@@ -231,11 +231,16 @@ pub fn pending_table<'a>(
     table(columns, rows, empty)
 }
 
-/// Explains why a call needs approval.
+/// Explains why a call needs approval. If the deciding rule has no message, the signals and labels
+/// of the call are described instead.
 pub fn reason(approval: &admin::Approval) -> Markup {
+    let message = match approval.rule_message.as_str() {
+        "" if approval.reason.starts_with("policy:") => wire::admin::approval::describe_findings(approval),
+        message => message.to_owned(),
+    };
     html! {
         (reason_text(&approval.reason))
-        @for detail in [&approval.rule_message, &approval.exceeded_meter] {
+        @for detail in [message, meter_usage(&approval.exceeded_meter)] {
             @if !detail.is_empty() { " " (detail) }
         }
     }
