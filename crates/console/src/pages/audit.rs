@@ -22,7 +22,9 @@ use crate::view::format::{
 };
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, entry_url, session_url, url};
-use crate::view::verdict::{RuleMessages, call_name, decision_badge, explanation, verdict_badge};
+use crate::view::verdict::{
+    RuleMessages, call_name, decision_badge, explanation, meter_usage, quantity, reason_text, verdict_badge,
+};
 use crate::view::widgets::{Tone, badge, banner, empty_state, heading, next_page_link, select, text_field};
 
 const PAGE_SIZE: u32 = 50;
@@ -109,13 +111,9 @@ fn with_filters(target: Url, query: &QueryParams) -> Url {
 
 fn filter_form(ctx: &PageContext, query: &QueryParams) -> Markup {
     let field = |label, name, placeholder| text_field(label, name, &query_param(query, name), placeholder);
-    let mut kinds = Vec::from_iter(
-        Kind::ALL
-            .iter()
-            .map(|kind| (kind.as_str(), sentence_case(kind.as_str()))),
-    );
-    kinds.sort_unstable();
-    let kinds = kinds.iter().map(|(kind, label)| (*kind, label.as_str()));
+    let kinds = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Fixture));
+    let mut kinds = Vec::from_iter(kinds.map(|kind| (kind.as_str(), kind_title(*kind))));
+    kinds.sort_unstable_by_key(|(_, title)| *title);
     let kinds = Vec::from_iter([("", "Any")].into_iter().chain(kinds));
     html! {
         form.filters.grid action="/console/audit" {
@@ -228,11 +226,71 @@ fn row(hit: &AuditSearchHit, may_open_entries: bool) -> Option<[Markup; 6]> {
 
 /// Names an entry by its tool or model if it is a call, and otherwise by its kind.
 pub fn title(entry: &AuditEntry) -> String {
-    match (entry.kind.as_str(), call_name(&entry.tool_name)) {
-        ("verdict", name) => name.to_owned(),
-        ("settlement", name) => format!("Outcome of {name}"),
-        (kind, "") => sentence_case(kind),
-        (kind, name) => format!("{}: {name}", sentence_case(kind)),
+    match (entry_kind(entry), call_name(&entry.tool_name)) {
+        (Some(Kind::Verdict), name) => name.to_owned(),
+        (Some(Kind::Settlement), name) => format!("Outcome of {name}"),
+        (Some(kind), "") => kind_title(kind).to_owned(),
+        (Some(kind), name) => format!("{}: {name}", kind_title(kind)),
+        (None, _) => sentence_case(&entry.kind),
+    }
+}
+
+/// Returns the kind of an entry, or `None` if this version does not know it.
+fn entry_kind(entry: &AuditEntry) -> Option<Kind> {
+    Kind::ALL.iter().copied().find(|kind| kind.as_str() == entry.kind)
+}
+
+const fn kind_title(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Genesis => "Audit log started",
+        Kind::Verdict => "Call verdict",
+        Kind::Settlement => "Call outcome",
+        Kind::HoldExpired => "Call outcome not reported",
+        Kind::SessionRegistered => "Session started",
+        Kind::SessionResumed => "Session reconnected",
+        Kind::SessionEnded => "Session ended",
+        Kind::SessionPaused => "Session paused",
+        Kind::SessionUnpaused => "Session resumed",
+        Kind::CircuitTripped => "Circuit breaker tripped",
+        Kind::CircuitReset => "Circuit breaker reset",
+        Kind::LatchReset => "Shared circuit breaker reset",
+        Kind::LabelsCleared => "Session labels cleared",
+        Kind::LimitsSet => "Run limits set",
+        Kind::BudgetSet => "Budget changed",
+        Kind::BudgetGranted => "Budget increased",
+        Kind::BudgetDeleted => "Budget deleted",
+        Kind::BudgetAlert => "Budget alert",
+        Kind::PeriodClosed => "Budget period ended",
+        Kind::Allocation => "Budget allocation changed",
+        Kind::Adjustment => "Spending corrected",
+        Kind::GuardPut => "Guard saved",
+        Kind::GuardDeleted => "Guard deleted",
+        Kind::GuardRecorded => "Guard copied to the audit log",
+        Kind::HaltEngaged => "Kill switch engaged",
+        Kind::HaltReleased => "Kill switch released",
+        Kind::HaltExpired => "Kill switch expired",
+        Kind::ReleaseRequested => "Kill switch release requested",
+        Kind::ApprovalShown => "Secret arguments revealed",
+        Kind::ApprovalDecided => "Approval decided",
+        Kind::ApprovalExpired => "Approval expired",
+        Kind::TicketRedeemed => "Execution ticket presented",
+        Kind::ArgumentsViewed => "Arguments viewed",
+        Kind::ArgumentsErased => "Arguments erased",
+        Kind::AccessDenied => "Access denied",
+        Kind::CredentialIssued => "API key issued",
+        Kind::CredentialRevoked => "API key revoked",
+        Kind::IdentityRevoked => "Identity revoked",
+        Kind::IdentityReinstated => "Identity reinstated",
+        Kind::ReinstateRequested => "Identity reinstatement requested",
+        Kind::ConsoleSignedIn => "Console sign-in",
+        Kind::ConsoleEnded => "Console session ended",
+        Kind::AuthoritiesSet => "Command-signing CAs replaced",
+        Kind::KeyRegistered => "Node signing key registered",
+        Kind::KeyRotated => "Node signing key rotated",
+        Kind::KeyRetired => "Node signing key retired",
+        Kind::MembershipChanged => "Cluster membership changed",
+        Kind::VersionActivated => "State machine version activated",
+        Kind::Fixture => "Test data loaded",
     }
 }
 
@@ -246,11 +304,15 @@ pub fn entry_badge(entry: &AuditEntry) -> Markup {
 
 /// Explains the verdict of a call, or states who made a change and why.
 pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
-    let Some(kind) = Kind::ALL.iter().find(|kind| kind.as_str() == entry.kind) else {
+    let Some(kind) = entry_kind(entry) else {
         return html! { (entry.detail) };
     };
-    let change = match (kind, Detail::parse(*kind, &entry.detail)) {
+    let change = match (kind, Detail::parse(kind, &entry.detail)) {
         (Kind::Verdict, _) => return explanation(entry, messages),
+        (Kind::TicketRedeemed, _) if entry.reason == "redeemed" => {
+            return html! { "The ticket was accepted." };
+        }
+        (Kind::CircuitTripped | Kind::TicketRedeemed, _) => return reason_text(&entry.reason),
         (_, Ok(Detail::Settled { charged, success, .. })) => {
             return html! { "Charged " (dollars(charged.nanos())) "." @if !success { " The call did not succeed." } };
         }
@@ -260,20 +322,22 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         (_, Ok(Detail::SessionOpened { guard, .. })) if !guard.is_empty() => {
             format!("with the guard {guard}")
         }
-        (_, Ok(Detail::SessionOpened { .. })) | (Kind::ConsoleSignedIn, _) => String::new(),
-        (_, Ok(Detail::Engaged { scope, mode, .. })) => format!("{} ({mode})", scope_name(&scope).0),
+        (_, Ok(Detail::Engaged { scope, mode, .. })) => format!("{} ({mode})", scope_label(&scope)),
         (_, Ok(Detail::HaltLifted { scope, .. } | Detail::ReleaseRequested { scope, .. })) => {
-            scope_name(&scope).0
+            scope_label(&scope)
         }
+        (_, Ok(Detail::Activated { version, .. })) => format!("version {version}"),
+        (_, Ok(Detail::Restored { .. })) => "restored from a backup".to_owned(),
+        (Kind::LimitsSet, _) => String::new(),
         (_, Ok(Detail::AccountLimit { account, limit })) => {
             let limit = match limit {
                 Limit::Amount(amount) => dollars_text(amount.nanos()),
                 other => other.to_string(),
             };
-            format!("the limit of {} is {limit}", scope_name(&account).0)
+            format!("the limit of {} is {limit}", scope_label(&account))
         }
         (_, Ok(Detail::GuardVersion { guard, version })) => {
-            format!("{}, version {version}", scope_name(&guard).0)
+            format!("{}, version {version}", scope_label(&guard))
         }
         // The detail lists the ID of every session, which only the entry's own page shows.
         (Kind::ArgumentsViewed, _) => {
@@ -282,11 +346,15 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
                 counted(entry.detail.matches("session/").count(), "session")
             )
         }
-        _ => entry.detail.clone(),
+        _ => detail_summary(kind, &entry.detail),
     };
-    // For these kinds, the reason only repeats the title or the badge.
-    let has_reason = !matches!(kind, Kind::ArgumentsViewed | Kind::ApprovalDecided);
-    let texts = [change.as_str(), if has_reason { &entry.reason } else { "" }];
+    let reason = match kind {
+        // For these kinds, the reason only repeats the title or the badge.
+        Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalShown => "",
+        Kind::SessionRegistered if entry.reason.starts_with("continues ") => "continues an earlier session",
+        _ => entry.reason.as_str(),
+    };
+    let texts = [change.as_str(), reason];
     let text = Vec::from_iter(texts.into_iter().filter(|text| !text.is_empty())).join(" · ");
     html! {
         @if !entry.operator_id.is_empty() {
@@ -294,6 +362,100 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
         }
         (text)
     }
+}
+
+/// Summarizes a detail for which [`Detail`] has no structured form. Keys, IDs and raw times are
+/// omitted, because the entry's own page shows the whole detail.
+fn detail_summary(kind: Kind, detail: &str) -> String {
+    let words = Vec::from_iter(detail.split(' '));
+    match (kind, words.as_slice()) {
+        (Kind::BudgetSet, [meter, .., "removed"]) => format!("{} was removed", meter_label(meter)),
+        (Kind::BudgetSet, [meter, amount, unit, "period", "total", ..]) => {
+            format!("{} is {} in total", meter_label(meter), quantity(amount, unit))
+        }
+        (Kind::BudgetSet, [meter, amount, unit, "period", period, ..]) => {
+            format!(
+                "{} is {} per {period}",
+                meter_label(meter),
+                quantity(amount, unit)
+            )
+        }
+        (Kind::BudgetAlert | Kind::PeriodClosed, [meter, ..]) => {
+            let (scope, _) = meter.split_once('#').unwrap_or_default();
+            format!(
+                "{} · {}",
+                scope_label(scope),
+                meter_usage(detail).trim_end_matches('.')
+            )
+        }
+        (Kind::Allocation, [account, action, amount, direction, source, ..]) => {
+            let (account, source) = (scope_label(account), scope_label(source));
+            format!(
+                "{account} {action} {} {direction} {source}",
+                quantity(amount, "usd")
+            )
+        }
+        (Kind::BudgetDeleted | Kind::LatchReset | Kind::ArgumentsErased, [scope, ..]) => scope_label(scope),
+        (Kind::CredentialIssued, [_, "for", holder, "until", expiry, ..]) => {
+            let expiry = expiry
+                .parse::<i64>()
+                .ok()
+                .and_then(gateway::time)
+                .unwrap_or_default();
+            match expiry.split_once('T') {
+                Some((date, _)) => format!("for {}, valid until {date}", identity_name(holder)),
+                None => format!("for {}", identity_name(holder)),
+            }
+        }
+        (Kind::CredentialRevoked, [_, "for", holder]) | (Kind::ConsoleEnded, [.., "of", holder]) => {
+            format!("for {}", identity_name(holder))
+        }
+        (Kind::LabelsCleared, labels) => {
+            Vec::from_iter(labels.iter().filter_map(|label| label.split('=').next())).join(", ")
+        }
+        (Kind::AuthoritiesSet, ["authorities", count, "require_signed_commands", required, ..]) => {
+            let policy = if *required == "true" {
+                "required"
+            } else {
+                "optional"
+            };
+            format!(
+                "{}, and signed commands are {policy}",
+                counted(count.parse::<u64>().unwrap_or_default(), "CA")
+            )
+        }
+        // These details are readable as they are.
+        (
+            Kind::AccessDenied
+            | Kind::ApprovalDecided
+            | Kind::MembershipChanged
+            | Kind::IdentityRevoked
+            | Kind::IdentityReinstated
+            | Kind::ReinstateRequested
+            | Kind::Fixture,
+            _,
+        ) => detail.to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// Names a scope without the ID of a session.
+fn scope_label(scope: &str) -> String {
+    match scope.starts_with("session/") {
+        true => "one session".to_owned(),
+        false => scope_name(scope).0,
+    }
+}
+
+/// Names a meter that is given as `SCOPE#METER`.
+fn meter_label(meter: &str) -> String {
+    let (scope, name) = meter.split_once('#').unwrap_or_default();
+    format!("the limit “{name}” of {}", scope_label(scope))
+}
+
+/// Returns the name in an identity such as `org/acme/agent/bot-1`.
+fn identity_name(text: &str) -> &str {
+    text.splitn(4, '/').last().unwrap_or(text)
 }
 
 /// Downloads the entries that match the filters as CSV.
