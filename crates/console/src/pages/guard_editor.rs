@@ -79,6 +79,7 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
     let (result, failure_summary) = match fields.text("act").as_str() {
         "put" => {
             let result = save(&ctx, &draft, fields.request_id()).await;
+            let result = result.map_err(|failure| with_rule_id(&failure, &draft).unwrap_or(failure));
             // The stored text has the new version, which the next change must name.
             if result.is_ok()
                 && let Ok(stored) = stored_text(&ctx, &draft.scope).await
@@ -96,12 +97,28 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
         "check" => (test_call(&ctx, &draft, &fields).await, "Could not test the call."),
         _ => (preview(&ctx, &draft).await, "The draft is not valid."),
     };
+    let result = result.map_err(|failure| with_rule_id(&failure, &draft).unwrap_or(failure));
     let notice = result
         .as_ref()
         .err()
         .map(|failure| Notice::failed(failure_summary, failure));
     let body = editor(&ctx, &draft, result.unwrap_or_default());
     ctx.page("Guards", Refresh::Never, notice, Ok(body))
+}
+
+/// Rewords an error about a field such as `config.rules[2].expr` so that it names the rule's ID.
+/// Returns `None` for other errors. The index is of little use, because it also counts the rules of
+/// presets.
+fn with_rule_id(failure: &RpcError, draft: &Draft) -> Option<RpcError> {
+    let (path, problem) = failure.message.split_once(": ")?;
+    let (index, key) = path.split_once("config.rules[")?.1.split_once("].")?;
+    let config = parse_config(draft).ok()?;
+    let rule = config
+        .rules
+        .get(index.parse::<usize>().ok()?)
+        .filter(|rule| !rule.id.is_empty())?;
+    let message = format!("The rule “{}” has an invalid “{key}” setting: {problem}", rule.id);
+    Some(RpcError::new(failure.code, message))
 }
 
 /// Returns the stored guard in the guard file format, or an empty text if the scope has none.
@@ -256,16 +273,24 @@ async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Resul
         Verdict::Hitl => (Tone::Warning, "Would require approval"),
         Verdict::Unspecified => return Err(incomplete_response()),
     };
+    // Most tools have no catalog entry, so this signal is explained separately from the risks.
+    let mut signals = response.signals.clone();
+    signals.retain(|signal| signal != "tool.unlisted");
+    let catalog_note = (signals.len() < response.signals.len()).then_some(
+        "The optional tool catalog does not describe this tool, so the call has the signal tool.unlisted. \
+         This matters only if a rule uses the signal. The catalog is separate from allowed_tools.",
+    );
     let properties = PropertyList::default()
         .row("Explanation for the agent", &response.explanation)
         .row("Reason codes", response.all_reasons.join(", "))
         .row(
             "Signals and labels",
-            describe_findings(&response.signals, &response.labels),
+            describe_findings(&signals, &response.labels),
         )
         .row("Blocked by", &response.blocked_by_scope)
         .row("Budget that it would reserve", dollars(response.hold_nanos))
-        .row("Guards that apply", response.guards.join(", "));
+        .row("Guards that apply", response.guards.join(", "))
+        .optional("Note", catalog_note);
     let content = html! {
         (banner(tone, html! { b { (verdict) ". " } (reason_text(&response.reason)) }))
         @if !response.guards.contains(&draft.scope) && !draft.config.is_empty() {
@@ -284,7 +309,7 @@ async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Resul
 /// control: saving fails if another user has changed the guard since.
 fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
     let file = html! {
-        (code_editor("Guard file (TOML); omitted settings are inherited", "config", 20, &draft.config))
+        (code_editor("Guard file (TOML); omitted settings are inherited", "config", 32, &draft.config))
         @if ctx.can_call(Rpc::GuardsPut) {
             (text_field("Justification", "justification", &draft.justification, "Required for saving"))
         }
