@@ -50,6 +50,8 @@ const FILTERS: [&str; 10] = [
     "reason",
     "kind",
 ];
+/// The less common filters, which are collapsed unless one of them is set.
+const MORE_FILTERS: [&str; 6] = ["until", "organization", "session", "tool", "model", "reason"];
 const VERDICTS: [(&str, &str); 4] = [
     ("", "Any"),
     ("ALLOW", "Allowed"),
@@ -115,20 +117,32 @@ fn filter_form(ctx: &PageContext, query: &QueryParams) -> Markup {
     let mut kinds = Vec::from_iter(kinds.map(|kind| (kind.as_str(), kind_title(*kind))));
     kinds.sort_unstable_by_key(|(_, title)| *title);
     let kinds = Vec::from_iter([("", "Any")].into_iter().chain(kinds));
+    let has_more_filters = MORE_FILTERS
+        .into_iter()
+        .any(|name| !query_param(query, name).is_empty());
     html! {
-        form.filters.grid action="/console/audit" {
-            (field("From (UTC)", "since", "24h or a date"))
-            (field("Before (UTC)", "until", "Now"))
-            @if ctx.user.organization.is_none() { (field("Organization", "organization", "Any")) }
-            (field("Agent", "agent", "Any"))
-            (field("Session name or ID", "session", "Any"))
-            (field("Tool", "tool", "Any"))
-            (field("Model", "model", "Any"))
-            (select("Verdict", "verdict", &VERDICTS, &query_param(query, "verdict")))
-            (field("Reason", "reason", "Any"))
-            (select("Event", "kind", &kinds, &query_param(query, "kind")))
-            button.primary { "Search" }
-            a.button href="/console/audit" { "Clear filters" }
+        form action="/console/audit" {
+            div.filters.grid {
+                (field("From (UTC)", "since", "24h or a date"))
+                (field("Agent", "agent", "Any"))
+                (select("Verdict", "verdict", &VERDICTS, &query_param(query, "verdict")))
+                (select("Event", "kind", &kinds, &query_param(query, "kind")))
+            }
+            details open[has_more_filters] {
+                summary { "More filters" }
+                div.filters.grid {
+                    (field("Before (UTC)", "until", "Now"))
+                    @if ctx.user.organization.is_none() { (field("Organization", "organization", "Any")) }
+                    (field("Session name or ID", "session", "Any"))
+                    (field("Tool", "tool", "Any"))
+                    (field("Model", "model", "Any"))
+                    (field("Reason", "reason", "Any"))
+                }
+            }
+            div.filters {
+                button.primary { "Search" }
+                a.button href="/console/audit" { "Clear filters" }
+            }
         }
     }
 }
