@@ -44,11 +44,11 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         pending = mail("bob")
         page = signed_in("approver", on_cluster=cluster)
         page.goto(f"{cluster.url}/console/approvals/{pending['approval']['id']}")
-        expect(page.get_by_text("mail.outside")).to_contain_text("untrusted")
+        expect(page.get_by_text("mail.outside").first).to_contain_text("untrusted")
 
         page = signed_in("admin", on_cluster=cluster)
         page.goto(f"{cluster.url}/console/sessions/{pending['session']}")
-        expect(page.get_by_text("is labeled untrusted").first).to_be_visible()
+        expect(page.get_by_text("is labeled untrusted")).to_be_visible()
         page.get_by_label("Justification").fill("the source is trusted")
         assert press(page, "Clear labels") == 200
         assert mail("cem")["verdict"] == "ALLOW"
