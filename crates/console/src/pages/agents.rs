@@ -22,18 +22,23 @@ use crate::data::usage::{self, UsageReport};
 use crate::form::{QueryParams, query_param};
 use crate::layout::Refresh;
 use crate::pages::budgets::overdraft_warning;
+use crate::pages::kill_switch::halt_banner;
 use crate::pages::{guards, sessions};
 use crate::view::chart::sparkline;
 use crate::view::format::{compact_number, counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, agent_url, guard_url, url};
-use crate::view::widgets::{breadcrumb, card, empty_state, heading, hidden, or_unavailable, text_field};
+use crate::view::widgets::{
+    Tone, badge, breadcrumb, card, empty_state, heading, hidden, or_unavailable, text_field,
+};
 
 /// The most agents in the list. The filter finds the others.
 const AGENTS_MAX: usize = 200;
 /// The number of sessions and of tools on an agent's page.
 const RECENT_SESSIONS: u32 = 8;
 const TOOLS_MAX: usize = 6;
+/// The number of halts that are loaded, which is the largest page that the RPC returns.
+const HALTS_MAX: u32 = 1_000;
 
 pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
     let body = list_body(&ctx, &query).await;
@@ -42,7 +47,11 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
 
 async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
     let (range, filter) = (TimeRange::from_query(query)?, query_param(query, "filter"));
-    let usage = UsageReport::load(ctx, "", range).await?;
+    let (usage, halts) = futures::join!(
+        UsageReport::load(ctx, "", range).boxed(),
+        active_halts(ctx).boxed()
+    );
+    let usage = usage?;
     let mut agents = usage.agents();
     let needle = filter.to_lowercase();
     agents.retain(|agent| {
@@ -51,6 +60,7 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
     });
     let columns = [
         Column::primary("Agent"),
+        Column::badge("Status"),
         Column::number("Spend"),
         Column::badge("Trend"),
         Column::text("Top model"),
@@ -64,6 +74,7 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
         let total = &agent.total;
         [
             agent.name(range),
+            halt_badge(&halts, &total.organization_id, &total.agent_id),
             html! { b { (dollars(total.cost_nanos)) } },
             sparkline(&agent.costs),
             agent.top_model(),
@@ -119,16 +130,19 @@ async fn agent_body(
         effective: true,
         ..Default::default()
     };
-    let (usage, tools, denials, budgets, sessions, guard) = futures::join!(
+    let (usage, tools, denials, budgets, sessions, guard, mut halts) = futures::join!(
         UsageReport::load(ctx, &scope, range).boxed(),
         tool_table(ctx, &scope, range, &search).boxed(),
         denial_reasons(ctx, &scope, range, &search).boxed(),
         agent_budgets(ctx, organization, &scope).boxed(),
         recent_sessions(ctx, organization, agent).boxed(),
         ctx.call(guard_request).boxed(),
+        active_halts(ctx).boxed(),
     );
     // This fails for an invalid name or an agent of another organization.
     let usage = usage?;
+    halts.retain(|halt| applies_to_agent(halt, organization, agent));
+    let is_stopped = halts.iter().any(|halt| halt.mode() == admin::HaltMode::Halt);
     let no_budget = empty_state(
         "No budget applies",
         "Neither this agent nor its organization has an account.",
@@ -138,7 +152,7 @@ async fn agent_body(
         .map(|guard| guards::effective_settings(&guard.settings));
     let actions = html! {
         (range.picker(&agent_url(organization, agent)))
-        @if ctx.can_call(Rpc::HaltsEngage) {
+        @if ctx.can_call(Rpc::HaltsEngage) && !is_stopped {
             a.button href=(url("/console/stop").query("scope", &scope)) { "Stop this agent" }
         }
     };
@@ -146,6 +160,7 @@ async fn agent_body(
     Ok(html! {
         (breadcrumb(&url("/console/agents"), "All agents"))
         (heading(agent, format!("Agent in {organization}. Activity {}.", range.description), actions))
+        @for halt in &halts { (halt_banner(ctx, halt)) }
         (overdraft_warning(&budgets))
         div.tiles { (usage.tiles(&search)) }
         div.columns {
@@ -159,6 +174,43 @@ async fn agent_body(
             or_unavailable(sessions.as_ref().cloned())))
         (card("Effective guard", edit_guard, or_unavailable(guard)))
     })
+}
+
+/// Returns the active halts. The result is empty if they cannot be loaded.
+async fn active_halts(ctx: &PageContext) -> Vec<admin::Halt> {
+    let request = admin::HaltsListRequest {
+        page_size: HALTS_MAX,
+        ..Default::default()
+    };
+    ctx.call(request).await.unwrap_or_default().halts
+}
+
+/// Returns whether the scope of a halt is this agent, its organization or all agents.
+fn applies_to_agent(halt: &admin::Halt, organization: &str, agent: &str) -> bool {
+    match halt.scope.split('/').collect::<Vec<_>>().as_slice() {
+        ["global"] => true,
+        ["org", name] => *name == organization,
+        ["org", owner, "agent", name] => *owner == organization && *name == agent,
+        _ => false,
+    }
+}
+
+/// Renders the strictest mode of the halts that apply to an agent, or nothing if none applies.
+fn halt_badge(halts: &[admin::Halt], organization: &str, agent: &str) -> Markup {
+    let has_mode = |mode: admin::HaltMode| {
+        halts
+            .iter()
+            .any(|halt| halt.mode() == mode && applies_to_agent(halt, organization, agent))
+    };
+    if has_mode(admin::HaltMode::Halt) {
+        badge(Tone::Bad, "Stopped")
+    } else if has_mode(admin::HaltMode::Pause) {
+        badge(Tone::Warning, "Paused")
+    } else if has_mode(admin::HaltMode::Drain) {
+        badge(Tone::Warning, "Drained")
+    } else {
+        Markup::default()
+    }
 }
 
 async fn tool_table(

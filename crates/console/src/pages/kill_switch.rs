@@ -19,11 +19,11 @@ use wire::{Code, RpcError};
 use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, STOP_TITLE};
-use crate::view::format::{counted, identity, relative_time};
+use crate::view::format::{self, counted, identity, relative_time};
 use crate::view::url::url;
 use crate::view::widgets::{
-    PropertyList, card, collapsible, empty_state, heading, hidden, justification_field, labeled,
-    live_summary, required_field, select, text_field,
+    PropertyList, Tone, banner, card, collapsible, empty_state, heading, hidden, justification_field,
+    labeled, live_summary, required_field, select, text_field,
 };
 
 const GLOBAL: &str = "global";
@@ -308,6 +308,17 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
         (properties)
         @if ctx.can_call(Rpc::HaltsRelease) { (release_form(ctx, halt)) }
     }
+}
+
+/// Renders the banner with which other pages announce an active halt.
+pub fn halt_banner(ctx: &PageContext, halt: &admin::Halt) -> Markup {
+    let [mode, ..] = describe_mode(halt.mode());
+    let message = html! {
+        "The kill switch is engaged in " (mode) " mode for " (format::scope(&halt.scope)) ". "
+        (identity(&halt.engaged_by)) " engaged it " (relative_time(halt.engaged_at_ns)) ": " q { (halt.reason) } ". "
+        a href="/console/stop" { @if ctx.can_call(Rpc::HaltsRelease) { "Review or release" } @else { "Review" } }
+    };
+    banner(Tone::Bad, message)
 }
 
 fn release_form(ctx: &PageContext, halt: &admin::Halt) -> Markup {

@@ -7,7 +7,6 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use wire::RpcError;
-use wire::admin::halt_text::describe_mode;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::rpc::Rpc;
 
@@ -20,10 +19,11 @@ use crate::form::QueryParams;
 use crate::layout::Refresh;
 use crate::pages::approvals;
 use crate::pages::budgets::overdraft_warning;
-use crate::view::format::{self, counted, dollars, number, relative_time};
+use crate::pages::kill_switch::halt_banner;
+use crate::view::format::{counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
-use crate::view::widgets::{Tone, banner, card, empty_state, heading, or_unavailable, tile};
+use crate::view::widgets::{Tone, card, empty_state, heading, or_unavailable, tile};
 
 const REFRESH_INTERVAL_SECS: u8 = 30;
 /// The maximum number of budgets, of pending approvals and of halts that the page lists.
@@ -61,7 +61,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     let description = format!("Activity {}. Days and hours are in UTC.", range.description);
     Ok(html! {
         (heading("Overview", description, range.picker(&url("/console"))))
-        @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(halt)) } }
+        @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(ctx, halt)) } }
         @if let Ok(budgets) = &budgets { (overdraft_warning(budgets)) }
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
@@ -95,16 +95,6 @@ fn getting_started(range: TimeRange) -> Markup {
         ". To see the console with sample data, run " code { "haltgate demo --console" } "."
     };
     html! { div.card { (empty_state(&format!("No agent made a call {}", range.description), hint)) } }
-}
-
-fn halt_banner(halt: &admin::Halt) -> Markup {
-    let [mode, ..] = describe_mode(halt.mode());
-    let message = html! {
-        "The kill switch is engaged in " (mode) " mode for " (format::scope(&halt.scope)) ": "
-        q { (halt.reason) } " (" (format::identity(&halt.engaged_by)) ", " (relative_time(halt.engaged_at_ns)) "). "
-        a href="/console/stop" { "Review" }
-    };
-    banner(Tone::Bad, message)
 }
 
 fn pending_tile(pending: &approvals::Pending) -> Markup {

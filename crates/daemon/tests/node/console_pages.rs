@@ -208,5 +208,28 @@ async fn pages_show_nothing_of_another_organization() {
         let foreign = get(&node, browser(&gus), path).await;
         assert!(!foreign.text.contains("bot-1"), "{path}: {}", foreign.text);
     }
+
+    // A halt of the organization appears on its agent's pages, and only for its own users.
+    let token = csrf_token(COOKIE);
+    let fields = [
+        ("form", token.as_str()),
+        ("request_id", "halt"),
+        ("scope", "org/acme"),
+        ("reason", "runaway spend"),
+    ];
+    let halted = post(&node, browser(&ann), "/console/stop", "", &fields).await;
+    assert_eq!(halted.status, 200, "{}", halted.text);
+    for (path, expected) in [
+        ("/console/agents", ">Stopped</span>"),
+        ("/console/agents/acme/bot-1", "<q>runaway spend</q>"),
+    ] {
+        let own = get(&node, browser(&ann), path).await.text;
+        assert!(
+            own.contains(expected) && !own.contains("Stop this agent"),
+            "{path}: {own}"
+        );
+        let foreign = get(&node, browser(&gus), path).await.text;
+        assert!(!foreign.contains(expected), "{path}: {foreign}");
+    }
     node.stop().await;
 }
