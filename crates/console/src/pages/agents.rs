@@ -23,6 +23,7 @@ use crate::form::{QueryParams, query_param};
 use crate::layout::Refresh;
 use crate::pages::budgets::overdraft_warning;
 use crate::pages::kill_switch::halt_banner;
+use crate::pages::overview::getting_started;
 use crate::pages::{guards, sessions};
 use crate::view::chart::sparkline;
 use crate::view::format::{compact_number, counted, dollars, number, relative_time};
@@ -85,10 +86,13 @@ async fn list_body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, Rpc
             relative_time(total.last_activity_ns),
         ]
     });
-    let empty = empty_state(
-        "No matching agents",
-        "An agent is listed if it made a call in the selected time range. Try a longer range.",
-    );
+    let empty = match filter.is_empty() {
+        true => getting_started(range),
+        false => empty_state(
+            "No matching agents",
+            "An agent is listed if it made a call in the selected time range. Try a longer range.",
+        ),
+    };
     let description = format!(
         "{} {}, the most expensive first.",
         counted(agents.len(), "active agent"),

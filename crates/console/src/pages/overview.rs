@@ -70,7 +70,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
             (cluster)
         }
         @if usage.as_ref().is_ok_and(UsageReport::is_empty) {
-            (getting_started(range))
+            div.card { (getting_started(range)) }
         } @else {
             div.columns {
                 (card("Spend by agent", Markup::default(), from_usage(UsageReport::spend_by_agent)))
@@ -88,13 +88,17 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     })
 }
 
-fn getting_started(range: TimeRange) -> Markup {
+/// Renders the empty state that explains how to connect an agent to each kind of node.
+pub fn getting_started(range: TimeRange) -> Markup {
     let hint = html! {
-        "Charts appear after an agent's first call. To guard a program, start it with "
-        code { "haltgate run" } ". To guard a coding agent, run " code { "haltgate setup" }
+        "To guard a program, start it with " code { "haltgate run" } ". To guard a coding agent, run "
+        code { "haltgate setup" } ". Agents connect to the local node by default. To connect them to a "
+        code { "haltgate dev" } " node, first run " code { ". haltgate-dev/agent-env" }
+        " in their shell. To connect them to a cluster, first set " code { "HALTGATE_URL" } ", "
+        code { "HALTGATE_CA" } " and " code { "HALTGATE_API_KEY" }
         ". To see the console with sample data, run " code { "haltgate demo --console" } "."
     };
-    html! { div.card { (empty_state(&format!("No agent made a call {}", range.description), hint)) } }
+    empty_state(&format!("No agent made a call {}", range.description), hint)
 }
 
 fn pending_tile(pending: &approvals::Pending) -> Markup {
