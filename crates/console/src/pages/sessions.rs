@@ -73,9 +73,21 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     };
     let links = STATUS_FILTERS.map(|(value, label)| (label, page(value), value == status));
     Ok(html! {
-        (heading("Sessions", "A run of an agent has one or more sessions. Open a session to see its calls.", tabs("Status", links)))
+        (heading("Sessions", describe_filter(&status), tabs("Status", links)))
         (content)
     })
+}
+
+/// Returns the sentence that explains a value of the status filter.
+fn describe_filter(status: &str) -> &'static str {
+    match status {
+        "active" => "An active session is open, and its agent has recently sent a call or a heartbeat.",
+        "paused" => "A paused session is open, but cannot continue until it is resumed.",
+        "stale" => "A session is stale if its agent has sent no call or heartbeat for 90 seconds.",
+        "tripped" => "A tripped circuit breaker denies a session's calls until an operator resets it.",
+        "stopped" => "A run that is halted, paused or tripped stays stopped after its sessions end.",
+        _ => "A run of an agent has one or more sessions. Open a session to see its calls.",
+    }
 }
 
 async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
@@ -187,10 +199,19 @@ async fn with_status(
             relative_time(session.last_activity_ns),
         ]
     });
-    let empty = empty_state(
-        &format!("No {status} sessions"),
-        "Select All to include ended sessions.",
-    );
+    let empty = match status {
+        "tripped" => empty_state(
+            "No open session has a tripped circuit breaker",
+            html! {
+                "A tripped breaker still blocks a run after its session has ended. Such runs are listed under "
+                a href=(url("/console/sessions").query("status", "stopped").query("scope", &scope)) { "Stopped runs" } "."
+            },
+        ),
+        _ => empty_state(
+            &format!("No {status} sessions"),
+            "Select All to include ended sessions.",
+        ),
+    };
     Ok(html! {
         (scope_filter(&scope, status))
         @for latched in &response.latched {
