@@ -198,8 +198,8 @@ impl PageContext {
                 (brand())
                 form.find role="search" aria-label="Sessions by name" action="/console/search" {
                     (icon(icons::SEARCH))
-                    input type="search" name="q" id="find" aria-label="Find a session"
-                        placeholder="Find a session by name or ID" autocomplete="off" required;
+                    input type="search" name="q" id="find" aria-label="Find a session or an agent"
+                        placeholder="Find a session or an agent" autocomplete="off" required;
                 }
                 @if is_live { span id="live" data-state="off" { "Reload to update" } }
                 a.button.danger href="/console/stop" aria-current=[(title == STOP_TITLE).then_some("page")] {

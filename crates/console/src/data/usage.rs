@@ -49,6 +49,18 @@ pub fn totals_request(scope: &str, range: TimeRange, groups: &[UsageGroup]) -> U
     }
 }
 
+/// Returns the scopes of the agents that were active in a range and whose names contain `text`,
+/// ignoring case. The result is empty if the usage cannot be loaded.
+pub async fn find_agents(ctx: &PageContext, text: &str, range: TimeRange) -> Vec<String> {
+    let needle = text.to_lowercase();
+    let request = totals_request("", range, &[UsageGroup::Agent]);
+    let mut rows = fetch(ctx, request).await.unwrap_or_default();
+    rows.retain(|row| row.agent_id != COMBINED_NAME && row.agent_id.to_lowercase().contains(&needle));
+    rows.iter()
+        .map(|row| format!("org/{}/agent/{}", row.organization_id, row.agent_id))
+        .collect()
+}
+
 /// The usage of a scope in a time range.
 #[derive(Debug)]
 pub struct UsageReport {

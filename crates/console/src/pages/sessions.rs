@@ -16,16 +16,20 @@ use wire::{RpcError, ValidationError};
 
 use crate::auth::PageContext;
 use crate::data::search::{index_warning, session_table};
+use crate::data::time_range::TimeRange;
+use crate::data::usage;
 use crate::form::{QueryParams, query_param};
 use crate::layout::Refresh;
 use crate::view::format::{self, agent_link, number, relative_time, sentence_case, session_label};
 use crate::view::table::{Column, table};
 use crate::view::url::{Url, session_url, url};
 use crate::view::widgets::{
-    Tone, badge, banner, empty_state, heading, hidden, next_page_link, tabs, text_field,
+    Tone, badge, banner, card, empty_state, heading, hidden, next_page_link, tabs, text_field,
 };
 
 const PAGE_SIZE: u32 = 50;
+/// The most agents that a search lists.
+const MATCHING_AGENTS_MAX: usize = 10;
 /// The number of RPCs for the status of open sessions that run at the same time.
 const CONCURRENT_RPCS: usize = 8;
 /// The values of the status filter, with their labels.
@@ -102,6 +106,11 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
     };
     let response = ctx.call(request).await?;
     let statuses = current_statuses(ctx, &response.sessions).await;
+    let range = TimeRange::from_query(query)?;
+    let agents = match text.is_empty() {
+        true => Vec::new(),
+        false => Box::pin(usage::find_agents(ctx, &text, range)).await,
+    };
     let empty = match text.is_empty() && organization.is_empty() && agent.is_empty() {
         true => empty_state(
             "No sessions yet",
@@ -109,7 +118,7 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
         ),
         false => empty_state(
             "No matching sessions",
-            "Enter the start of a session's name or ID. Uppercase and lowercase letters are distinct.",
+            "Session names and IDs match only from their start. Uppercase and lowercase letters are distinct.",
         ),
     };
     let target = url("/console/sessions").query("q", &text);
@@ -123,6 +132,11 @@ async fn search_results(ctx: &PageContext, query: &QueryParams) -> Result<Markup
                 (text_field("Organization", "organization", &organization, "Any organization"))
             }
             button { "Filter" }
+        }
+        @if !agents.is_empty() {
+            (card("Matching agents", Markup::default(), html! {
+                @for scope in agents.iter().take(MATCHING_AGENTS_MAX) { p { (format::scope(scope)) } }
+            }))
         }
         div.card { (session_table(&response.sessions, |id| statuses.get(id).cloned(), empty)) }
         (next_page_link(target, &response.next_page_token))
