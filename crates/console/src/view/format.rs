@@ -171,7 +171,7 @@ pub fn time_left(expires_at_ns: i64) -> Markup {
     html! { span.amount data-left=(seconds) { (text) } }
 }
 
-/// Renders an identity as its name, followed by its role and organization.
+/// Renders an identity as its name, followed by its role and organization in parentheses.
 pub fn identity(text: &str) -> Markup {
     let (name, description) = match text.splitn(4, '/').collect::<Vec<_>>().as_slice() {
         ["org", organization, role, name] => (*name, format!("{role} in {organization}")),
@@ -179,7 +179,7 @@ pub fn identity(text: &str) -> Markup {
         ["node", id] => return html! { "node " (id) },
         _ => return html! { (text) },
     };
-    html! { span.identity title=(text) { b { (name) } " " span.quiet { (description) } } }
+    html! { span.identity title=(text) { b { (name) } " " span.quiet { "(" (description) ")" } } }
 }
 
 /// Returns a short name and a description for a scope, such as `bot-1` and `agent in acme`.

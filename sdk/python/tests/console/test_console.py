@@ -139,7 +139,7 @@ def test_second_approver_gets_a_conflict_that_names_the_first(
         second.get_by_role("button", name=f"{decision} this call").click()
     assert response_info.value.status == 409
     expect(second.get_by_text("Your decision was not recorded.")).to_be_visible()
-    expect(second.get_by_text("Decided by")).to_contain_text("ada approver in acme")
+    expect(second.get_by_text("Decided by")).to_contain_text("ada (approver in acme)")
     assert response.result(30)["verdict"] == "ALLOW"
 
 

@@ -86,7 +86,7 @@ def test_what_did_this_run_do(overview: Page) -> None:
 
 def test_who_approved_that_refund_and_for_what_amount(overview: Page) -> None:
     overview.get_by_role("link", name="Past decisions").click()
-    for text in ["amount 1250", "Approved", "ada approver in acme", "ticket-4707"]:
+    for text in ["amount 1250", "Approved", "ada (approver in acme)", "ticket-4707"]:
         expect(overview.get_by_role("row", name="refund")).to_contain_text(text)
 
 
