@@ -213,6 +213,7 @@ impl Budget {
         self.scope.starts_with("session/")
     }
 
+    /// Returns the percentage of the limit that is spent or on hold.
     fn percent_used(&self) -> i64 {
         let used = self.spent.saturating_add(self.held).max(0);
         scaled(used, self.limit.unwrap_or_default(), 100)
@@ -254,7 +255,7 @@ impl Budget {
             div.progress {
                 @if let Some(limit) = self.limit {
                     span { (self.amount(self.spent)) " of " (self.quantity(limit)) }
-                    span.quiet { (self.percent_used()) "%" }
+                    span.quiet { (scaled(self.spent.max(0), limit, 100)) "%" }
                     (budget_bar(self.tone(), self.spent, self.held, limit))
                 } @else {
                     span { (self.amount(self.spent)) " spent" }

@@ -165,7 +165,7 @@ async fn agent_body(
         (breadcrumb(&url("/console/agents"), "All agents"))
         (heading(agent, format!("Agent in {organization}. Activity {}.", range.description), actions))
         @for halt in &halts { (halt_banner(ctx, halt)) }
-        (overdraft_warning(&budgets))
+        (overdraft_warning(ctx, &budgets))
         div.tiles { (usage.tiles(&search)) }
         div.columns {
             (card("Spend by model", Markup::default(), usage.spend_by_model()))

@@ -15,7 +15,7 @@ use crate::auth::PageContext;
 use crate::data::budgets::{self, Budget, Outlook};
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh};
-use crate::view::format::{self, relative_time};
+use crate::view::format::{self, absolute_time, dollars_text, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
 use crate::view::widgets::{
@@ -41,29 +41,37 @@ pub async fn change(ctx: PageContext, fields: CsrfForm) -> Response {
 
 /// Performs the change that the pressed button selects through the `act` field. Returns the text
 /// for the success notice.
-async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static str, RpcError> {
+async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<String, RpcError> {
     let (request_id, scope) = (fields.request_id(), fields.text("scope"));
     let justification = fields.text("justification");
     match fields.text("act").as_str() {
         "grant" => {
+            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsGrantRequest {
                 request_id,
                 scope,
-                amount_nanos: fields.nanos("amount")?,
+                amount_nanos,
                 justification,
             };
             ctx.call(request).await?;
-            Ok("the limit was increased")
+            Ok(format!(
+                "the limit was increased by {}",
+                dollars_text(amount_nanos)
+            ))
         }
         "adjust" => {
+            let amount_nanos = fields.nanos("amount")?;
             let request = admin::BudgetsAdjustRequest {
                 request_id,
                 scope,
-                amount_nanos: fields.nanos("amount")?,
+                amount_nanos,
                 justification,
             };
             ctx.call(request).await?;
-            Ok("the spent amount was adjusted")
+            Ok(format!(
+                "the spent amount was adjusted by {}",
+                dollars_text(amount_nanos)
+            ))
         }
         "set" => {
             let limit = match fields.text("amount").as_str() {
@@ -72,6 +80,11 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
                 "suspended" => NewLimit::Suspended(()),
                 _ => NewLimit::AmountNanos(fields.nanos("amount")?),
             };
+            let amount = match &limit {
+                NewLimit::AmountNanos(nanos) => dollars_text(*nanos),
+                NewLimit::Meter(meter) if meter.unit() == admin::MeterUnit::Usd => dollars_text(meter.amount),
+                _ => fields.text("amount"),
+            };
             let request = admin::BudgetsSetRequest {
                 request_id,
                 scope,
@@ -79,7 +92,7 @@ async fn apply_change(ctx: &PageContext, fields: &CsrfForm) -> Result<&'static s
                 limit: Some(limit),
             };
             ctx.call(request).await?;
-            Ok("the limit was set")
+            Ok(format!("the limit was set to {amount}"))
         }
         _ => Err(ValidationError::new("act", "is required").into()),
     }
@@ -120,7 +133,7 @@ async fn page(
         };
         html! {
             (heading("Budgets", "The budget that runs out first is at the top.", Markup::default()))
-            (overdraft_warning(&budgets))
+            (overdraft_warning(ctx, &budgets))
             form.filters action="/console/budgets" {
                 (text_field("Show the budgets of", "scope", scope, "org/acme/agent/bot-1"))
                 button { "Filter" }
@@ -153,14 +166,11 @@ fn budget_table(budgets: &[Budget], can_edit: bool) -> Markup {
             budget.available(),
             match budget.resets_at {
                 0 => html! { span.quiet { "never" } },
-                time => relative_time(time),
+                time => html! { (relative_time(time)) " " span.note { (absolute_time(time)) } },
             },
             budget.outlook_badge(),
             html! {
-                @if can_edit {
-                    @let target = url("/console/budgets").query("scope", &budget.scope).query("meter", &budget.meter);
-                    a.button.small href={ (target) "#change" } { "Change" }
-                }
+                @if can_edit { a.button.small href=(change_link(budget)) { "Change" } }
             },
         ]
     });
@@ -171,14 +181,23 @@ fn budget_table(budgets: &[Budget], can_edit: bool) -> Markup {
     table(columns, rows, empty_state("No budgets found", hint))
 }
 
+/// Returns the link to the form that changes a budget's limit.
+fn change_link(budget: &Budget) -> String {
+    let page = url("/console/budgets")
+        .query("scope", &budget.scope)
+        .query("meter", &budget.meter);
+    format!("{}#change", page.as_str())
+}
+
 /// Renders a warning about the budgets that have spent more than their limit, if there are any.
-pub fn overdraft_warning(budgets: &[Budget]) -> Markup {
+pub fn overdraft_warning(ctx: &PageContext, budgets: &[Budget]) -> Markup {
     let is_overdrawn = |budget: &&Budget| budget.outlook == Outlook::Overdrawn && !budget.is_for_session();
     let overdrawn = Vec::from_iter(budgets.iter().filter(is_overdrawn));
     let message = html! {
         @for budget in overdrawn.iter().take(NAMED_OVERDRAFTS_MAX) {
             b { (format::scope_name(&budget.scope).0) " is overdrawn by " (budget.overdraft()) }
             " (" (budget.description) "). "
+            @if ctx.can_call(Rpc::BudgetsSet) { a href=(change_link(budget)) { "Raise the limit" } ". " }
         }
         @if overdrawn.len() > NAMED_OVERDRAFTS_MAX { (overdrawn.len()) " budgets are overdrawn in total. " }
         "An overdrawn budget blocks the calls that it covers until it is raised or resets."

@@ -62,7 +62,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
     Ok(html! {
         (heading("Overview", description, range.picker(&url("/console"))))
         @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(ctx, halt)) } }
-        @if let Ok(budgets) = &budgets { (overdraft_warning(budgets)) }
+        @if let Ok(budgets) = &budgets { (overdraft_warning(ctx, budgets)) }
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
             @if let Ok(pending) = &pending { (pending_tile(pending)) }

@@ -56,7 +56,7 @@ def test_reported_label_requires_approval_until_it_is_cleared(signed_in: OpenPag
         assert "org/acme#mails" in mail("dan")["model_message"]
         page.goto(f"{cluster.url}/console/budgets")
         meter = page.get_by_role("row", name="mails")
-        for text in ["1 of 2 calls", "1 on hold", "100%"]:
+        for text in ["1 of 2 calls", "1 on hold", "50%"]:
             expect(meter).to_contain_text(text)
 
         meter.get_by_role("link", name="Change").click()
