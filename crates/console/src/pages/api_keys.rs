@@ -117,7 +117,15 @@ fn issue_form(ctx: &PageContext) -> Markup {
             (required_field("Identity", "identity", "", "org/acme/agent/bot-1"))
             (text_field("Agents (for a sidecar key)", "agents", "", "bot-1, bot-2"))
             (required_field("Validity in days", "days", "30", ""))
-            (select("Sessions that several runs share", "shared_sessions", &sharing, "no"))
+            (select("Shared sessions", "shared_sessions", &sharing, "no"))
+        }
+        p.quiet {
+            "A sidecar is a proxy or a gateway that acts for several agents. To issue a sidecar key, enter an "
+            "identity such as " code { "org/acme/sidecar/gateway" } " and list the agents that it may act as."
+        }
+        p.quiet {
+            "A shared session contains the calls of many runs, so it is exempt from repeat and loop detection. "
+            "Permit shared sessions only for a gateway that cannot tell runs apart."
         }
         button.primary { "Issue this key" }
     };

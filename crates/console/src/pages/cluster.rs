@@ -78,7 +78,11 @@ fn member_row(node: &admin::Member, leader_id: u64) -> [Markup; 5] {
             false => badge(Tone::Bad, "Unreachable"),
         },
         html! { (role) },
-        html! { code { (node.grpc_addr) } },
+        // A node that serves gRPC only on a Unix socket has a placeholder address with port 0.
+        match node.grpc_addr.ends_with(":0") {
+            true => html! { "Unix socket" },
+            false => html! { code { (node.grpc_addr) } },
+        },
         html! { @if node.missing_entries > 0 { (number(node.missing_entries)) } },
     ]
 }

@@ -105,21 +105,22 @@ fn rule_table(rules: &[&admin::EffectiveSetting]) -> Markup {
     let columns = [
         Column::primary("Rule"),
         Column::badge("Effect"),
-        Column::wide("Message"),
         Column::text("Set by"),
     ];
     let rows = rules.iter().map(|setting| {
         let rule: Value = serde_json::from_str(&setting.value).unwrap_or_default();
         let field = |name| rule.get(name).and_then(Value::as_str).unwrap_or_default();
         [
-            html! { b { (field("id")) } },
+            html! {
+                b { (field("id")) }
+                @if !field("message").is_empty() { " " span.note { (field("message")) } }
+            },
             match field("effect") {
                 "" | "deny" => badge(Tone::Bad, "Denies"),
                 "ask" => badge(Tone::Warning, "Needs approval"),
                 "cost" => badge(Tone::Neutral, "Sets a cost"),
                 _ => badge(Tone::Neutral, "Only records"),
             },
-            html! { (field("message")) },
             source(setting),
         ]
     });
@@ -134,7 +135,7 @@ fn setting_table(settings: &[&admin::EffectiveSetting]) -> Markup {
     ];
     let rows = settings.iter().map(|setting| {
         [
-            html! { code { (setting.key) } },
+            html! { code.setting { (setting.key) } },
             html! { code { (setting.value) } },
             source(setting),
         ]
