@@ -8,7 +8,7 @@ use super::{RemoteArgs, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Arguments {
-    /// Show the recorded arguments of a session's calls, or of the call that needed an approval.
+    /// Show the recorded arguments of a session's calls or of an approval request.
     ///
     /// Secrets are redacted. This requires the approver, auditor or admin role, and is recorded in
     /// the audit log.

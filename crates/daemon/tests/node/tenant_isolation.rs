@@ -404,7 +404,7 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
         }
         "Usage.Get" => {
             let request = admin::UsageGetRequest {
-                scope,
+                scope: scope.replace("/guard/", "/agent/"),
                 ..Default::default()
             };
             admin::usage_client::UsageClient::new(channel.clone())
