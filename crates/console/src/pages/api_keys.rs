@@ -89,7 +89,7 @@ async fn page(ctx: &PageContext, page_token: String, notice: Option<Notice>) -> 
 fn row(ctx: &PageContext, key: &admin::Credential) -> [Markup; 6] {
     let revoke_fields = html! {
         (hidden("key", &key.key_id))
-        (required_field("Reason", "reason", "", "Recorded in the audit log"))
+        (required_field("Reason", "reason", "", "For the audit log"))
         button.danger { "Revoke this key" }
     };
     [

@@ -230,7 +230,7 @@ fn stop_form(ctx: &PageContext, draft: &Draft, impact: Option<String>) -> Markup
         div id="confirm" hidden[draft.scope != GLOBAL] {
             (text_field("Type global to confirm that you want to stop all agents", "confirm", "", ""))
         }
-        (required_field("Reason", "reason", &draft.reason, "Recorded in the audit log"))
+        (required_field("Reason", "reason", &draft.reason, "For the audit log"))
         (collapsible("More options", options))
         button.stop id="stop" { "Stop" @if !draft.scope.is_empty() { " " (draft.scope) } }
     };

@@ -174,12 +174,7 @@ pub fn required_field(label: &str, name: &'static str, value: &str, placeholder:
 
 /// Renders the input for the justification that the audit log records.
 pub fn justification_field(value: &str) -> Markup {
-    required_field(
-        "Justification",
-        "justification",
-        value,
-        "Recorded in the audit log",
-    )
+    required_field("Justification", "justification", value, "For the audit log")
 }
 
 pub fn hidden(name: &'static str, value: &str) -> Markup {

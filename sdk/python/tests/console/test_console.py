@@ -279,7 +279,8 @@ def test_audit_page_filters_by_session_and_verifies_entries(
     session = cluster.submit_call("browse", "0s").result(30)["session"]
     page = signed_in("admin")
     page.goto(f"{cluster.url}/console/sessions/{session}")
-    page.get_by_role("link", name="View audit entries").click()
+    with page.expect_navigation():
+        page.get_by_role("link", name="View audit entries").click()
     until(lambda: page.reload() and page.get_by_role("row", name="browse").count())
     expect(page.get_by_role("row", name="unrelated")).to_have_count(0)
     expect(page.get_by_text("Verified", exact=True)).to_be_visible()
