@@ -56,7 +56,7 @@ def test_doctor_reports_each_fault_until_it_is_fixed(tmp_path: Path) -> None:
 
         settings = cluster.directory / ".claude/settings.json"
         settings.parent.mkdir()
-        hook = {"type": "command", "command": f"{cluster.binary} hook claude-code"}
+        hook = {"type": "http", "url": f"{cluster.url}/v1/hooks/claude-code"}
         settings.write_text(json.dumps({"hooks": {"PreToolUse": [{"hooks": [hook]}]}}))
         apply_suggested_fix(cluster, "the hook fails open")
         (cluster.directory / "ada's agent.py").write_text(
