@@ -528,10 +528,14 @@ def test_printed_commands_work_and_halts_persist_after_the_node_has_exited(user:
     assert halt.returncode == 0, halt.stderr
     summary = run.communicate(timeout=TIMEOUT)[1]
     wait_for_exit(node)
-    console, session = (
-        user.haltgate(*command.split()) for command in re.findall(r": haltgate (.*)", summary)
-    )
-    assert console.stdout.startswith("https://127.0.0.1:"), console.stderr
+    open_console, show_session = re.findall(r": haltgate (.*)", summary)
+    command = [str(BINARY), *open_console.split()]
+    with subprocess.Popen(command, env=user.env, stdout=subprocess.PIPE, text=True) as console:
+        assert console.stdout
+        has_link = any("http://haltgate-console.localhost:" in line for line in console.stdout)
+        console.terminate()
+    assert has_link
+    session = user.haltgate(*show_session.split())
     assert "0.0125" in session.stdout, session.stderr
     assert user.run(ASK_ONCE).stdout == "402\n"
     assert len(user.server.requests) == 1
