@@ -21,7 +21,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 22] = [
+const LAYERS: [(&str, &[&str]); 23] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -36,6 +36,7 @@ const LAYERS: [(&str, &[&str]); 22] = [
     ),
     ("store", &["wire", "machine", "audit", "decision"]),
     ("cluster", &["store", "wire", "machine", "audit", "decision"]),
+    ("logging", &[]),
     ("outbound", &[]),
     ("base2histogram", &[]),
     (
@@ -50,12 +51,12 @@ const LAYERS: [(&str, &[&str]); 22] = [
         "daemon",
         &[
             "channels", "outbound", "console", "gateway", "cluster", "store", "wire", "machine", "audit",
-            "decision", "client", "pipeline",
+            "decision", "client", "pipeline", "logging",
         ],
     ),
     ("client", &["session", "wire", "machine", "audit", "decision"]),
-    ("proxy", &["client", "wire", "decision"]),
-    ("mcp", &["proxy", "client", "wire", "decision"]),
+    ("proxy", &["client", "logging", "wire", "decision"]),
+    ("mcp", &["proxy", "client", "logging", "wire", "decision"]),
     ("local", &[]),
     ("workload", &["decision"]),
     (
@@ -65,6 +66,7 @@ const LAYERS: [(&str, &[&str]); 22] = [
             "proxy",
             "mcp",
             "local",
+            "logging",
             "workload",
             "outbound",
             "daemon",

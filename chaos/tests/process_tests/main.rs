@@ -33,6 +33,7 @@ mod notifications;
 mod overload;
 mod params_erasure;
 mod policy_updates;
+mod process_logs;
 mod quorum_loss;
 mod recorded_arguments;
 mod resource_bounds;

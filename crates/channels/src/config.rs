@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use audit::{Entry, Kind};
 use decision::{NanoUsd, Pattern, Verdict};
-use outbound::HttpClient;
+use outbound::{HttpClient, HttpProxy};
 use serde::Deserialize;
 
 use crate::error::ChannelError;
@@ -79,6 +79,8 @@ pub struct Webhook {
     /// A PEM file with the CAs that issue the receiver's certificate. Default: the system trust
     /// store.
     pub ca: Option<PathBuf>,
+    /// The HTTP proxy for the requests, such as `http://proxy.example:3128`. Default: none.
+    pub proxy: Option<HttpProxy>,
     /// Disables SSRF protection for a receiver in a private network, and allows `http://` URLs.
     #[serde(default)]
     pub allow_private_addresses: bool,
@@ -95,6 +97,8 @@ pub struct Slack {
     /// The base URL of the Slack Web API.
     #[serde(default = "default_slack_url")]
     pub url: String,
+    /// The HTTP proxy for the requests, such as `http://proxy.example:3128`. Default: none.
+    pub proxy: Option<HttpProxy>,
     /// Disables SSRF protection and allows `http://` URLs.
     #[serde(default)]
     pub allow_private_addresses: bool,

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::time::Duration;
 
 /// The reason why a channel cannot deliver a notification. Failed deliveries are retried.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +29,14 @@ pub enum ChannelError {
     /// The receiver returned a status other than 2xx.
     #[error("the receiver returned HTTP {0}")]
     Status(hyper::StatusCode),
+    /// The receiver asked for a pause, with status 429 or a `Retry-After` header.
+    #[error("the receiver returned HTTP {status}; the channel is paused for {} s", .pause.as_secs())]
+    Throttled {
+        /// The status of the response.
+        status: hyper::StatusCode,
+        /// How long the channel sends nothing.
+        pause: Duration,
+    },
     /// Slack rejected the message. The string is Slack's error code.
     #[error("Slack rejected the message: {0}")]
     Slack(String),

@@ -244,6 +244,9 @@ impl Channel {
             Err(error) => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(channel = self.name(), %error, "failed to deliver a notification");
+                if let ChannelError::Throttled { pause, .. } = &error {
+                    queue.pause(Instant::now(), *pause);
+                }
                 (queue.failed(&entry, Instant::now()), Some(error.to_string()))
             }
         };

@@ -42,6 +42,8 @@ pub struct Queue {
     /// A counter that increases whenever a lane gets a turn.
     turns: u64,
     consecutive_halts: u32,
+    /// The end of the last pause that the receiver requested.
+    paused_until: Option<Instant>,
 }
 
 /// The kind of a lane's notifications, and their organization.
@@ -87,6 +89,7 @@ impl Queue {
             len: 0,
             turns: 0,
             consecutive_halts: 0,
+            paused_until: None,
         }
     }
 
@@ -159,6 +162,9 @@ impl Queue {
     /// Returns the next entry that is due, and counts that as its lane's turn. Within a lane, first
     /// attempts precede retries, so a notification that always fails does not block the others.
     pub fn next(&mut self, now: Instant) -> Option<Entry> {
+        if self.paused_until.is_some_and(|end| now < end) {
+            return None;
+        }
         let halts_must_wait = self.consecutive_halts >= CONSECUTIVE_HALTS_MAX;
         let lanes = self.lanes.iter_mut();
         let due = lanes.filter(|(_, lane)| lane.pending.values().any(|pending| pending.due_at <= now));
@@ -174,6 +180,11 @@ impl Queue {
         let due = lane.pending.values().filter(|pending| pending.due_at <= now);
         let next = due.min_by_key(|pending| (pending.failing_since.is_some(), pending.due_at));
         next.map(|pending| pending.entry.clone())
+    }
+
+    /// Delays all notifications, because a receiver's rate limit applies to the whole channel.
+    pub fn pause(&mut self, now: Instant, duration: Duration) {
+        self.paused_until = now.checked_add(duration);
     }
 
     /// Removes a notification that was delivered or is no longer needed.

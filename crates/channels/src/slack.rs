@@ -90,7 +90,7 @@ impl Slack {
     }
 
     async fn post(&self, request: Builder, body: &Value) -> Result<Value, ChannelError> {
-        let client = HttpClient::new(None, self.allow_private_addresses)?;
+        let client = HttpClient::new(None, self.allow_private_addresses)?.with_proxy(self.proxy.clone());
         let request = request.header(CONTENT_TYPE, "application/json; charset=utf-8");
         let response = http::send(&client, request, body.to_string()).await?;
         Ok(serde_json::from_slice(&response).unwrap_or_default())
@@ -233,6 +233,7 @@ mod tests {
             token: file.clone(),
             channel: "C1".to_owned(),
             url: String::new(),
+            proxy: None,
             allow_private_addresses: false,
             decide: Some(Decide {
                 signing_secret: file,

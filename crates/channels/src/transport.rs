@@ -45,7 +45,8 @@ impl Webhook {
             .header("webhook-id", &message.id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signatures.join(" "));
-        let client = HttpClient::new(self.ca.as_deref(), self.allow_private_addresses)?;
+        let client =
+            HttpClient::new(self.ca.as_deref(), self.allow_private_addresses)?.with_proxy(self.proxy.clone());
         http::send(&client, request, body).await.map(drop)
     }
 }

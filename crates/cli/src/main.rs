@@ -54,6 +54,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime.block_on(command::run(cli)),
         Err(error) => Err(CliError::failure(error).context("cannot start the async runtime")),
     };
+    logging::flush();
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };

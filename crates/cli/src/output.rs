@@ -45,7 +45,7 @@ fn write(line: &str) {
             std::process::exit(CLOSED_PIPE_STATUS)
         }
         Err(cause) => {
-            diagnostic("error", &format!("cannot write to standard output: {cause}"));
+            error(&CliError::failure(cause).context("cannot write to standard output"));
             std::process::exit(1);
         }
     }
@@ -58,15 +58,15 @@ pub fn announce(line: &str) {
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());
 }
 
+/// Calls [`announce`] in another thread, so that a server starts even if standard output is blocked.
+pub fn announce_in_background(line: String) {
+    std::thread::spawn(move || announce(&line));
+}
+
 /// Writes one line of JSON for the program that started this one, and returns whether that worked.
 pub fn respond(response: &Value) -> bool {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{response}").and_then(|()| out.flush()).is_ok()
-}
-
-/// Returns the destination of a server's log. The logger escapes control characters itself.
-pub fn log_writer() -> std::io::Stderr {
-    std::io::stderr()
 }
 
 /// Prints a failure and its hint to standard error.
@@ -75,6 +75,8 @@ pub fn error(error: &CliError) {
     if let Some(advice) = error.hint() {
         hint(advice);
     }
+    // The process usually exits next.
+    logging::flush();
 }
 
 /// Prints a problem that does not make the command fail to standard error.
@@ -108,8 +110,11 @@ pub fn is_interactive() -> bool {
 }
 
 fn diagnostic(label: &str, message: &str) {
-    // A failed write is ignored, because the exit status still reports the outcome.
-    let _ = writeln!(std::io::stderr(), "{label}: {}", sanitize(message));
+    let message = sanitize(message);
+    if !logging::diagnostic(label, &message) {
+        // A failed write is ignored, because the exit status still reports the outcome.
+        let _ = writeln!(std::io::stderr(), "{label}: {message}");
+    }
 }
 
 /// The emphasis of a [`headline`].

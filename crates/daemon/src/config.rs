@@ -15,7 +15,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use logging::LogFormat;
 use machine::Guard;
+use outbound::HttpProxy;
 use pipeline::evaluate::Protected;
 use serde::Deserialize;
 use store::Member;
@@ -132,6 +134,7 @@ macro_rules! from_variable {
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
 from_variable! { false: Option<bool>, Option<u64>, BTreeMap<String, u64> }
+from_variable! { true: Option<HttpProxy> }
 from_variable! { false: Option<OidcSection>, ClaimNames, Vec<ClaimMapping> }
 
 section! { "node" NodeSection
@@ -361,6 +364,10 @@ section! { "console.oidc" OidcSection
     /// trust store.
     #[serde(default)]
     ca: Option<PathBuf>;
+    /// The HTTP proxy through which the node reaches the provider, such as
+    /// `http://proxy.example:3128`.
+    #[serde(default)]
+    proxy: Option<HttpProxy>;
     /// Whether the provider may use a private address or `http://`. This disables the SSRF
     /// protection for the provider.
     #[serde(default)]
@@ -392,16 +399,6 @@ pub struct MemberEntry {
     /// The `host:port` for probes and metrics.
     #[serde(default)]
     pub http: String,
-}
-
-/// The format of log messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LogFormat {
-    /// One line of text per message.
-    Text,
-    /// One JSON object per message.
-    Json,
 }
 
 /// The reason why a configuration cannot be used.
@@ -456,6 +453,19 @@ impl Config {
         })?;
         let base_dir = path.parent().unwrap_or(Path::new(""));
         Self::parse(&text, path, base_dir, std::env::vars())
+    }
+
+    /// Reads only `log.format`, so that an error in another setting can be logged in that format.
+    pub fn log_format(path: &Path) -> LogFormat {
+        let from_file = || {
+            let table: toml::Table = std::fs::read_to_string(path).ok()?.parse().ok()?;
+            table.get("log")?.get("format").cloned()
+        };
+        let from_variable = std::env::var("HALTGATE_LOG_FORMAT").ok().map(toml::Value::String);
+        let value = from_variable.or_else(from_file);
+        value
+            .and_then(|value| value.try_into().ok())
+            .unwrap_or(LogFormat::Text)
     }
 
     /// Parses a configuration from `text` and `variables`. `path` appears in error messages, and

@@ -49,7 +49,7 @@ use crate::state::health::Health;
 use crate::tasks::audit_signing_key::{self, KeyError};
 use crate::tasks::{metrics_collector, readiness, usage_metrics};
 use crate::telemetry::metrics::{Metrics, Port};
-use crate::telemetry::{logging, otlp};
+use crate::telemetry::otlp;
 use crate::tls::{Tls, TlsConnector, TlsError};
 
 /// The number of listeners to which `limits.connections` applies: gRPC, HTTPS, the Unix socket and
@@ -174,12 +174,17 @@ pub async fn run(config: Config, on_listening: impl FnOnce()) -> Result<(), RunE
 /// # Errors
 /// Fails if `log.level` is invalid, or if a certificate, key, secret or price file cannot be used.
 pub fn check(config: &Config) -> Result<(), RunError> {
-    logging::init(&config.log)?;
+    init_logging(config)?;
     Tls::load(&config.tls, config.node.id)?;
     PriceTable::load(config.node.price_table.as_deref())?;
     config.console.oidc.as_ref().map(oidc::http_client).transpose()?;
     config.channel.iter().try_for_each(slack_buttons::check)?;
     Ok(())
+}
+
+fn init_logging(config: &Config) -> Result<(), ConfigError> {
+    logging::init(&config.log.level, config.log.format)
+        .map_err(|error| ConfigError::invalid("log.level", error))
 }
 
 impl Running {
@@ -194,7 +199,7 @@ impl Running {
 
     /// Starts a private node if `private` is set, and otherwise a member of a cluster.
     async fn start_as(mut config: Config, private: Option<PrivateOptions>) -> Result<Self, RunError> {
-        logging::init(&config.log)?;
+        init_logging(&config)?;
         config.channel.iter().try_for_each(slack_buttons::check)?;
         let limits = &mut config.limits;
         limits.connections = connection_limit(limits.connections, raise_file_limit());

@@ -1,5 +1,4 @@
-//! Process logs, Prometheus metrics and OpenTelemetry traces.
+//! Prometheus metrics and OpenTelemetry traces.
 
-pub(crate) mod logging;
 pub(crate) mod metrics;
 pub(crate) mod otlp;

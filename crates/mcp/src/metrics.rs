@@ -13,6 +13,7 @@ pub struct Metrics {
 impl Metrics {
     pub fn new() -> prometheus::Result<Self> {
         let registry = Registry::new();
+        logging::register_metrics(&registry)?;
         let histogram = |name: &str, help: &str| {
             let opts = HistogramOpts::new(name, help).buckets(proxy::LATENCY_BUCKETS.into());
             let histogram = Histogram::with_opts(opts)?;

@@ -1,12 +1,16 @@
 //! An HTTP client with protection against server-side request forgery (SSRF).
 //!
 //! Haltgate uses it for requests that leave the cluster, such as those to notification channels,
-//! the OIDC identity provider and audit witnesses. The client follows no redirects and uses no
-//! proxy. It resolves the host name once, discards private addresses, and connects to the addresses
-//! that it checked, which also prevents DNS rebinding.
+//! the OIDC identity provider and audit witnesses. The client follows no redirects. It resolves the
+//! host name once, discards private addresses, and connects to the addresses that it checked, which
+//! also prevents DNS rebinding.
+//!
+//! The client uses a proxy only if one is configured, and ignores `HTTPS_PROXY`. The proxy then
+//! resolves host names, so the client can reject only literal private addresses and `localhost`.
 
 #![deny(missing_docs)]
 
+mod proxy;
 mod ssrf;
 
 use std::fmt;
@@ -28,7 +32,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::ssrf::is_public;
+pub use crate::proxy::{HttpProxy, InvalidProxyError};
+use crate::ssrf::{is_private_host, is_public};
 
 /// The timeout for a complete request, from DNS resolution to the last byte of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +47,7 @@ pub struct HttpClient {
     tls: TlsConnector,
     /// Disables SSRF protection and allows `http://` URLs.
     allow_private_addresses: bool,
+    proxy: Option<HttpProxy>,
 }
 
 /// The reason why a request produced no response.
@@ -64,6 +70,9 @@ pub enum HttpError {
     /// DNS resolution, the TCP connection or the TLS handshake failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
+    /// The proxy is unreachable or refused to open a tunnel.
+    #[error("cannot connect through the proxy {0}: {1}")]
+    Proxy(String, io::Error),
     /// The HTTP exchange failed.
     #[error(transparent)]
     Http(#[from] hyper::Error),
@@ -119,7 +128,14 @@ impl HttpClient {
         Ok(Self {
             tls: TlsConnector::from(Arc::new(config)),
             allow_private_addresses,
+            proxy: None,
         })
+    }
+
+    /// Sends all requests through a proxy, or directly if it is `None`.
+    #[must_use]
+    pub fn with_proxy(self, proxy: Option<HttpProxy>) -> Self {
+        Self { proxy, ..self }
     }
 
     /// Sends a request and returns the complete response, whatever its status.
@@ -128,7 +144,7 @@ impl HttpClient {
     /// Fails if the URL is not allowed, the connection fails, the request times out or the response
     /// is too large.
     pub async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, HttpError> {
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, self.execute(request));
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(self.execute(request)));
         response.await.unwrap_or(Err(HttpError::Timeout))
     }
 
@@ -147,10 +163,26 @@ impl HttpClient {
         let name = ServerName::try_from(host.to_owned()).map_err(|_not_a_name| invalid_url())?;
         let host_header = HeaderValue::from_str(authority.as_str()).map_err(|_not_text| invalid_url())?;
         parts.headers.insert(HOST, host_header);
-        // The HTTP/1.1 request line contains only the path and the query.
-        let path = parts.uri.path_and_query().cloned();
-        parts.uri = path.map(Into::into).unwrap_or_default();
-        let request = Request::from_parts(parts, Full::new(Bytes::from(body)));
+        // The request line contains only the path and the query, unless a proxy must read it.
+        if is_tls || self.proxy.is_none() {
+            let path = parts.uri.path_and_query().cloned();
+            parts.uri = path.map(Into::into).unwrap_or_default();
+        }
+        let mut request = Request::from_parts(parts, Full::new(Bytes::from(body)));
+        if let Some(proxy) = &self.proxy {
+            if !self.allow_private_addresses && is_private_host(host) {
+                return Err(HttpError::PrivateAddress(host.to_owned()));
+            }
+            let proxy_error = |error| HttpError::Proxy(proxy.address.clone(), error);
+            return if is_tls {
+                let target = format!("{}:{port}", authority.host());
+                let tunnel = proxy.tunnel(&target).await.map_err(proxy_error)?;
+                exchange(self.tls.connect(name, tunnel).await?, request).await
+            } else {
+                let stream = proxy.connect(request.headers_mut()).await.map_err(proxy_error)?;
+                exchange(stream, request).await
+            };
+        }
         let stream = self.connect(host, port).await?;
         if is_tls {
             exchange(self.tls.connect(name, stream).await?, request).await

@@ -14,6 +14,12 @@ pub fn is_public(address: IpAddr) -> bool {
     }
 }
 
+/// Returns whether a host is known to be private without a DNS lookup.
+pub fn is_private_host(host: &str) -> bool {
+    let last_label = host.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
+    last_label.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|address| !is_public(address))
+}
+
 /// Excludes multicast and the special-purpose ranges of RFC 6890.
 fn is_public_v4(address: Ipv4Addr) -> bool {
     let [a, b, c, _] = address.octets();

@@ -184,6 +184,7 @@ fn every_metric_is_documented_and_every_documented_metric_exists() {
         "docs/reference/metrics.md",
     ]
     .map(read);
+    let code = read("crates/logging/src/metrics.rs") + &code;
     let exported = words_after(
         &strip_comments(&code),
         &format!("\"{METRIC_PREFIX}"),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use client::Registration;
 use futures::FutureExt as _;
+use logging::LogFormat;
 use mcp::http::{HttpError, HttpProxy};
 use mcp::pins::PinFile;
 use mcp::stdio::StdioError;
@@ -36,6 +37,7 @@ pub async fn run(args: Mcp, output: Output) -> Result<(), CliError> {
 }
 
 async fn serve(args: Mcp) -> Result<(), CliError> {
+    logging::capture_diagnostics(LogFormat::Text);
     let name = args.name.unwrap_or_default();
     let token = args
         .upstream_token_file
@@ -88,7 +90,7 @@ async fn serve(args: Mcp) -> Result<(), CliError> {
         HttpError::Invalid(_) => CliError::usage(error),
         HttpError::Listen(..) => CliError::failure(error).with_hint("choose another address with `--listen`"),
     })?;
-    output::announce(&format!("listening on {}", listener.url()));
+    output::announce_in_background(format!("listening on {}", listener.url()));
     listener.serve(shutdown).await;
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use client::Client;
+use logging::LogFormat;
 use proxy::{Config, Proxy, StartError};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,8 +27,8 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let client = Client::connect(&args.url, &args.ca.unwrap_or_default()).map_err(CliError::usage)?;
     let client = client.timeout(CLUSTER_TIMEOUT);
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
-    let logger = tracing_subscriber::fmt().with_env_filter("proxy=info");
-    let _ = logger.with_ansi(false).with_writer(output::log_writer).try_init();
+    logging::init("proxy=info", LogFormat::Text).map_err(CliError::failure)?;
+    logging::capture_diagnostics(LogFormat::Text);
     daemon::raise_file_limit();
     if config.tls.is_none() && !config.listen.ip().is_loopback() {
         output::warning("keys and prompts reach the proxy unencrypted; add `[tls]` to its configuration");
@@ -36,7 +37,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let listen = |kind| signal(kind).map_err(CliError::failure);
     let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let proxy = Proxy::bind(config, client, None).await.map_err(start_error)?;
-    output::announce(&format!("listening on {}", proxy.origin()));
+    output::announce_in_background(format!("listening on {}", proxy.origin()));
     let shutdown = async {
         tokio::select! {
             _ = interrupt.recv() => {}

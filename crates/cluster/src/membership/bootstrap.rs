@@ -164,7 +164,7 @@ impl Bootstrapper {
                     }
                     Err(error) => tracing::info!(
                         peer = %member,
-                        %error,
+                        error = error.message(),
                         "failed to rejoin the cluster; retrying"
                     ),
                 }

@@ -32,7 +32,7 @@ impl Default for ClaimNames {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClaimMapping {
-    /// The name of the claim.
+    /// The name of the claim, or the path of a nested claim, such as `realm_access.roles`.
     pub claim: String,
     /// The value that the claim must equal or, if it is a list, contain.
     pub value: String,
@@ -45,6 +45,11 @@ impl ClaimMapping {
     /// Returns whether the mapping produces a valid user identity.
     pub fn is_valid(&self) -> bool {
         Identity::parse_user(&self.identity_path("name")).is_ok()
+    }
+
+    /// Returns whether the identity contains the value of the name claim.
+    pub fn needs_name(&self) -> bool {
+        self.identity.ends_with("/*")
     }
 
     /// Returns the identity path, with `name` substituted for a trailing `*`.

@@ -4,12 +4,13 @@
 //!    The `state` parameter (against login CSRF), the nonce (against token replay) and the PKCE
 //!    challenge (against code interception) are all derived from that secret.
 //! 2. `/console/oidc/callback` exchanges the code for an ID token, validates the token and maps its
-//!    claims to a user.
+//!    claims to a user. Claims that the token lacks are requested from the userinfo endpoint.
 //! 3. The user gets a console login link, exactly like a user with a certificate.
 //!
 //! Nodes store no login state and no tokens, so any node can complete a login that another one
 //! started. Requests to the provider use an HTTP client with SSRF protection.
 
+mod claims;
 pub(crate) mod id_token;
 
 use std::fs;
@@ -40,21 +41,20 @@ use wire::rpc::Rpc;
 
 use crate::config::{ConfigError, OidcSection};
 use crate::grpc::service::credentials::open_console;
+use crate::http::oidc::claims::{ClaimError, is_incomplete, map_claims, sanitize};
 use crate::http::oidc::id_token::{Claims, IdTokenError};
 use crate::http::state::{HttpState, NO_CALLER};
+use crate::identity::Identity;
 use crate::identity::bearer_credential::ConsoleToken;
 use crate::identity::caller::{Caller, PresentedCredential};
-use crate::identity::{Identity, IdentityError};
 use crate::tls;
 
 const CALLBACK: &str = "/console/oidc/callback";
 /// The maximum number of logins that wait for the provider at the same time. Each waits for at most
-/// 30 seconds.
+/// 10 seconds per request.
 const CONCURRENT_LOGINS_MAX: usize = 64;
 /// How long the provider's discovery document and keys are cached.
 const METADATA_TTL: Duration = Duration::from_secs(300);
-/// The maximum number of characters of untrusted text in a message. Every valid identity path fits.
-const QUOTE_CHARS_MAX: usize = 150;
 /// The minimum interval between audit entries for unsolicited callbacks. Any client can send those,
 /// so they must not be able to fill the audit log. The metrics count all of them.
 const UNSOLICITED_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
@@ -86,35 +86,12 @@ enum LoginError {
     MalformedResponse(String),
     #[error("invalid ID token: {0}")]
     IdToken(#[from] IdTokenError),
-    #[error(
-        "login succeeded, but your claims are not mapped to a Haltgate role; check `console.oidc.claims` and \
-         `console.oidc.role_mappings`"
-    )]
-    Unmapped,
-    #[error("the claims in your ID token map to \"{0}\", which is not a valid user: {1}")]
-    InvalidUser(String, IdentityError),
-}
-
-/// Maps the claims of an ID token to a user. Names are never normalized, so two different users
-/// cannot get the same identity.
-fn map_claims(section: &OidcSection, claims: &Claims) -> Result<Identity, LoginError> {
-    let single = |claim: &str| match claim_values(claims, claim).as_slice() {
-        [value] => Some(*value),
-        _ => None,
-    };
-    let name = single(&section.claims.name).unwrap_or_default();
-    // Only the first matching mapping applies, so a user cannot choose between two identities.
-    let mapping = section
-        .role_mappings
-        .iter()
-        .find(|mapping| claim_values(claims, &mapping.claim).contains(&&*mapping.value));
-    let path = mapping.map(|mapping| mapping.identity_path(name)).or_else(|| {
-        let organization = single(section.claims.organization.as_deref()?)?;
-        let role = single(section.claims.role.as_deref()?)?;
-        Some(format!("org/{organization}/{role}/{name}"))
-    });
-    let path = path.ok_or(LoginError::Unmapped)?;
-    Identity::parse_user(&path).map_err(|error| LoginError::InvalidUser(sanitize(&path), error))
+    #[error("the ID token lacks a configured claim, and the userinfo request failed: {0}")]
+    Userinfo(Box<LoginError>),
+    #[error("the userinfo response describes a different user than the ID token")]
+    UserinfoSubject,
+    #[error(transparent)]
+    Claims(#[from] ClaimError),
 }
 
 /// Reads the client secret. It is read for each login, so a new secret takes effect immediately.
@@ -136,6 +113,7 @@ fn client_secret(section: &OidcSection) -> Result<Option<String>, ConfigError> {
 pub fn http_client(section: &OidcSection) -> Result<HttpClient, ConfigError> {
     client_secret(section)?;
     HttpClient::new(section.ca.as_deref(), section.allow_private_addresses)
+        .map(|client| client.with_proxy(section.proxy.clone()))
         .map_err(|error| ConfigError::invalid("console.oidc.ca", error))
 }
 
@@ -201,6 +179,7 @@ struct DiscoveryDocument {
     authorization_endpoint: String,
     token_endpoint: String,
     jwks_uri: String,
+    userinfo_endpoint: Option<String>,
 }
 
 /// A JWK set whose keys are parsed individually, so that an unknown key type does not invalidate
@@ -210,10 +189,11 @@ struct RawKeySet {
     keys: Vec<Value>,
 }
 
-/// The response of the token endpoint. The access token is not needed.
+/// The response of the token endpoint. The access token is used only for the userinfo request.
 #[derive(Deserialize)]
 struct TokenResponse {
     id_token: String,
+    access_token: Option<String>,
 }
 
 impl Provider {
@@ -287,23 +267,52 @@ impl Provider {
         })?;
         let mut metadata = self.metadata(METADATA_TTL).await?;
         let (builder, form) = self.token_request(&metadata.discovery.token_endpoint, &code, &login)?;
-        let TokenResponse { id_token: token } = self.fetch(builder, form).await?;
-        if id_token::find_key(&token, &metadata.keys).is_none() {
+        let tokens: TokenResponse = self.fetch(builder, form).await?;
+        if id_token::find_key(&tokens.id_token, &metadata.keys).is_none() {
             // The provider may have rotated its keys since they were cached.
             metadata = self.metadata(Duration::ZERO).await?;
         }
-        let user = self.authenticate(&token, &metadata.keys, &derive("nonce", &login));
+        let user = self
+            .authenticate(&tokens, &metadata, &derive("nonce", &login))
+            .await;
         user.inspect_err(|error| self.audit(error))
     }
 
     /// Validates an ID token for this login and returns its user.
-    fn authenticate(&self, token: &str, keys: &JwkSet, nonce: &str) -> Result<Identity, LoginError> {
+    async fn authenticate(
+        &self,
+        tokens: &TokenResponse,
+        metadata: &ProviderMetadata,
+        nonce: &str,
+    ) -> Result<Identity, LoginError> {
         let section = &self.section;
-        let claims = id_token::verify(token, keys, &section.issuer, &section.client_id)?;
+        let claims = id_token::verify(
+            &tokens.id_token,
+            &metadata.keys,
+            &section.issuer,
+            &section.client_id,
+        )?;
         if claims.get("nonce").and_then(Value::as_str) != Some(nonce) {
             return Err(IdTokenError::Nonce.into());
         }
-        map_claims(section, &claims)
+        let subject = claims.get("sub").cloned();
+        let mut sources = vec![claims];
+        if is_incomplete(section, &sources)
+            && let Some(endpoint) = &metadata.discovery.userinfo_endpoint
+            && let Some(access_token) = &tokens.access_token
+        {
+            // A failure ends the login. Otherwise, an outage could select a different mapping.
+            let request =
+                Request::get(endpoint).header(header::AUTHORIZATION, format!("Bearer {access_token}"));
+            let userinfo = self.fetch::<Claims>(request, String::new()).await;
+            let userinfo = userinfo.map_err(|error| LoginError::Userinfo(Box::new(error)))?;
+            // Prevent token substitution (OpenID Connect Core 1.0, section 5.3.2).
+            if userinfo.get("sub") != subject.as_ref() {
+                return Err(LoginError::UserinfoSubject);
+            }
+            sources.push(userinfo);
+        }
+        Ok(map_claims(section, &sources)?)
     }
 
     /// Audits a callback that belongs to no login, at most once per interval. `error` must not
@@ -406,23 +415,6 @@ impl Provider {
         let console = self.http.state.config.console_url().unwrap_or_default();
         format!("{console}{CALLBACK}")
     }
-}
-
-/// Returns the string values of a claim. An `email` claim is ignored unless the provider has
-/// verified the address.
-fn claim_values<'c>(claims: &'c Claims, claim: &str) -> Vec<&'c str> {
-    let is_trusted = claim != "email" || claims.get("email_verified") == Some(&Value::Bool(true));
-    match claims.get(claim).filter(|_| is_trusted) {
-        Some(Value::String(value)) => vec![value],
-        Some(Value::Array(values)) => values.iter().filter_map(Value::as_str).collect(),
-        _ => Vec::new(),
-    }
-}
-
-/// Escapes and truncates untrusted text for a page or the audit log, to prevent log injection and
-/// spoofing with invisible characters.
-fn sanitize(text: &str) -> String {
-    text.escape_debug().take(QUOTE_CHARS_MAX).collect()
 }
 
 /// Derives a public value, such as `state` or `nonce`, from the secret of a login.

@@ -50,6 +50,7 @@ macro_rules! families {
             /// Fails if two metrics have the same name, which is a programming error.
             pub fn new() -> Result<Self, prometheus::Error> {
                 let registry = Registry::new();
+                logging::register_metrics(&registry)?;
                 $(
                     let $field = $kind::new_family(Opts::new($name, $help), &[$($($label),*)?])?;
                     registry.register(Box::new($field.clone()))?;

@@ -10,13 +10,14 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use serde_json::Value;
 use sha2::Sha256;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::approvals_client::ApprovalsClient;
+use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::shackle::v1 as shackle;
 
 use crate::console::create_pending_call;
@@ -33,6 +34,7 @@ pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Delivery {
     head: String,
     pub body: Value,
+    received_at: Instant,
 }
 
 impl Delivery {
@@ -60,10 +62,18 @@ pub fn receiver(responses: &'static [&'static str]) -> (String, Receiver<Deliver
             let (_, length) = length.split_once("content-length: ").unwrap();
             let mut body = vec![0; length.lines().next().unwrap().parse().unwrap()];
             stream.read_exact(&mut body).unwrap();
+            let received_at = Instant::now();
             let response = responses.get(number).unwrap_or(&OK);
             stream.get_mut().write_all(response.as_bytes()).unwrap();
             let body = serde_json::from_slice(&body).unwrap();
-            if sender.send(Delivery { head, body }).is_err() {
+            if sender
+                .send(Delivery {
+                    head,
+                    body,
+                    received_at,
+                })
+                .is_err()
+            {
                 return;
             }
         }
@@ -97,6 +107,47 @@ async fn rule_message_is_sent_to_webhooks_and_slack() {
     assert!(slack.to_string().contains("Check the invoice."), "{slack}");
     node.stop().await;
     std::fs::remove_file(secrets).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn channels_use_their_proxy_and_obey_retry_after() {
+    const THROTTLED: &str = "HTTP/1.1 429 Slow down\r\nRetry-After: 3\r\nContent-Length: 0\r\n\r\n";
+    let (hook_proxy, webhook_requests) = receiver(&[THROTTLED]);
+    let (slack_proxy, slack_requests) = receiver(&[THROTTLED]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
+    let secret = file.path().display();
+    let target = "url = 'http://receiver.invalid/api', allow_private_addresses = true";
+    let node = TestNode::start(&format!(
+        "[[channel]]\nname = 'on-call'\n\
+         to.webhook = {{ {target}, secrets = ['{secret}'], proxy = '{hook_proxy}' }}\n\
+         [[channel]]\nname = 'chat'\n\
+         to.slack = {{ {target}, token = '{secret}', channel = 'C1', proxy = '{slack_proxy}' }}\n"
+    ))
+    .await
+    .unwrap();
+    let mut halts = HaltsClient::new(node.connect("cluster/admin/root").await.unwrap());
+    for organization in ["acme", "globex"] {
+        let halt = admin::HaltsEngageRequest {
+            request_id: organization.to_owned(),
+            scope: format!("org/{organization}"),
+            reason: "runaway".to_owned(),
+            ..Default::default()
+        };
+        halts.engage(halt).await.unwrap();
+    }
+    for requests in [webhook_requests, slack_requests] {
+        let [throttled, first, second] = [(); 3].map(|()| requests.recv_timeout(DELIVERY_TIMEOUT).unwrap());
+        assert!(
+            first.head.starts_with("POST http://receiver.invalid/api"),
+            "{}",
+            first.head
+        );
+        // This is a lower bound, so a slow machine cannot fail the test.
+        assert!(first.received_at - throttled.received_at >= Duration::from_secs(3));
+        assert_ne!(first.body, second.body);
+    }
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

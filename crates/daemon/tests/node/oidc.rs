@@ -50,6 +50,8 @@ struct Provider {
     /// The PKCE challenge and the ID token for each authorization code.
     tokens: Mutex<HashMap<String, (String, String)>>,
     behavior: watch::Sender<Behavior>,
+    /// The response of the userinfo endpoint.
+    userinfo: Mutex<Value>,
 }
 
 /// How the provider responds to discovery requests.
@@ -81,10 +83,12 @@ impl Provider {
             key: EcdsaKeyPair::from_pkcs8(&ES256, key.as_ref(), &random).unwrap(),
             tokens: Mutex::default(),
             behavior: watch::Sender::new(Behavior::Healthy),
+            userinfo: Mutex::new(json!({ "sub": "248289" })),
         });
         let paths = Router::new()
             .route("/.well-known/openid-configuration", routing::get(discovery))
             .route("/keys", routing::get(keys))
+            .route("/userinfo", routing::get(userinfo))
             .route("/token", routing::post(token))
             .with_state(Arc::clone(&provider));
         let serving = tokio::spawn(async move { axum::serve(listener, paths).await.unwrap() });
@@ -148,7 +152,7 @@ async fn discovery(State(provider): State<Arc<Provider>>) -> Response {
     let url = |path: &str| format!("{}/{path}", provider.issuer);
     let discovery = json!({
         "issuer": issuer, "authorization_endpoint": url("authorize?tenant=acme"),
-        "token_endpoint": url("token"), "jwks_uri": url("keys"),
+        "token_endpoint": url("token"), "jwks_uri": url("keys"), "userinfo_endpoint": url("userinfo"),
     });
     Json(discovery).into_response()
 }
@@ -187,6 +191,11 @@ async fn token(
         ),
         None => (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_grant" }))),
     }
+}
+
+async fn userinfo(State(provider): State<Arc<Provider>>, headers: HeaderMap) -> Json<Value> {
+    assert_eq!(headers["authorization"], "Bearer x");
+    Json(provider.userinfo.lock().unwrap().clone())
 }
 
 /// A login in progress: the browser has been redirected to the provider.
@@ -363,12 +372,12 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
         ),
         (
             "preferred_username",
-            json!("ada@acme.example"),
+            json!(""),
             Signer::ProviderKey,
-            "is not a valid user",
+            "cannot determine your user name",
         ),
         (
-            "preferred_username",
+            "role",
             json!("../admin/ada"),
             Signer::ProviderKey,
             "is not a valid user",
@@ -485,6 +494,44 @@ async fn oidc_login_accepts_only_valid_tokens_and_callbacks() {
     );
     node.stop().await;
     std::fs::remove_dir_all(dir).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn oidc_login_reads_missing_claims_from_userinfo() {
+    let (provider, _serving) = Provider::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(&provider.settings(dir.path())).await.unwrap();
+    *provider.userinfo.lock().unwrap() =
+        json!({ "sub": "248289", "groups": ["on-call"], "preferred_username": "eve" });
+    let login = start_login(&node).await;
+    let cookie = login.complete(&node, &provider, &login.claims(&provider)).await;
+    let browser = Browser {
+        cookie: &cookie,
+        ..Browser::default()
+    };
+    let page = get(&node, browser, "/console/stop").await;
+    assert!(page.text.contains("org/acme/operator/ada"), "{}", page.text);
+
+    for (userinfo, reason) in [
+        (
+            json!({ "sub": "other", "groups": ["on-call"] }),
+            "describes a different user",
+        ),
+        (json!({ "groups": ["on-call"] }), "describes a different user"),
+        (json!("unavailable"), "the userinfo request failed"),
+    ] {
+        *provider.userinfo.lock().unwrap() = userinfo;
+        let (login, before) = (start_login(&node).await, auth_failures(&node));
+        let token = provider.sign(Signer::ProviderKey, &login.claims(&provider));
+        login.register_code(&provider, "code", token);
+        assert_login_failed(
+            &node,
+            before,
+            &login.callback_with_code(&node, "code").await,
+            reason,
+        );
+    }
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -73,6 +73,7 @@ impl Metrics {
             "Outcomes that could not be reported to the cluster.",
         );
         let registry = Registry::new();
+        logging::register_metrics(&registry)?;
         Ok(Self {
             requests: add(
                 &registry,

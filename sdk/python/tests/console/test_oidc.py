@@ -26,7 +26,8 @@ const users = { ada: { org: "acme", role: "approver" }, olga: { groups: ["on-cal
 const provider = new Provider(issuer, {
   clients: [{ client_id: "haltgate", client_secret: secret, redirect_uris: JSON.parse(callbacks) }],
   claims: { openid: ["sub"], profile: ["preferred_username", "org", "role", "groups"] },
-  conformIdTokenClaims: false,
+  // The ID token contains only the subject, so the node must request the rest from userinfo.
+  conformIdTokenClaims: true,
   pkce: { required: () => true },
   findAccount: (_, id) => ({
     accountId: id,

@@ -88,6 +88,7 @@ pub async fn send_request(
 }
 
 async fn serve(args: ServeWitness, output: Output) -> Result<(), CliError> {
+    logging::capture_diagnostics(logging::LogFormat::Text);
     let server = WitnessServer::open(&args)?;
     let listen_error = |error| CliError::failure(format!("cannot listen on {}: {error}", args.listen));
     let listener = TcpListener::bind(args.listen).await.map_err(listen_error)?;

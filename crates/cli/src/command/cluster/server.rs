@@ -10,6 +10,7 @@ use std::os::unix::net::{self, UnixDatagram};
 use std::time::Duration;
 
 use daemon::Config;
+use logging::LogFormat;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -23,6 +24,10 @@ const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: Server) -> Result<(), CliError> {
+    let log_format = Config::log_format(&args.config);
+    if !args.check {
+        logging::capture_diagnostics(log_format);
+    }
     let config = Config::load(&args.config)?;
     if args.check {
         daemon::check(&config).map_err(CliError::usage)?;
@@ -30,7 +35,10 @@ pub async fn run(args: Server) -> Result<(), CliError> {
         return Ok(());
     }
     let on_listening = || {
-        output::announce("ready");
+        // Log collectors merge both output streams, so a JSON log must not be mixed with this line.
+        if log_format == LogFormat::Text {
+            output::announce_in_background("ready".to_owned());
+        }
         if let Err(error) = notify_service_manager() {
             output::warning(&format!(
                 "cannot notify the service manager through NOTIFY_SOCKET: {error}"

@@ -83,6 +83,7 @@ cache_mib = 64
 "#;
 
 pub async fn run(args: args::PrivateNode) -> Result<(), CliError> {
+    logging::capture_diagnostics(logging::LogFormat::Text);
     umask(Mode::RWXG | Mode::RWXO);
     let shutdown = shutdown_requested().map_err(CliError::failure)?;
     tokio::pin!(shutdown);

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::map_claims;
+use super::{Claims, is_incomplete, map_claims};
 use crate::config::OidcSection;
 
 fn section(text: &str) -> OidcSection {
@@ -12,11 +12,19 @@ fn section(text: &str) -> OidcSection {
     .unwrap()
 }
 
+/// Converts the claims of an ID token, or a list with an ID token and a userinfo response.
+fn sources(claims: &Value) -> Vec<Claims> {
+    match claims {
+        Value::Object(token) => vec![token.clone()],
+        list => serde_json::from_value(list.clone()).unwrap(),
+    }
+}
+
 /// Asserts that the claims of each row map to the expected identity. `None` means that the login
 /// must be rejected.
 fn assert_identities(section: &OidcSection, rows: impl IntoIterator<Item = (Value, Option<&'static str>)>) {
     for (claims, expected) in rows {
-        let found = map_claims(section, claims.as_object().unwrap());
+        let found = map_claims(section, &sources(&claims));
         assert_eq!(
             found.as_ref().ok().map(ToString::to_string).as_deref(),
             expected,
@@ -30,7 +38,6 @@ fn claims_map_to_user_identity() {
     let section = section(r#"claims = { organization = "org", role = "roles", name = "login" }"#);
     let claims =
         |org: Value, roles: Value, login: Value| json!({ "org": org, "roles": roles, "login": login });
-    let long = "a".repeat(65);
     assert_identities(
         &section,
         [
@@ -68,10 +75,6 @@ fn claims_map_to_user_identity() {
             (claims(json!("acme/admin"), json!("ada"), json!("")), None),
             (claims(json!("acme/admin/ada"), json!(""), json!("")), None),
             (claims(json!("acme"), json!("admin/ada"), json!("")), None),
-            (claims(json!("acme"), json!("admin"), json!("ada/x")), None),
-            (claims(json!("acme"), json!("admin"), json!("*")), None),
-            (claims(json!("acme"), json!("admin"), json!("ada\u{202e}")), None),
-            (claims(json!("acme"), json!("admin"), json!(long)), None),
             (
                 claims(json!("haltgate.probe"), json!("admin"), json!("ada")),
                 None,
@@ -100,10 +103,8 @@ fn role_mapping_takes_precedence_over_claims() {
 #[test]
 fn untrusted_text_is_escaped_and_truncated() {
     let section = section(r#"claims = { organization = "org", role = "role" }"#);
-    let claims = json!({ "org": "acme", "role": "admin", "sub": format!("\u{202e}{}", "a".repeat(65_536)) });
-    let reason = map_claims(&section, claims.as_object().unwrap())
-        .unwrap_err()
-        .to_string();
+    let claims = json!({ "sub": "ada", "role": "admin", "org": format!("\u{202e}{}", "a".repeat(65_536)) });
+    let reason = map_claims(&section, &sources(&claims)).unwrap_err().to_string();
     assert!(reason.len() < 300 && reason.contains("\\u{202e}aaa"), "{reason}");
 }
 
@@ -119,7 +120,6 @@ fn first_matching_role_mapping_applies() {
             { claim = "role", value = "auditor", identity = "cluster/auditor/*" },
         ]"#,
     );
-    let long = "a".repeat(65);
     let rows = [
         (
             json!({ "groups": ["x", "payments"], "preferred_username": "ada" }),
@@ -148,7 +148,7 @@ fn first_matching_role_mapping_applies() {
             None,
         ),
         (
-            json!({ "email": "root@acme.example", "email_verified": "true" }),
+            json!({ "email": "root@acme.example", "email_verified": "false" }),
             None,
         ),
         (
@@ -164,30 +164,10 @@ fn first_matching_role_mapping_applies() {
             json!({ "groups": { "payments": true }, "preferred_username": "ada" }),
             None,
         ),
-        // Invalid names are rejected, not normalized.
+        // The name must be a string that is not empty.
         (json!({ "groups": "payments" }), None),
         (json!({ "groups": "payments", "preferred_username": 7 }), None),
         (json!({ "groups": "payments", "preferred_username": "" }), None),
-        (json!({ "groups": "payments", "preferred_username": "*" }), None),
-        (
-            json!({ "groups": "payments", "preferred_username": " ada" }),
-            None,
-        ),
-        (
-            json!({ "groups": "payments", "preferred_username": "ada@acme.example" }),
-            None,
-        ),
-        (json!({ "groups": "payments", "preferred_username": "zoë" }), None),
-        (json!({ "groups": "payments", "preferred_username": long }), None),
-        (
-            json!({ "groups": "payments", "preferred_username": "ada/x" }),
-            None,
-        ),
-        (
-            json!({ "groups": "payments", "preferred_username": "../admin/ada" }),
-            None,
-        ),
-        (json!({ "role": "auditor", "preferred_username": "ayo/" }), None),
     ];
     assert_identities(&section, rows);
 }
@@ -227,5 +207,147 @@ fn host_is_taken_from_issuer() {
             ..section("")
         };
         assert_eq!(section.host(), host);
+    }
+}
+
+const MAPPINGS: &str = r#"role_mappings = [
+    { claim = "email", value = "root@acme.example", identity = "cluster/admin/root" },
+    { claim = "realm_access.roles", value = "ops", identity = "org/acme/operator/*" },
+    { claim = "resource_access.haltgate.example.roles", value = "audit", identity = "org/acme/auditor/*" },
+    { claim = "https://acme.example/roles", value = "pay", identity = "org/acme/approver/*" },
+]"#;
+
+#[test]
+fn nested_and_namespaced_claims_are_mapped() {
+    let rows = [
+        (
+            json!({ "sub": "ada", "realm_access": { "roles": ["offline_access", "ops"] } }),
+            Some("org/acme/operator/ada"),
+        ),
+        (
+            json!({ "sub": "ada", "resource_access": { "haltgate.example": { "roles": ["audit"] } } }),
+            Some("org/acme/auditor/ada"),
+        ),
+        (
+            json!({ "sub": "ada", "resource_access": { "other": { "roles": ["audit"] } } }),
+            None,
+        ),
+        (
+            json!({ "sub": "ada", "realm_access": "ops", "roles": "ops" }),
+            None,
+        ),
+        (
+            json!({ "sub": "auth0|123", "https://acme.example/roles": ["pay"] }),
+            Some("org/acme/approver/auth0-123--4043445eadeeeb2a5d885af3"),
+        ),
+    ];
+    assert_identities(&section(MAPPINGS), rows);
+}
+
+#[test]
+fn email_must_be_verified_in_a_source_with_the_same_address() {
+    let (email, root) = ("root@acme.example", Some("cluster/admin/root"));
+    let verified = json!({ "email": email, "email_verified": "true" });
+    let rows = [
+        (json!([verified]), root),
+        (json!([{ "email": email }, verified]), root),
+        (
+            json!([{ "email": email, "email_verified": false }, verified]),
+            None,
+        ),
+        (json!([{ "email": "eve@acme.example" }, verified]), None),
+        (
+            json!([{ "email": email }, { "email": "eve@acme.example", "email_verified": true }]),
+            None,
+        ),
+        (json!([{ "email_verified": true }, { "email": email }]), None),
+    ];
+    assert_identities(&section(MAPPINGS), rows);
+}
+
+#[test]
+fn different_subjects_never_share_a_user_name() {
+    let section = section(MAPPINGS);
+    let name = |subject: &str| {
+        let claims = json!({ "sub": subject, "realm_access": { "roles": "ops" } });
+        let path = map_claims(&section, &sources(&claims)).unwrap().to_string();
+        path.strip_prefix("org/acme/operator/").unwrap().to_owned()
+    };
+    let (derived, long, longer) = (name("auth0|123"), "a".repeat(65), "a".repeat(66));
+    let subjects = [
+        "auth0|123",
+        "auth0:123",
+        "auth0-123",
+        &derived,
+        &long,
+        &longer,
+        "ada",
+        " ada",
+        "ada\u{202e}",
+        "../admin/ada",
+        "*",
+        "zoë",
+    ];
+    assert_eq!(
+        std::collections::BTreeSet::from(subjects.map(name)).len(),
+        subjects.len()
+    );
+}
+
+#[test]
+fn userinfo_is_needed_only_if_it_could_change_the_identity() {
+    let ops = json!({ "roles": "ops" });
+    for (claims, expected) in [
+        (
+            json!({ "email": "root@acme.example", "email_verified": true }),
+            false,
+        ),
+        (json!({ "email": "root@acme.example" }), true),
+        (json!({ "sub": "ada", "realm_access": ops }), true),
+        (
+            json!({ "sub": "ada", "realm_access": ops, "email": "a@b", "email_verified": true }),
+            false,
+        ),
+    ] {
+        assert_eq!(
+            is_incomplete(&section(MAPPINGS), &sources(&claims)),
+            expected,
+            "{claims}"
+        );
+    }
+}
+
+#[test]
+fn failed_mapping_reports_its_specific_reason() {
+    let section = section(&format!(
+        "claims = {{ organization = 'org', role = 'role' }}\n{MAPPINGS}"
+    ));
+    for (claims, reason) in [
+        (json!({}), "did not send the claim `realm_access.roles`"),
+        (
+            json!({ "email": "a@b", "email_verified": false }),
+            "has not verified your email",
+        ),
+        (
+            json!({ "realm_access": { "roles": ["a", "b"] } }),
+            "which contains \"a, b\"",
+        ),
+        (json!({ "org": 7 }), "`org` is not a string"),
+        (json!({ "org": [] }), "`org` is empty"),
+        (
+            json!({ "org": "acme", "role": ["a", "b"] }),
+            "`role` has 2 values",
+        ),
+        (
+            json!({ "org": "acme", "role": "admin" }),
+            "cannot determine your user name",
+        ),
+        (
+            json!({ "org": "acme", "role": "root", "sub": "ada" }),
+            "unknown role",
+        ),
+    ] {
+        let error = map_claims(&section, &sources(&claims)).unwrap_err().to_string();
+        assert!(error.contains(reason), "{claims}: {error}");
     }
 }
