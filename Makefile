@@ -40,7 +40,7 @@ release: setup-compiler ## Build fully optimized binaries, with RocksDB compiled
 	  $(CARGO) build --locked --release --package haltgate --package haltgate-bench
 
 .PHONY: dist
-dist: setup-test release ## Build the archive, .deb, wheels, chart and image in dist/.
+dist: setup-dist release ## Build the archive, .deb, wheels, chart and image in dist/.
 	@scripts/build-packages
 
 .PHONY: docs
@@ -55,10 +55,11 @@ screenshots: build setup-screenshots ## Update docs/images; with ALL=DIR, captur
 ##@ Check (CI runs `make lint test`)
 
 .PHONY: lint
-lint: setup-build setup-test ## Check formatting, lints, doc comments, licenses, alerts and the chart.
+lint: setup-build setup-test setup-lint ## Check formatting, lints, doc comments, licenses, alerts and the chart.
 	@$(STEP) rustfmt    cargo fmt --all -- --check
 	@$(STEP) protobuf   $(MAKE) lint-proto
 	@$(STEP) shellcheck shellcheck --external-sources $$(git grep -lE '^(#!.*sh$$|# shellcheck shell)')
+	@$(STEP) workflows  $(MAKE) lint-workflows
 	@$(STEP) ruff       ruff check --quiet . $$(git grep -l '^#!.*python' scripts)
 	@$(STEP) typescript scripts/test-typescript-sdk lint
 	@$(STEP) reference  scripts/generate-guard-reference --check
@@ -169,7 +170,7 @@ test-chart: dist ## Run the Helm chart's pods under Podman.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate $(STEP) chart scripts/test-helm-chart all
 
 .PHONY: test-packages
-test-packages: dist ## Install and run each package on a minimal Debian system.
+test-packages: setup-test dist ## Install and run each package on a minimal Debian system.
 	@$(STEP) packages scripts/test-packages
 
 .PHONY: test-load
@@ -252,3 +253,8 @@ lint-proto:
 	@cd proto && buf lint && buf format -d --exit-code && buf breaking --against $(PROTO_BASELINE)
 	@cd proto && buf build --exclude-source-info -o - | cmp -s - $(PROTO_BASELINE) \
 	  || { echo 'proto/$(PROTO_BASELINE) is out of date; run `make proto-baseline`' >&2; exit 1; }
+
+.PHONY: lint-workflows
+lint-workflows:
+	@if command -v actionlint >/dev/null; then actionlint; \
+	  else echo 'workflows: SKIPPED; install actionlint or micromamba to check them'; fi

@@ -17,3 +17,4 @@ class Hook(BuildHookInterface):
         # List each file, because hatchling skips directories that contain no Python package.
         shared = Path(self.root, "share")
         build_data["shared_data"] = {str(file): str(file.relative_to(self.root)) for file in sorted(shared.rglob("*")) if file.is_file()}
+        build_data["sbom_files"] = [file.name for file in Path(self.root).glob("*.cdx.json")]
