@@ -152,7 +152,9 @@ for page in RUNBOOKS.glob("*.md"):
     if f'\n    "{page.stem}": (' not in scenarios and f'"docs/runbooks/{page.name}"' not in process_tests:
         problems.append(f"{page.name}: no test runs its commands; add a scenario to deploy/tests/run_alert_scenario.py")
     problems.extend(f"{page.name}: the alert {name} does not exist" for name in set(re.findall(r"`(Haltgate\w+)`", text)) - set(alerts))
-    sections = re.findall(r"^## (.+)", text, re.M)
+    if "kubectl " not in text and "-kubernetes.md" not in text:
+        problems.append(f"{page.name}: add the section 'On Kubernetes' with the kubectl form of the commands")
+    sections = re.findall(r"^## (?!On Kubernetes$)(.+)", text, re.M)
     if sections != RUNBOOK_SECTIONS:
         problems.append(f"{page.name}: expected the sections {RUNBOOK_SECTIONS}, but found {sections}")
 

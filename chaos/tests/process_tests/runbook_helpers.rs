@@ -57,7 +57,10 @@ pub fn run_runbook(cluster: &mut Cluster, page: &str, mut before_each: impl FnMu
     let (mut is_code, mut in_verification) = (false, false);
     for line in text.lines() {
         in_verification |= line.starts_with("## Verification");
-        is_code ^= line.starts_with("```");
+        // The `bash` blocks contain the commands for Kubernetes.
+        if line.starts_with("```") {
+            is_code = line == "```sh";
+        }
         if !is_code || line.starts_with("```") {
             continue;
         }
