@@ -80,6 +80,7 @@ const LAYERS: &[&str] = &[
     "step::retry",
     "step::hold_expiry",
     "step::approval",
+    "step::revocation",
     "step::halts",
     "step::session",
     "step",

@@ -305,6 +305,10 @@ decision::string_enum! {
         80 ArgumentsViewed "arguments_viewed",
         /// Recorded arguments were erased. `detail` contains the scope and the minimum age.
         81 ArgumentsErased "arguments_erased",
+        /// A service token was issued. `detail` contains its ID, identity, expiry time and access.
+        110 TokenIssued "token_issued",
+        /// A service token was revoked. `detail` contains its ID and identity.
+        111 TokenRevoked "token_revoked",
     }
 }
 

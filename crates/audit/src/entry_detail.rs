@@ -234,6 +234,8 @@ impl Detail {
             | Kind::ReinstateRequested
             | Kind::CredentialIssued
             | Kind::CredentialRevoked
+            | Kind::TokenIssued
+            | Kind::TokenRevoked
             | Kind::ConsoleSignedIn
             | Kind::AuthoritiesSet
             | Kind::LabelsCleared

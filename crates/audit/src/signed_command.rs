@@ -82,6 +82,8 @@ decision::string_enum! {
         22 DeleteBudget "delete_budget",
         /// Erases recorded arguments.
         23 EraseArguments "erase_arguments",
+        /// Issues a service token.
+        80 IssueToken "issue_token",
     }
 }
 
@@ -94,7 +96,7 @@ impl CommandKind {
         };
         let is_operator = matches!(role, "operator" | "admin");
         match self {
-            Self::OpenConsole => true,
+            Self::OpenConsole | Self::IssueToken => true,
             Self::Decide => role == "approver",
             Self::Release | Self::ReinstateIdentity | Self::EraseArguments => role == "admin",
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
@@ -126,6 +128,22 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
         _ => return None,
     };
     matches!(role, "approver" | "operator" | "auditor" | "admin").then_some((organization, role))
+}
+
+/// Separates the issuer's user name from the token's name in the identity of a service token, such
+/// as `cluster/operator/ada:billing`. No user name can contain this character.
+pub const TOKEN_SEPARATOR: char = ':';
+
+/// Returns whether an identity belongs to a service token.
+pub fn is_token(identity: &str) -> bool {
+    identity.contains(TOKEN_SEPARATOR)
+}
+
+/// Returns the user name in an identity, without the role. For a service token, this is the user
+/// name of its issuer.
+pub fn user_name(identity: &str) -> &str {
+    let name = identity.rsplit('/').next().unwrap_or(identity);
+    name.split_once(TOKEN_SEPARATOR).map_or(name, |(user, _)| user)
 }
 
 /// An admin command with all the values that its effect depends on.

@@ -309,6 +309,9 @@ pub enum Command {
     /// Issue, list and revoke API keys for agents.
     #[command(subcommand, after_help = examples!["haltgate api-key issue org/acme/agent/bot-1"])]
     ApiKey(ApiKey),
+    /// Issue, list and revoke service tokens for the HTTP admin API.
+    #[command(subcommand, after_help = examples!["haltgate token issue pager --halts-only"])]
+    Token(Token),
     /// Revoke and reinstate identities and certificates.
     #[command(subcommand, after_help = examples!["haltgate identity revoke org/acme/operator/olga --reason 'lost laptop'"])]
     Identity(Identity),

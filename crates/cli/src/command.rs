@@ -62,6 +62,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Explain(args) => audit::explain::run(args, output).await,
         Command::Witness(command) => audit::witness::run(command, output).await,
         Command::ApiKey(command) => access::api_key::run(command, output).await,
+        Command::Token(command) => access::token::run(command, output).await,
         Command::Identity(command) => access::identity::run(command, output).await,
         Command::Pki(command) => access::pki::run(command, output),
         Command::CommandSigning(command) => access::command_signing::run(command, output).await,

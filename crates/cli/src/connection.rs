@@ -160,6 +160,7 @@ paginated! {
     ApprovalsListRequest: approvals of admin::Approval;
     BudgetsListRequest: accounts of admin::Account;
     CredentialsListRequest: credentials of admin::Credential;
+    TokensListRequest: tokens of admin::ServiceToken;
     GuardsListRequest: guards of admin::Guard;
     HaltsListRequest: halts of admin::Halt;
     IdentitiesListRequest: identities of admin::RevokedIdentity;

@@ -1,11 +1,14 @@
 //! The HTTP endpoints of a node.
 //!
 //! `router` builds the routes of `listen.https` and `listen.socket`: the HTTP API for agents, the
-//! web console (`console_auth` and `oidc`) and the Slack endpoint (`slack_buttons`). These routes
-//! authenticate the caller and then invoke the gRPC services in process, so both protocols share
-//! one implementation of authorization and limits. `probes` serves the unauthenticated health
-//! checks and metrics of `listen.http`.
+//! admin API (`admin_api`), the web console (`console_auth` and `oidc`) and the Slack endpoint
+//! (`slack_buttons`).
+//!
+//! These routes authenticate the caller and then invoke the gRPC services in process, so both
+//! protocols share one implementation of authorization and limits. `probes` serves the
+//! unauthenticated health checks and metrics of `listen.http`.
 
+pub(crate) mod admin_api;
 pub(crate) mod console_auth;
 pub(crate) mod oidc;
 pub(crate) mod probes;

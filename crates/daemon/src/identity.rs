@@ -21,6 +21,7 @@ pub(crate) mod quota_key;
 
 use std::fmt;
 
+use audit::signed_command::TOKEN_SEPARATOR;
 use decision::{AgentId, OrganizationId};
 use machine::command::{AgentPattern, Principal};
 use x509_parser::extensions::GeneralName;
@@ -239,6 +240,11 @@ impl Identity {
                 "expected a user, not an agent, a sidecar or a node",
             )),
         }
+    }
+
+    /// Returns the user whose role applies to a service token such as `cluster/operator/ada:pager`.
+    pub fn for_token(path: &str) -> Result<Self, IdentityError> {
+        Self::parse_user(path.split_once(TOKEN_SEPARATOR).map_or(path, |(user, _)| user))
     }
 
     /// Rebuilds the identity of an API key's holder from its stored form.

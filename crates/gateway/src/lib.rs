@@ -1,4 +1,4 @@
-//! The HTTP and JSON API for agents (docs/reference/http.md).
+//! The HTTP and JSON APIs for agents (docs/reference/http.md) and for administration ([`admin`]).
 //!
 //! ```text
 //!   HTTP request ─► extractors ─► handler ─► CallerClient (in-process gRPC) ─► JSON or problem details
@@ -11,6 +11,7 @@
 #![deny(missing_docs)]
 
 mod adapters;
+pub mod admin;
 mod extract;
 mod json_types;
 mod openapi;
@@ -18,6 +19,8 @@ mod problem_details;
 mod routes;
 mod rpc_client;
 mod text_formats;
+
+use std::sync::LazyLock;
 
 pub use adapters::{fail_closed, hook};
 use axum::Router;
@@ -44,11 +47,11 @@ pub fn is_public(path: &str) -> bool {
 pub fn router(client: RpcClient) -> Router {
     let (routes, _) = openapi::documented_routes().split_for_parts();
     // The document is serialized once, so that unauthenticated requests for it are cheap.
-    let document = Bytes::from(openapi_document().to_string());
+    static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| openapi_document().to_string().into());
     routes
         .route(
             OPENAPI_PATH,
-            get(async move || ([(CONTENT_TYPE, "application/json")], document.clone())),
+            get(async || ([(CONTENT_TYPE, "application/json")], DOCUMENT.clone())),
         )
         .route("/problems/{code}", get(problem_details::explain))
         .merge(adapters::routes())

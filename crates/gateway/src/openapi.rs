@@ -151,6 +151,7 @@ pub fn openapi_document() -> Value {
             }
         }
     }
+    crate::admin::openapi::add_to(&mut document);
     document
 }
 

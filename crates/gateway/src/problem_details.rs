@@ -50,12 +50,12 @@ const fn describe(code: Code) -> (StatusCode, &'static str, &'static str) {
         Code::Unauthenticated => (
             StatusCode::UNAUTHORIZED,
             "Authentication required",
-            "Send `Authorization: Bearer hg_…` with a valid API key (see `haltgate api-key issue`), or present a client certificate.",
+            "Send `Authorization: Bearer hg_…` with a valid API key (see `haltgate api-key issue`) or, for the admin API, a service token (see `haltgate token issue`), or present a client certificate.",
         ),
         Code::PermissionDenied => (
             StatusCode::FORBIDDEN,
             "Permission denied",
-            "An API key can act only as the agent that it was issued for. Issue a key for the agent that makes the request.",
+            "An API key can act only as the agent that it was issued for. Issue a key for the agent that makes the request. For the admin API, `detail` names the role or permission that is missing.",
         ),
         Code::SessionNotFound => (
             StatusCode::NOT_FOUND,

@@ -154,14 +154,14 @@ impl CallerClient {
         Ok(id)
     }
 
-    async fn ready(&self) -> Grpc<Rpcs> {
+    pub(crate) async fn ready(&self) -> Grpc<Rpcs> {
         let mut grpc = Grpc::new(self.node.rpcs.clone());
         let Ok(()) = grpc.ready().await;
         grpc
     }
 
     /// Builds a gRPC request that carries the caller's identity and trace context.
-    fn request<M>(&self, message: M) -> tonic::Request<M> {
+    pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
         let mut request = tonic::Request::new(message);
         self.extensions.clone_into(request.extensions_mut());
         let trace_parent = self.headers.get(TRACEPARENT).map(HeaderValue::to_str);
@@ -172,7 +172,7 @@ impl CallerClient {
     }
 }
 
-fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, RpcError> {
+pub(crate) fn into_message<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, RpcError> {
     let response = result.map_err(|status| RpcError::from_status(&status))?;
     Ok(response.into_inner())
 }

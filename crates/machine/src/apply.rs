@@ -5,6 +5,7 @@
 //! *refusal* rejects one command, whereas a *fault* stops the node.
 
 use audit::Entry;
+use audit::signed_command::is_token;
 
 use crate::apply_context::{ApplyContext, ApplyError, ApplyInput, ApplyResult};
 use crate::command::{Batch, Command};
@@ -106,6 +107,9 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
         Some(id) if !credential::is_valid(ctx, id, caller, command)? => {
             Err(ctx.permission_denied(caller, AccessError::CredentialInvalid))
         }
+        _ if is_token(&caller.name) && !credential::token_permits(ctx, caller, command)? => {
+            Err(ctx.permission_denied(caller, AccessError::TokenLimits))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -152,6 +156,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),
         Command::IssueCredential(command) => op::api_key::issue(ctx, command),
         Command::RevokeCredential(command) => op::api_key::revoke(ctx, command),
+        Command::IssueToken(command) => op::service_token::issue(ctx, command),
+        Command::RevokeToken(command) => op::service_token::revoke(ctx, command),
         Command::OpenConsole(command) => op::console_session::open(ctx, command),
         Command::TouchConsoleSession(touch) => op::console_session::touch(ctx, touch),
         Command::EndConsole(command) => op::console_session::end(ctx, command),

@@ -37,6 +37,7 @@ use minicbor::bytes::ByteArray;
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 use crate::row::Guard;
 pub use crate::row::Successor;
+use crate::row::credential::TokenAccess;
 use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
 use crate::row::price::{Quote, Tokens};
@@ -152,6 +153,10 @@ decision::stored! {
         60 ViewArguments(ViewArguments),
         /// Erases recorded arguments.
         61 EraseArguments(EraseArguments),
+        /// Issues a service token.
+        80 IssueToken(IssueToken),
+        /// Revokes a service token.
+        81 RevokeToken(RevokeToken),
     }
 }
 
@@ -183,6 +188,7 @@ impl_caller! {
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
+    IssueToken RevokeToken
     EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
@@ -932,6 +938,40 @@ decision::stored! {
         /// The authenticated caller.
         0 by: Principal,
         /// The ID of the key.
+        1 id: CredentialId,
+        /// The caller's reason, for the audit log.
+        2 reason: String,
+        /// The idempotency key.
+        3 request: Request,
+    }
+
+    /// Issues a service token.
+    pub struct IssueToken {
+        /// The issuer.
+        0 by: Principal,
+        /// The ID of the new token.
+        1 id: CredentialId,
+        /// The SHA-256 digest of the token's secret. The secret itself never enters the log.
+        2 secret: Digest,
+        /// The name of the token, which has the same syntax as the name of an agent.
+        3 name: AgentId,
+        /// The role of the token.
+        4 role: String,
+        /// The organization to which the token is limited, or `None` for that of the issuer.
+        5 organization: Option<OrganizationId>,
+        /// The part of the role's permissions that the token has.
+        6 access: TokenAccess,
+        /// The lifetime of the token.
+        7 valid_for: DurationNs,
+        /// The idempotency key.
+        8 request: Request,
+    }
+
+    /// Revokes a service token.
+    pub struct RevokeToken {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The ID of the token.
         1 id: CredentialId,
         /// The caller's reason, for the audit log.
         2 reason: String,

@@ -16,6 +16,7 @@ pub(crate) mod put_guard;
 pub(crate) mod recorded_arguments;
 pub(crate) mod redeem_ticket;
 pub(crate) mod register_session;
+pub(crate) mod service_token;
 pub(crate) mod session;
 pub(crate) mod set_meter;
 pub(crate) mod set_revocation;

@@ -24,6 +24,7 @@ decision::stored! {
         4 signature: Option<Box<Signature>>,
         /// The keys other than `name` under which a user's certificate can be revoked: its serial
         /// number and its public key. It is `None` for agents, whose commands must stay small.
+        /// For a service token, these are all keys of its issuer and a key for the token itself.
         5 certificate_keys: Option<Vec<String>>,
     }
 

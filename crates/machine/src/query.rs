@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds, reported_hold};
-pub use api_keys::{CredentialCursor, credential, credentials};
+pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budget_deletion, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};

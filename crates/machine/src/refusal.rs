@@ -139,6 +139,12 @@ decision::stored! {
         23 RevokedCaller(String),
         #[error("{0}: only a cluster operator can delete an organization's budget")]
         24 DeletesBudget(AccountId),
+        #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
+        80 TokenExceedsIssuer(String),
+        #[error("service token {0}: only its issuer or an admin can revoke it")]
+        81 Token(CredentialId),
+        #[error("this command: it is outside the limits of the service token")]
+        82 TokenLimits,
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -191,6 +197,8 @@ decision::stored! {
              and is signed up to entry {sealed_to}"
         )]
         9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
+        #[error("service token {0} already exists")]
+        80 TokenExists(CredentialId),
     }
 
     /// An invalid value in a command.
@@ -316,6 +324,8 @@ decision::stored! {
         6 Revocation(String),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
         7 Call,
+        #[error("service token {0} not found; run `haltgate token list` to see the IDs")]
+        80 Token(CredentialId),
     }
 
     /// The part of the current state that prevents a command.
@@ -418,6 +428,8 @@ decision::stored! {
         61 AccountOfRun(AccountId),
         #[error("the organization already has {0} erasures of single agents and sessions; erase the older arguments of the whole organization with `haltgate arguments erase org/ORG --older-than AGE`, which replaces the erasures that it covers")]
         70 TooManyErasures(usize),
+        #[error("the limit of {0} service tokens has been reached; revoke some first")]
+        80 TooManyTokens(usize),
     }
 }
 

@@ -22,14 +22,15 @@ use crate::apply_context::{ApplyContext, ApplyError, ApplyResult, Position};
 use crate::command::{Batch, Engage, Principal, RegisterKey, Request, SetRevocation};
 use crate::op;
 use crate::refusal::{InvalidError, PreconditionError, Refusal};
+use crate::row::key::token_index_range;
 use crate::row::{
     Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
-    Unsettled,
+    TokenAccess, Unsettled,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
-use crate::step::{credential, guard_audit, hold_expiry};
+use crate::step::{credential, guard_audit, hold_expiry, revocation};
 use crate::version;
 
 /// The reason that is recorded for the halt and for the holds and sessions that are closed.
@@ -200,6 +201,7 @@ impl Restore {
                     let console_session = ctx.require::<Credential>(&id)?;
                     credential::remove(ctx, console_session)?;
                 }
+                Key::TokenIndex(_, id) => revoke_token(ctx, &id)?,
                 // Seals (audit signatures) and notification cursors refer to the old audit chain.
                 obsolete => ctx.delete_key(obsolete),
             }
@@ -218,6 +220,17 @@ impl Restore {
     }
 }
 
+/// Revokes a service token, because it may have been revoked after the backup was taken. A token
+/// that can only engage halts is kept, so that a pager can still stop agents.
+fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
+    let token = ctx.require::<Credential>(id)?;
+    if token.token != Some(TokenAccess::HaltsOnly) {
+        let entry = revocation::revoke_token(ctx, token, REASON)?;
+        ctx.record(entry);
+    }
+    Ok(())
+}
+
 /// Charges an open hold, even if its guard would release it. The call may have run, and its report
 /// may have been lost with the old cluster.
 fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> Result<(), Fault> {
@@ -231,13 +244,14 @@ fn charge_hold(ctx: &mut ApplyContext<'_>, session: SessionId, number: u64) -> R
 
 /// Returns the key ranges to sweep, in order. Holds come first, because ending a session would
 /// settle them according to its guard.
-fn swept_ranges() -> [(Key, Key); 5] {
+fn swept_ranges() -> [(Key, Key); 6] {
     let (first, last) = (SessionId::below_all, SessionId::above_all);
     let console_key = |name| Key::ConsoleIndex(name, CredentialId::below_all());
     [
         (Key::Hold(first(), 0), Key::Hold(last(), 0)),
         (Key::Session(first()), Key::Session(last())),
         (console_key(String::new()), console_key(char::MAX.to_string())),
+        token_index_range(None),
         (Key::Seal(0), Key::Seal(u64::MAX)),
         (Key::Channel(String::new()), Key::Channel(char::MAX.to_string())),
     ]

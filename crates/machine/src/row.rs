@@ -53,6 +53,7 @@ pub use cluster::{Chain, Cluster, LeaderTerm};
 pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
     CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential, RevokedApiKey,
+    TOKENS_MAX, TokenAccess,
 };
 use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use decision::{HaltMode, Limit};

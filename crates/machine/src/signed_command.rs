@@ -123,6 +123,12 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 command.shared_sessions,
             )
         }
+        Command::IssueToken(command) => with_request(CommandKind::IssueToken, &command.request, "")
+            .with("name", &command.name)
+            .with("role", &command.role)
+            .with_each("organization", &command.organization)
+            .with("access", command.access)
+            .with("valid_ns", command.valid_for.nanos()),
         Command::SetRevocation(command) if !command.revoke => {
             with_request(CommandKind::ReinstateIdentity, &command.request, &command.reason)
                 .with("identity", &command.revocation_key)
@@ -158,6 +164,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::Redeem(_)
         | Command::SetRevocation(_)
         | Command::RevokeCredential(_)
+        | Command::RevokeToken(_)
         | Command::TouchConsoleSession(_)
         | Command::EndConsole(_)
         | Command::RevealSecrets(_)

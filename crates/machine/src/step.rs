@@ -17,6 +17,7 @@ pub(crate) mod meters;
 pub(crate) mod model_call;
 pub(crate) mod pending_actions;
 pub(crate) mod retry;
+pub(crate) mod revocation;
 pub(crate) mod run_limits;
 pub(crate) mod runs;
 pub(crate) mod session;

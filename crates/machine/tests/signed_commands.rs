@@ -18,8 +18,12 @@
 mod generator;
 #[path = "properties/log_batches.rs"]
 mod log_batches;
+#[path = "script_runner/restore_helpers.rs"]
+mod restore_helpers;
 #[path = "properties/sample_values.rs"]
 mod sample_values;
+#[path = "signed_commands/service_tokens.rs"]
+mod service_tokens;
 #[path = "properties/state_lookup.rs"]
 mod state_lookup;
 #[path = "properties/step.rs"]

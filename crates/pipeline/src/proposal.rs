@@ -2,9 +2,10 @@
 
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle,
-    PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets,
-    RevokeCredential, SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
+    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
+    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
+    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
+    ViewArguments,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -88,6 +89,8 @@ proposals! {
     SetAuthorities => SetAuthorities { Reply::Done(value) => value } -> CommitPosition;
     SetRevocation  => SetRevocation  { Reply::Done(value) => (value, false), Reply::NeedsSecondApprover(value) => (value, true) } -> (CommitPosition, bool);
     IssueCredential  => IssueCredential  { Reply::Issued(value) => value } -> Issued;
+    IssueToken       => IssueToken       { Reply::Issued(value) => value } -> Issued;
+    RevokeToken      => RevokeToken      { Reply::Done(value) => value } -> CommitPosition;
     RevokeCredential => RevokeCredential { Reply::Done(value) => value } -> CommitPosition;
     OpenConsole => OpenConsole { Reply::Issued(value) => value } -> Issued;
     EndConsole  => EndConsole  { Reply::Done(value) => value } -> CommitPosition;

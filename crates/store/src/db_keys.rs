@@ -54,6 +54,7 @@ pub(crate) mod table {
     pub const AUDIT_USAGE: u8 = 100;
     pub const REVOKED_API_KEY: u8 = 101;
     pub const PENDING_ACTION_INDEX: u8 = 102;
+    pub const TOKEN_INDEX: u8 = 110;
     pub const ERASURE: u8 = 120;
 }
 
@@ -164,6 +165,10 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
         Key::RevokedApiKey(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
+        Key::TokenIndex(organization, id) => writer
+            .byte(table::TOKEN_INDEX)
+            .text(organization)
+            .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
     };
     writer.0
@@ -209,6 +214,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::AUTHORITIES => Key::Authorities,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
         table::REVOKED_API_KEY => Key::RevokedApiKey(reader.credential()?),
+        table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
         _ => return Err(KeyError::Malformed),
     };
@@ -283,6 +289,7 @@ impl Writer {
             PendingAction::Release(scope) => self.byte(1).scope(scope),
             PendingAction::Reinstatement(key) => self.byte(2).text(key),
             PendingAction::ConsoleSession(id) => self.byte(3).text(id.as_str()),
+            PendingAction::Token(id) => self.byte(4).text(id.as_str()),
         }
     }
 
@@ -432,6 +439,7 @@ impl Reader<'_> {
             1 => Ok(PendingAction::Release(self.scope()?)),
             2 => Ok(PendingAction::Reinstatement(self.text()?)),
             3 => Ok(PendingAction::ConsoleSession(self.credential()?)),
+            4 => Ok(PendingAction::Token(self.credential()?)),
             _ => Err(KeyError::Malformed),
         }
     }

@@ -22,6 +22,7 @@ pub mod halt_text;
 pub mod meter;
 pub mod recorded_arguments;
 pub mod run;
+pub mod service_token;
 #[cfg(feature = "grpc")]
 pub mod signed_command;
 pub mod usage;

@@ -35,7 +35,7 @@ pub fn organization_page<T>(
     })
 }
 
-fn parse<T>(
+pub(crate) fn parse<T>(
     size: u32,
     token: &str,
     parse_token: impl FnOnce(&str) -> Option<T>,

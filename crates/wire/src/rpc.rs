@@ -119,6 +119,11 @@ macro_rules! rpcs {
                 CredentialsLeaveConsole LeaveConsole      leave_console(CredentialsLeaveConsoleRequest)    CredentialsLeaveConsoleResponse READ          one
                 CredentialsEndConsole EndConsole          end_console(CredentialsEndConsoleRequest)        CredentialsEndConsoleResponse OPERATE         one
             }
+            "haltgate.admin.v1.Tokens" = admin_v1::tokens_server::{Tokens, TokensServer}, tokens, Urgent {
+                TokensIssue           Issue               issue(TokensIssueRequest)                        TokensIssueResponse           READ            one
+                TokensList            List                list(TokensListRequest)                          TokensListResponse            READ            one
+                TokensRevoke          Revoke              revoke(TokensRevokeRequest)                      TokensRevokeResponse          READ            one
+            }
             "haltgate.audit.v1.Audit" = audit_v1::audit_server::{Audit, AuditServer}, audit, Urgent {
                 AuditStream           Stream              stream(AuditStreamRequest)                       AuditStreamResponse           AUDIT           many(StreamStream)
                 AuditGetEntry         GetEntry            get_entry(AuditGetEntryRequest)                  AuditGetEntryResponse         AUDIT           one
@@ -160,6 +165,12 @@ macro_rules! declare {
         impl Rpc {
             /// All RPCs, in the order of the table.
             pub const ALL: &[Self] = &[$($(Self::$rpc,)*)*];
+
+            /// Returns whether the RPC has exactly one request and one response.
+            pub fn is_unary(self) -> bool {
+                let kind = match self { $($(Self::$rpc => stringify!($kind),)*)* };
+                kind == "one"
+            }
 
             /// Returns the gRPC route, in the form `/package.Service/Method`.
             pub const fn route(self) -> &'static str {
@@ -212,6 +223,7 @@ impl Rpc {
                 | Self::SessionsTerminate
                 | Self::IdentitiesRevoke
                 | Self::CredentialsRevoke
+                | Self::TokensRevoke
                 | Self::CredentialsLeaveConsole
                 | Self::CredentialsEndConsole
         )

@@ -684,6 +684,54 @@ fn check_api_key_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         ],
     );
 
+    let base = admin::TokensIssueRequest {
+        request_id: text("r"),
+        name: text("billing"),
+        ..Default::default()
+    };
+    let request = |message: &_| {
+        wire::admin::service_token::issue(message, caller(), generated())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "TokensIssueRequest",
+        &base,
+        request,
+        &[
+            ("name", Changed, |message| message.name = text("pager")),
+            ("role", Changed, |message| message.role = text("admin")),
+            ("organization_id", Changed, |message| {
+                message.organization_id = text("acme")
+            }),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = 7_200),
+            ("halts_only", Changed, |message| message.halts_only = true),
+            ("allow_api_keys", Changed, |message| message.allow_api_keys = true),
+        ],
+    );
+
+    let base = admin::TokensRevokeRequest {
+        request_id: text("r"),
+        token_id: text("t1"),
+        reason: text("test"),
+    };
+    let request = |message: &_| {
+        wire::admin::service_token::revoke(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "TokensRevokeRequest",
+        &base,
+        request,
+        &[
+            ("token_id", Changed, |message| message.token_id = text("t2")),
+            ("reason", Changed, |message| message.reason = text("other")),
+        ],
+    );
+
     let base = admin::CredentialsRevokeRequest {
         request_id: text("r"),
         key_id: text("k1"),

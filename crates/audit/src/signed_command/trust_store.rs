@@ -128,17 +128,23 @@ impl TrustStore {
     /// Returns whether `user` must sign this kind of command. If not, it is enough that a node
     /// authenticated the user.
     pub fn requires_signature(&self, kind: CommandKind, user: &str) -> bool {
-        let matches = |name: &String| {
-            name.strip_suffix('*')
-                .map_or(name == user, |prefix| user.starts_with(prefix))
-        };
         match kind {
             CommandKind::SetAuthorities => true,
             // A user without a signing key may still open the console to view state and stop
             // agents.
             CommandKind::OpenConsole => false,
-            _ => self.required && !self.signing_exempt.iter().any(matches),
+            _ => !self.accepts_unsigned(user),
         }
+    }
+
+    /// Returns whether signatures are optional for `identity`. A service token must be exempted by
+    /// its exact identity, so that a pattern for users does not extend to their tokens.
+    pub fn accepts_unsigned(&self, identity: &str) -> bool {
+        let matches = |exemption: &String| match exemption.strip_suffix('*') {
+            Some(prefix) => identity.starts_with(prefix) && !super::is_token(identity),
+            None => exemption == identity,
+        };
+        !self.required || self.signing_exempt.iter().any(matches)
     }
 
     /// Returns the trust stores against which a command's signature must be verified.

@@ -1,4 +1,4 @@
-//! Arguments of `api-key`, `identity`, `pki`, `command-signing` and `console`.
+//! Arguments of `api-key`, `token`, `identity`, `pki`, `command-signing` and `console`.
 //!
 //! An identity is the authenticated name of an agent, a user, a node or a sidecar. A sidecar is a
 //! proxy that may act as several agents of one organization.
@@ -55,6 +55,62 @@ pub struct IssueApiKey {
     /// gateway that cannot tell runs apart, such as an AuthZEN client.
     #[arg(long)]
     pub shared_sessions: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Token {
+    /// Create a service token and print it.
+    ///
+    /// Another system can call the HTTP admin API with the token. It has at most your permissions,
+    /// counts as you under the two-person rule, and is revoked if your identity or your current
+    /// certificate is revoked. The token is shown only once.
+    #[command(after_help = examples![
+        "haltgate token issue billing --allow-api-keys",
+        "haltgate token issue pager --halts-only --ttl 365d",
+        "haltgate token issue reports --role auditor --org acme",
+    ])]
+    Issue(IssueToken),
+    /// Revoke a service token.
+    ///
+    /// You must be the token's issuer or an admin. API keys that the token issued remain valid.
+    #[command(after_help = examples!["haltgate token revoke TOKEN_ID --reason leaked"])]
+    Revoke {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// Token ID, as shown by `haltgate token list`. It is also the part of the token between
+        /// `hg_svc_` and the next `_`.
+        id: String,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT", alias = "justification")]
+        reason: String,
+    },
+    /// List the valid service tokens, without their secrets.
+    #[command(after_help = examples!["haltgate token list"])]
+    List(RemoteArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct IssueToken {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Name of the system that will use the token, for the audit log.
+    pub name: String,
+    /// Role of the token.
+    #[arg(long, default_value = "operator", value_parser = ["operator", "admin", "approver", "auditor"])]
+    pub role: String,
+    /// Limit the token to this organization. The default is your own, if you have one.
+    // An empty shell variable must not result in a token for all organizations.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub org: Option<String>,
+    /// Lifetime of the token, from one hour to 400 days.
+    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = parse_duration)]
+    pub ttl: Duration,
+    /// Let the token only engage the kill switch.
+    #[arg(long)]
+    pub halts_only: bool,
+    /// Let the token issue API keys for agents. The keys can outlive the token.
+    #[arg(long, conflicts_with = "halts_only")]
+    pub allow_api_keys: bool,
 }
 
 #[derive(Debug, Subcommand)]

@@ -35,7 +35,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Auditing", &["audit", "explain", "witness"]),
     (
         "Identity and access",
-        &["api-key", "identity", "pki", "command-signing"],
+        &["api-key", "token", "identity", "pki", "command-signing"],
     ),
     (
         "Cluster administration",

@@ -5,3 +5,4 @@ pub mod command_signing;
 pub mod console;
 pub mod identity;
 pub mod pki;
+pub mod token;

@@ -293,6 +293,8 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::AccessDenied => "Access denied",
         Kind::CredentialIssued => "API key issued",
         Kind::CredentialRevoked => "API key revoked",
+        Kind::TokenIssued => "Service token issued",
+        Kind::TokenRevoked => "Service token revoked",
         Kind::IdentityRevoked => "Identity revoked",
         Kind::IdentityReinstated => "Identity reinstated",
         Kind::ReinstateRequested => "Identity reinstatement requested",
@@ -410,7 +412,7 @@ fn detail_summary(kind: Kind, detail: &str) -> String {
             )
         }
         (Kind::BudgetDeleted | Kind::LatchReset | Kind::ArgumentsErased, [scope, ..]) => scope_label(scope),
-        (Kind::CredentialIssued, [_, "for", holder, "until", expiry, ..]) => {
+        (Kind::CredentialIssued | Kind::TokenIssued, [_, "for", holder, "until", expiry, ..]) => {
             let expiry = expiry
                 .parse::<i64>()
                 .ok()
@@ -421,7 +423,8 @@ fn detail_summary(kind: Kind, detail: &str) -> String {
                 None => format!("for {}", identity_name(holder)),
             }
         }
-        (Kind::CredentialRevoked, [_, "for", holder]) | (Kind::ConsoleEnded, [.., "of", holder]) => {
+        (Kind::CredentialRevoked | Kind::TokenRevoked, [_, "for", holder])
+        | (Kind::ConsoleEnded, [.., "of", holder]) => {
             format!("for {}", identity_name(holder))
         }
         (Kind::LabelsCleared, labels) => {

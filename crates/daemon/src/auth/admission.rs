@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use audit::signed_command::{CHAIN_BYTES_MAX, Signature};
+use audit::signed_command::{CHAIN_BYTES_MAX, Signature, TrustStore};
 use cluster::{Node, Permit, QuotaPool};
 use decision::SessionId;
 use machine::Refusal;
 use machine::command::Principal;
-use machine::row::Session;
+use machine::row::{Credential, Session, TokenAccess};
 use tonic::metadata::MetadataMap;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -89,6 +89,12 @@ impl RequestContext {
     /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
+            PresentedCredential::Token(id, token) => {
+                return Principal {
+                    credential: Some(id.clone()),
+                    ..token.holder.clone()
+                };
+            }
             PresentedCredential::ApiKey(id) | PresentedCredential::Console(id, _) => Some(id.clone()),
             PresentedCredential::Certificate { .. }
             | PresentedCredential::Oidc
@@ -164,14 +170,44 @@ impl Admission {
         // The message has not been parsed yet, so this checks only that the role may call the RPC.
         // The target is checked once it is known.
         self.check_role(&ctx, Target::CheckedLater)?;
+        if let PresentedCredential::Token(_, token) = &caller.credential {
+            self.check_token_limits(&ctx, token)?;
+        }
         Ok(ctx)
+    }
+
+    /// Checks the limits that apply to a service token in addition to its role.
+    fn check_token_limits(&self, ctx: &RequestContext, token: &Credential) -> Result<(), RpcError> {
+        let name = &token.holder.name;
+        let trust_store = self
+            .node
+            .reader()
+            .row::<TrustStore>(&())
+            .map_err(RpcError::unavailable)?;
+        let must_sign = trust_store.is_some_and(|store| !store.accepts_unsigned(name));
+        let reason = match ctx.rpc {
+            Rpc::HaltsEngage => return Ok(()),
+            _ if token.token == Some(TokenAccess::HaltsOnly) => "this service token can only engage halts",
+            Rpc::TokensIssue | Rpc::CredentialsOpenConsole | Rpc::CredentialsLeaveConsole => {
+                "a service token cannot issue tokens or use the console; use a client certificate"
+            }
+            Rpc::CredentialsIssue if token.token != Some(TokenAccess::WithApiKeys) => {
+                "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
+            }
+            rpc if must_sign && !rpc.is_stop() => {
+                "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
+                 its exact identity with `haltgate command-signing set --signing-exempt`"
+            }
+            _ => return Ok(()),
+        };
+        Err(self.deny(ctx, "role", format!("permission denied for {name}: {reason}")))
     }
 
     /// Returns the caller's identity if its credential has neither expired nor been revoked.
     pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
         let kind = match caller.credential {
-            PresentedCredential::ApiKey(_) => "key",
+            PresentedCredential::ApiKey(_) | PresentedCredential::Token(..) => "key",
             PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
@@ -213,7 +249,7 @@ impl Admission {
         let allowed = describe_allowed(ctx.rpc);
         let reason = format!(
             "permission denied for {}: its credential is valid, but {allowed}",
-            ctx.identity
+            ctx.principal().name
         );
         Err(self.deny(ctx, "role", reason))
     }

@@ -314,6 +314,7 @@ mod tests {
                 CommandKind::Resume => Rpc::SessionsResume,
                 CommandKind::ClearLabels => Rpc::SessionsClearLabels,
                 CommandKind::EraseArguments => Rpc::ArgumentsErase,
+                CommandKind::IssueToken => Rpc::TokensIssue,
                 CommandKind::IssueKey => Rpc::CredentialsIssue,
                 CommandKind::ReinstateIdentity => Rpc::IdentitiesReinstate,
                 CommandKind::RetireKey => Rpc::ClusterRetireKey,

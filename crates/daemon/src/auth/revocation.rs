@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use cluster::Node;
+use cluster::{Clock as _, Node, SystemClock};
 use decision::CredentialId;
 use machine::query;
 use machine::row::RevokedApiKey;
@@ -49,6 +49,8 @@ pub enum CredentialError {
     CertificateUntrusted,
     #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
     ApiKeyEnded,
+    #[error("the service token has expired or was revoked; create a new one with `haltgate token issue`")]
+    TokenEnded,
     #[error("this console session has ended; sign in again")]
     ConsoleSessionEnded,
     #[error("the certificate that opened this console session was revoked")]
@@ -112,6 +114,15 @@ impl RevocationChecker {
                 verified_at,
             } => self.check_certificate(*not_after, chain, verified_at)?,
             PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
+            PresentedCredential::Token(id, token) => {
+                self.check_exists(id, CredentialError::TokenEnded)?;
+                // Log time stands still on a node without a leader, so also check the system clock.
+                if token.expires_at <= SystemClock::default().now()
+                    || self.tls.crl_contains(&caller.revocation_keys)
+                {
+                    return Err(CredentialError::TokenEnded);
+                }
+            }
             PresentedCredential::Console(id, _) => {
                 self.check_exists(id, CredentialError::ConsoleSessionEnded)?;
                 if self.tls.crl_contains(&caller.revocation_keys) {

@@ -18,6 +18,7 @@ pub mod identities;
 mod pre_exec_stream;
 pub mod sessions;
 mod tickets;
+pub mod tokens;
 pub mod usage;
 
 use tokio::sync::mpsc;
@@ -55,7 +56,7 @@ where
 
 /// Encodes the cursor of a list that is ordered by organization and ID. The token is empty after
 /// the last page.
-fn organization_page_token(next: Option<(decision::OrganizationId, impl std::fmt::Display)>) -> String {
+fn organization_page_token(next: Option<(impl std::fmt::Display, impl std::fmt::Display)>) -> String {
     next.map_or(String::new(), |(organization, id)| format!("{organization}/{id}"))
 }
 

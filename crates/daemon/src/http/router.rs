@@ -24,11 +24,12 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError};
 
 use crate::config::ConfigError;
+use crate::http::admin_api;
 use crate::http::console_auth;
 use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
-use crate::identity::bearer_credential::ApiKey;
+use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
 use crate::net::connection::ConnectionUse;
 use crate::state::ServerState;
@@ -46,10 +47,14 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
         false => Router::new(),
     };
     let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
+    let admin_routes = admin_api::routes(&http, &rpc_client);
     let api_routes = gateway::router(rpc_client)
         .layer(from_fn_with_state(Arc::clone(&http), authenticate))
         .layer(from_fn(gateway::fail_closed));
-    let all = api_routes.merge(console_routes).merge(slack_routes);
+    let all = api_routes
+        .merge(admin_routes)
+        .merge(console_routes)
+        .merge(slack_routes);
     let all = all.layer(map_response(disable_proxy_buffering));
     let all = all.layer(from_fn_with_state(state.metrics.clone(), record_metrics));
     Ok(all.layer(from_fn_with_state((http, rpcs), serve_grpc)))
@@ -158,6 +163,11 @@ impl HttpState {
     /// reveals nothing about the secret.
     async fn key_holder(&self, connection: &Arc<Caller>, key: &str) -> Result<Arc<Caller>, RpcError> {
         let reject = |reason: &str| self.state.admission.unauthenticated("key", reason);
+        if key.starts_with(TOKEN_PREFIX) {
+            let reason =
+                "a service token is valid only for the paths under /v1/admin/ that /v1/openapi.json lists";
+            return Err(reject(reason));
+        }
         let key = ApiKey::parse(key)
             .ok_or_else(|| reject("malformed API key: expected 69 characters starting with \"hg_\""))?;
         let revoked = self
@@ -170,7 +180,8 @@ impl HttpState {
             return Err(reject("this API key was revoked; ask an admin for a new one"));
         }
         let credential = self.credential(connection, &key.id).await?;
-        // A console token must not be usable as an API key.
+        // Console tokens and service tokens must not be usable as API keys.
+        let credential = credential.filter(|found| found.token.is_none());
         let credential = credential.filter(|found| found.secret == key.digest() && found.console.is_none());
         let credential = credential.ok_or_else(|| {
             reject("unknown API key: it has expired, was revoked or was copied incorrectly")

@@ -10,6 +10,8 @@ use cluster::{Entropy as _, SystemEntropy};
 use decision::{CredentialId, Digest};
 
 const PREFIX: &str = "hg_";
+/// The prefix of a service token. It extends that of API keys, so one scanner rule finds both.
+pub const TOKEN_PREFIX: &str = "hg_svc_";
 const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 /// The number of base62 characters that encode 128 random bits.
 const ID_LENGTH: usize = 22;
@@ -56,6 +58,35 @@ impl ApiKey {
     /// Returns the digest of the secret, which is the form that the cluster stores.
     pub fn digest(&self) -> Digest {
         Digest::sha256(self.secret.0.as_bytes())
+    }
+}
+
+/// A service token, including its secret. It has the form of an API key with a different prefix.
+#[derive(Debug)]
+pub struct ServiceToken(ApiKey);
+
+impl ServiceToken {
+    pub fn generate() -> Self {
+        Self(ApiKey::generate())
+    }
+
+    /// Parses a token that a caller presented. Returns `None` if it is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        ApiKey::parse(&format!("{PREFIX}{}", text.strip_prefix(TOKEN_PREFIX)?)).map(Self)
+    }
+
+    pub fn id(&self) -> &CredentialId {
+        &self.0.id
+    }
+
+    /// Returns the complete token, including the secret.
+    pub fn expose(&self) -> String {
+        self.0.expose().replacen(PREFIX, TOKEN_PREFIX, 1)
+    }
+
+    /// Returns the digest of the secret, which is the form that the cluster stores.
+    pub fn digest(&self) -> Digest {
+        self.0.digest()
     }
 }
 

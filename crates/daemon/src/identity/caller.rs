@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use audit::Signer;
 use cluster::QuotaKey;
 use decision::CredentialId;
+use machine::row::Credential;
 use rustls_pki_types::CertificateDer;
 
 use crate::identity::{Identity, IdentityError, quota_key};
@@ -43,6 +44,9 @@ pub enum PresentedCredential {
     },
     /// An API key. The state machine checks it again when it applies each command.
     ApiKey(CredentialId),
+    /// A service token and its stored form. The caller's `identity` has the token's role and
+    /// organization and the issuer's user name.
+    Token(CredentialId, Box<Credential>),
     /// A console session or login link, which is checked like an API key. The `Signer` is derived
     /// from the console token and signs the user's admin commands.
     Console(CredentialId, Box<Signer>),

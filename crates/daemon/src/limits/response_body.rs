@@ -55,7 +55,7 @@ impl LimitedResponseBody {
     }
 
     /// Attaches the permits to a chunk. Returns `None` if the caller's quota is exhausted.
-    fn charge(&self, bytes: Bytes) -> Option<Bytes> {
+    pub fn charge(&self, bytes: Bytes) -> Option<Bytes> {
         let byte_permit = match bytes.len() {
             0..=EXEMPT_CHUNK_BYTES => None,
             length => Some(self.pool.try_acquire(&self.quota_key, length)?),

@@ -5,9 +5,10 @@
 
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, OpenConsole, PostExec, PreExec, PutBundle,
-    PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets,
-    RevokeCredential, SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
+    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
+    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
+    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
+    ViewArguments,
 };
 use pipeline::proposal::Proposal;
 
@@ -58,6 +59,8 @@ targets! {
     SetAuthorities   => |_| Target::Cluster;
     SetRevocation    => |_| Target::CheckedLater;
     IssueCredential  => |command| holder_target(&command.holder);
+    IssueToken       => |_| Target::CheckedLater;
+    RevokeToken      => |_| Target::CheckedLater;
     RevokeCredential => |_| Target::CheckedLater;
     OpenConsole      => |_| Target::CheckedLater;
     // Users may always end their own console sessions. The state machine checks access to those of

@@ -2,6 +2,7 @@
 //!
 //! The `fixture` module starts the node, and each of the other modules covers one topic.
 
+mod admin_api;
 mod approval_binding;
 mod at_most_once;
 mod audit_quota;

@@ -10,15 +10,18 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64ct::{Base64, Encoding as _};
 use rcgen::{KeyPair, SigningKey as _};
+use serde_json::json;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::credentials_client::CredentialsClient;
 use wire::proto::haltgate::admin::v1::halts_client::HaltsClient;
 use wire::proto::haltgate::admin::v1::identities_client::IdentitiesClient;
+use wire::proto::haltgate::admin::v1::tokens_client::TokensClient;
 use wire::proto::haltgate::audit::v1 as audit;
 use wire::proto::haltgate::audit::v1::audit_client::AuditClient;
 
+use crate::admin_api::send;
 use crate::console::{Browser, get, post};
 use crate::fixture::{CertifiedKey, TestNode};
 
@@ -255,5 +258,31 @@ async fn unsigned_commands_are_accepted_by_default_and_valid_signatures_are_reco
         }
     }
     assert_eq!(has_signature, [false, false, true]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn token_without_an_exemption_can_only_stop() {
+    let (node, root, cluster) = start_with_signing_required().await;
+    let issue = admin::TokensIssueRequest {
+        request_id: "t".to_owned(),
+        name: "bot".to_owned(),
+        ttl_seconds: 3_600,
+        ..Default::default()
+    };
+    let command =
+        "command issue_token\nrequest t\nname bot\nrole operator\naccess standard\nvalid_ns 3600000000000\n";
+    let mut tokens = TokensClient::new(node.connect_with(Some(&root)).await.unwrap());
+    let token = tokens
+        .issue(signed(issue, &root, &cluster, command))
+        .await
+        .unwrap()
+        .into_inner()
+        .token;
+    let halt = json!({ "scope": "global", "reason": "test" });
+    assert_eq!(send(&node, &token, "halts/engage", halt).await.0, 200);
+    for path in ["budgets/set", "budgets/list", "cluster/transfer-leader"] {
+        assert_eq!(send(&node, &token, path, json!({})).await.0, 403, "{path}");
+    }
     node.stop().await;
 }

@@ -174,6 +174,10 @@ const EXEMPT: &[&str] = &[
     "Credentials.List",
     "Credentials.OpenConsole",
     "Credentials.LeaveConsole",
+    // The module `admin_api` tests these three.
+    "Tokens.Issue",
+    "Tokens.List",
+    "Tokens.Revoke",
     "Audit.Stream",
     "Audit.GetCheckpoint",
     "Audit.ListKeys",

@@ -98,7 +98,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks that the table of pending actions lists exactly the granted approvals, the first
-    /// requests under the two-person rule and the console sessions.
+    /// requests under the two-person rule, the console sessions and the service tokens.
     pub(super) fn pending_actions(&mut self) {
         for (key, row) in self.rows {
             let (action, is_pending) = match (key, row) {
@@ -113,6 +113,9 @@ impl<'a> Check<'a> {
                     PendingAction::Reinstatement(key.clone()),
                     revoked.reinstate_requested.is_some(),
                 ),
+                (Key::Credential(id), Row::Credential(credential)) if credential.token.is_some() => {
+                    (PendingAction::Token(id.clone()), true)
+                }
                 (Key::Credential(id), Row::Credential(credential)) => (
                     PendingAction::ConsoleSession(id.clone()),
                     credential.console.is_some(),
@@ -152,6 +155,6 @@ fn subject(action: &PendingAction) -> Key {
         PendingAction::Approval(id) => Key::Approval(id),
         PendingAction::Release(scope) => Key::Halt(scope),
         PendingAction::Reinstatement(key) => Key::Revoked(key),
-        PendingAction::ConsoleSession(id) => Key::Credential(id),
+        PendingAction::ConsoleSession(id) | PendingAction::Token(id) => Key::Credential(id),
     }
 }

@@ -59,6 +59,7 @@ fn create(
         issued_at: ctx.now(),
         expires_at,
         console: None,
+        token: None,
         shared_sessions: command.shared_sessions,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
@@ -86,18 +87,17 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
     ctx.idempotent(Requester::identity(by), request, |ctx| {
         let not_found = || Refusal::from(NotFoundError::ApiKey(command.id.clone()));
         let key = ctx.find::<Credential>(&command.id)?;
-        // Console logins are stored in the same table, but this command must not find them.
-        let key = key.filter(|key| key.console.is_none()).ok_or_else(not_found)?;
+        // The table also contains console logins and service tokens, which are not API keys.
+        let key = key
+            .filter(|key| key.console.is_none() && key.token.is_none())
+            .ok_or_else(not_found)?;
         let organization = key.holder.organization.clone().ok_or_else(not_found)?;
         if !by.may_access(&organization) {
             let error = AccessError::ApiKey(command.id.clone());
             return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
         }
         let detail = format!("{} for {}", command.id, key.holder.name);
-        let (holder, secret, expires_at) = (key.holder.clone(), key.secret, key.expires_at);
-        credential::remove(ctx, key)?;
-        ctx.save(Record::new(command.id.clone(), RevokedApiKey { holder, secret }));
-        ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
+        credential::revoke(ctx, key)?;
         let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail,

@@ -16,11 +16,11 @@ use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError
 use crate::row::key::revocation_range;
 use crate::row::reply::{CommitPosition, Reply};
 use crate::row::{
-    Credential, Fault, Halt, PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX,
-    REVOKED_PER_ORGANIZATION_MAX, Read as _, Record, Requester, Revoked,
+    PendingAction, PendingRelease, REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX,
+    Read as _, Record, Requester, Revoked,
 };
-use crate::step::credential::{self, organization_name};
-use crate::step::{approval, pending_actions};
+use crate::step::credential::organization_name;
+use crate::step::{pending_actions, revocation};
 
 /// A tenant may have at most the free capacity of the revocation list, divided by this number.
 const FREE_CAPACITY_DIVISOR: usize = 16;
@@ -87,38 +87,12 @@ fn revoke(ctx: &mut ApplyContext<'_>, command: &SetRevocation) -> ApplyResult {
     };
     ctx.save(Record::new(command.revocation_key.clone(), revoked));
     pending_actions::forget(ctx, &PendingAction::Reinstatement(command.revocation_key.clone()))?;
-    cancel_pending_actions(ctx, &command.revocation_key)?;
+    revocation::cancel_pending_actions(ctx, &command.revocation_key)?;
     ctx.cluster.halt_epoch = ctx.cluster.halt_epoch.saturating_add(1);
     if command.quorum_checked_at.is_some() {
         ctx.cluster.node_revoked_at = Some(ctx.cluster.halt_epoch);
     }
     record(ctx, command, Kind::IdentityRevoked).map(Reply::Done)
-}
-
-/// Cancels everything that was done with the revoked identity or certificate and has not taken
-/// effect yet. Reinstating the user restores none of it.
-fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
-    for action in pending_actions::made_with(ctx, revocation_key)? {
-        pending_actions::forget(ctx, &action)?;
-        match action {
-            PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
-            PendingAction::Release(scope) => {
-                let mut halt = ctx.require::<Halt>(&scope)?;
-                halt.release_requested = None;
-                ctx.save(halt);
-            }
-            PendingAction::Reinstatement(key) => {
-                let mut revoked = ctx.require::<Revoked>(&key)?;
-                revoked.reinstate_requested = None;
-                ctx.save(revoked);
-            }
-            PendingAction::ConsoleSession(id) => {
-                let console_session = ctx.require::<Credential>(&id)?;
-                credential::remove(ctx, console_session)?;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Removes a revocation. Under the two-person rule, the first user's command only records a

@@ -1,4 +1,4 @@
-//! Queries over API keys.
+//! Queries over API keys and service tokens.
 
 use std::ops::ControlFlow;
 
@@ -6,6 +6,7 @@ use decision::{CredentialId, OrganizationId};
 
 use super::{List, Listed, Page, scan};
 use crate::principal::Principal;
+use crate::row::key::token_index_range;
 use crate::row::{Credential, Fault, Key, Read as _, Rows};
 
 /// A position in the list of API keys, which is ordered by organization.
@@ -59,4 +60,34 @@ pub fn credentials<R: Rows>(
 
 fn index_key((organization, id): CredentialCursor) -> Key {
     Key::CredentialIndex(organization, id)
+}
+
+/// A position in the list of service tokens. The organization is empty for cluster-wide tokens.
+pub type TokenCursor = (String, CredentialId);
+
+/// Lists the service tokens that the caller may access.
+///
+/// # Errors
+/// Fails if the rows cannot be read.
+pub fn tokens<R: Rows>(
+    rows: &R,
+    by: &Principal,
+    page: Page<TokenCursor>,
+) -> Result<Listed<(CredentialId, Credential), TokenCursor>, Fault> {
+    let (first, last) = token_index_range(by.organization.as_ref().map(OrganizationId::as_str));
+    // Clamp the cursor, so that a forged one cannot reach another tenant's rows.
+    let from = match page.after.clone() {
+        Some((organization, id)) => Key::TokenIndex(organization, id).clamp(first, last.clone()),
+        None => first,
+    };
+    let mut list = List::new(page.limit);
+    scan(rows, from, &last, |key, _| {
+        let Key::TokenIndex(organization, id) = key else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        let cursor = (organization, id.clone());
+        let token = credential(rows, &id)?.filter(|_| page.after.as_ref() != Some(&cursor));
+        Ok(list.push(token.map(|token| (id, token)), cursor))
+    })?;
+    Ok(list.listed())
 }

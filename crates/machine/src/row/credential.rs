@@ -1,4 +1,4 @@
-//! Credentials other than certificates: API keys, console links and console sessions.
+//! Credentials other than certificates: API keys, service tokens, and console links and sessions.
 //!
 //! The console is the web interface for users. A sidecar is a proxy that may act as several agents
 //! of one organization. Log time is the cluster's clock, which the leader writes into each Raft log
@@ -12,6 +12,9 @@ use crate::principal::Principal;
 /// The maximum number of API keys per organization. Issuing a key scans the existing ones, so their
 /// number must be bounded.
 pub const CREDENTIALS_MAX: usize = 4_096;
+/// The maximum number of service tokens per organization, and of cluster-wide ones. Issuing a token
+/// scans the existing ones, so their number must be bounded.
+pub const TOKENS_MAX: usize = 256;
 /// The shortest lifetime of an API key.
 pub const API_KEY_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
@@ -30,8 +33,8 @@ pub const CONSOLE_SESSION_TTL: DurationNs = DurationNs::from_secs(8 * 3600);
 pub const CONSOLE_TOUCH_INTERVAL: DurationNs = DurationNs::from_secs(60);
 
 decision::stored! {
-    /// An API key, console link or console session. The row is deleted when it expires or is
-    /// revoked.
+    /// An API key, service token, console link or console session. The row is deleted when it
+    /// expires or is revoked.
     pub struct Credential {
         /// The identity that it authenticates: an agent or sidecar for an API key, and a user for
         /// the console.
@@ -44,10 +47,12 @@ decision::stored! {
         3 issued_at: Timestamp,
         /// The log time at which it expires.
         4 expires_at: Timestamp,
-        /// The console details, or `None` for an API key.
+        /// The console details, or `None` for an API key or a service token.
         5 console: Option<ConsoleSession>,
         /// Whether this API key permits its holder to open shared sessions.
         6 shared_sessions: bool,
+        /// What a service token may do, or `None` for any other credential.
+        7 token: Option<TokenAccess>,
     }
 
     /// A user's console login. It starts as a link and becomes the session of the browser that
@@ -66,12 +71,25 @@ decision::stored! {
 }
 
 decision::stored! {
-    /// An API key that was revoked. It is kept until the key would have expired, so that attempts
+    /// A revoked API key or service token. It is kept until it would have expired, so that attempts
     /// to use it can be attributed to its holder in the audit log. It never authenticates anyone.
     pub struct RevokedApiKey {
         /// The identity to which the key was issued.
         0 holder: Principal,
         /// The SHA-256 digest of the key's secret.
         1 secret: Digest,
+    }
+}
+
+decision::string_enum! {
+    /// The part of its role's permissions that a service token has. No token can issue tokens or
+    /// sign in to the console.
+    pub enum TokenAccess {
+        /// Everything that the role permits, except issuing API keys, which can outlive the token.
+        1 Standard "standard",
+        /// Everything that the role permits, including issuing API keys.
+        2 WithApiKeys "with_api_keys",
+        /// Only engaging halts.
+        3 HaltsOnly "halts_only",
     }
 }

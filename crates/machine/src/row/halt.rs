@@ -8,6 +8,7 @@
 //! cluster's clock, which the leader writes into each Raft log entry. A tenant is a caller that
 //! belongs to an organization, and a cluster operator is one that does not.
 
+use audit::signed_command::user_name;
 use decision::{DurationNs, HaltMode, Timestamp};
 
 /// The time within which a second user must confirm a release under the two-person rule.
@@ -58,17 +59,12 @@ impl Halt {
 
 impl PendingRelease {
     /// Returns whether `name` can confirm this release. That requires a different user than the
-    /// requester, and a request that has not expired.
+    /// requester, and a request that has not expired. Certificates and service tokens with the same
+    /// user name count as one user.
     pub fn is_confirmed_by(&self, name: &str, now: Timestamp) -> bool {
         now < self.at.plus(SECOND_APPROVAL_TIMEOUT)
             && !user_name(&self.by).eq_ignore_ascii_case(user_name(name))
     }
-}
-
-/// Returns the user name in an identity, without the role. Two certificates with the same user name
-/// count as one user.
-fn user_name(name: &str) -> &str {
-    name.rsplit('/').next().unwrap_or(name)
 }
 
 decision::stored! {

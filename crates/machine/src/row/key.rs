@@ -85,6 +85,8 @@ decision::stored! {
         27 RevokedApiKey(CredentialId),
         /// An index of pending actions by each revocation key of the user who is responsible.
         28 PendingActionIndex(String, PendingAction),
+        /// An index of service tokens by organization, which is empty for cluster-wide tokens.
+        80 TokenIndex(String, CredentialId),
         /// The tombstone of erased arguments, by the ID of its scope.
         40 Erasure(String),
     }
@@ -210,4 +212,15 @@ impl Timer {
     pub fn first() -> Self {
         Self::HoldExpiry(SessionId::below_all(), 0)
     }
+}
+
+/// Returns the range of the token index for one organization, or for all tokens. The empty string
+/// selects the cluster-wide tokens.
+pub(crate) fn token_index_range(organization: Option<&str>) -> (Key, Key) {
+    let first = organization.unwrap_or_default().to_owned();
+    let last = organization.map_or_else(|| char::MAX.to_string(), str::to_owned);
+    (
+        Key::TokenIndex(first, CredentialId::below_all()),
+        Key::TokenIndex(last, CredentialId::above_all()),
+    )
 }

@@ -20,6 +20,8 @@ decision::stored! {
         2 Reinstatement(String),
         /// A console session or sign-in link.
         3 ConsoleSession(CredentialId),
+        /// A service token that the user issued.
+        4 Token(CredentialId),
     }
 
     /// The user who is responsible for a [`PendingAction`].
@@ -34,7 +36,7 @@ impl PendingAction {
     pub(crate) fn bounds() -> (Self, Self) {
         (
             Self::Approval(ApprovalId::below_all()),
-            Self::ConsoleSession(CredentialId::above_all()),
+            Self::Token(CredentialId::above_all()),
         )
     }
 }

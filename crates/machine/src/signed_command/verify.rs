@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use audit::signed_command::{
-    AdminCommand, CommandKind, Proof, SignatureError, Statement, TrustStore, parse_user,
+    AdminCommand, CommandKind, Proof, SignatureError, Statement, TOKEN_SEPARATOR, TrustStore, parse_user,
 };
 use audit::{Detail, Entry, Kind};
 use decision::{Digest, Limit, hex};
@@ -107,6 +107,11 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         Kind::LatchReset => with_request(CommandKind::ResetLatch).with("scope", detail_word(0)),
         // The detail is "<key ID> for <identity> until <time>".
         Kind::CredentialIssued => with_request(CommandKind::IssueKey).with("identity", detail_word(2)),
+        // The detail is "<token ID> for <identity> until <time> <access>".
+        Kind::TokenIssued => with_request(CommandKind::IssueToken)
+            .with_each("name", detail_word(2).rsplit(TOKEN_SEPARATOR).next())
+            .with("role", parse_user(detail_word(2)).map_or("?", |(_, role)| role))
+            .with("access", detail_word(5)),
         // The detail is "<identity>".
         Kind::IdentityReinstated | Kind::ReinstateRequested => {
             with_request(CommandKind::ReinstateIdentity).with("identity", detail_word(0))

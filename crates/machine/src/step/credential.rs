@@ -1,6 +1,6 @@
-//! Validation and removal of API keys, console links and console sessions.
+//! Validation and removal of API keys, service tokens, console links and console sessions.
 //!
-//! All three are stored as a `Credential`. A console link is a single-use token that a browser
+//! All four are stored as a `Credential`. A console link is a single-use token that a browser
 //! exchanges for a session in the web console.
 
 use audit::{Entry, Kind};
@@ -9,7 +9,9 @@ use decision::{CredentialId, OrganizationId};
 use crate::apply_context::ApplyContext;
 use crate::command::Command;
 use crate::principal::Principal;
-use crate::row::{CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedApiKey, Timer};
+use crate::row::{
+    CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedApiKey, Timer, TokenAccess,
+};
 use crate::step::pending_actions;
 
 /// Returns whether the credential that a caller presented is valid for a command. A console link is
@@ -29,6 +31,40 @@ pub(crate) fn is_valid(
         let is_link = found.console.as_ref().is_some_and(|console| console.is_link);
         found.holder.name == by.name && ctx.now() < found.expires_at && is_link == opens_console
     }))
+}
+
+/// Returns whether a command is within the limits of the service token that its caller presented.
+pub(crate) fn token_permits(
+    ctx: &ApplyContext<'_>,
+    by: &Principal,
+    command: &Command,
+) -> Result<bool, Fault> {
+    let found = by
+        .credential
+        .as_ref()
+        .map(|id| ctx.find::<Credential>(id))
+        .transpose()?
+        .flatten();
+    // The revocation keys tie the caller's pending actions to the token and to its issuer.
+    let found = found.filter(|found| found.holder.certificate_keys == by.certificate_keys);
+    Ok(found
+        .and_then(|found| found.token)
+        .is_some_and(|access| match command {
+            Command::Engage(_) => true,
+            Command::IssueToken(_) | Command::OpenConsole(_) => false,
+            Command::IssueCredential(_) => access == TokenAccess::WithApiKeys,
+            _ => access != TokenAccess::HaltsOnly,
+        }))
+}
+
+/// Replaces an API key or a service token with the record of its revocation.
+pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, credential: Record<Credential>) -> Result<(), Fault> {
+    let (id, expires_at) = (credential.id.clone(), credential.expires_at);
+    let (holder, secret) = (credential.holder.clone(), credential.secret);
+    remove(ctx, credential)?;
+    ctx.save(Record::new(id.clone(), RevokedApiKey { holder, secret }));
+    ctx.schedule(expires_at, Timer::CredentialExpiry(id));
+    Ok(())
 }
 
 /// Deletes an expired credential, or the record of its revocation. The end of a console session is
@@ -60,6 +96,13 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
         (Some(_), _) => {
             ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
             pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()))?;
+        }
+        (None, organization) if row.token.is_some() => {
+            ctx.delete_key(Key::TokenIndex(
+                organization_name(organization.as_ref()),
+                id.clone(),
+            ));
+            pending_actions::forget(ctx, &PendingAction::Token(id.clone()))?;
         }
         (None, Some(organization)) => ctx.delete_key(Key::CredentialIndex(organization, id.clone())),
         (None, None) => {}

@@ -42,6 +42,7 @@ fn pending_action() -> impl Strategy<Value = PendingAction> {
         run().prop_map(|id| PendingAction::Release(Scope::Run(id))),
         "[\u{0}a/]{0,3}".prop_map(PendingAction::Reinstatement),
         credential().prop_map(PendingAction::ConsoleSession),
+        credential().prop_map(PendingAction::Token),
     ]
 }
 
@@ -133,6 +134,7 @@ fn key() -> impl Strategy<Value = Key> {
         organization().prop_map(Key::AuditUsage),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),
+        ("[ab]{0,3}", credential()).prop_map(|(org, id)| Key::TokenIndex(org, id)),
         "[\u{0}a/]{0,3}".prop_map(Key::Erasure),
         "[\u{0}a/]{0,3}".prop_map(Key::Channel),
     ]

@@ -286,6 +286,8 @@ fn kind(command: &Command) -> &'static str {
         Command::SetRevocation(_) => "SetRevocation",
         Command::IssueCredential(_) => "IssueCredential",
         Command::RevokeCredential(_) => "RevokeCredential",
+        Command::IssueToken(_) => "IssueToken",
+        Command::RevokeToken(_) => "RevokeToken",
         Command::OpenConsole(_) => "OpenConsole",
         Command::TouchConsoleSession(_) => "TouchConsoleSession",
         Command::EndConsole(_) => "EndConsole",

@@ -10,13 +10,13 @@
 use std::any::Any;
 
 use audit::signed_command::{AdminCommand, TrustStore, browser_key};
-use decision::{DurationNs, Timestamp};
+use decision::{CredentialId, Digest, DurationNs, Timestamp};
 use machine::command::{Command, Principal, RecordMembership, SessionAction, SetAuthorities};
 use machine::signed_command;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::admin::{self, SessionCommand};
-use crate::admin::{approval, guard_bundle, recorded_arguments};
+use crate::admin::{approval, guard_bundle, recorded_arguments, service_token};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
 use crate::validate::{ValidationError, reject};
@@ -81,6 +81,11 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         CredentialsIssueRequest: |request| {
             let valid_for = DurationNs::from_secs(request.ttl_seconds.into());
             Some(signed_command::issue_key(&request.request_id, &request.identity, &request.agents, valid_for, request.shared_sessions))
+        };
+        // The node generates the ID and the secret, so they are not part of the text.
+        TokensIssueRequest: |request| {
+            let placeholders = (CredentialId::below_all(), Digest::sha256(&[]));
+            to_signable(service_token::issue(request, caller(), placeholders).map(Command::IssueToken))
         };
         // This command authorizes a browser key that is derived from `secret`. Anyone can derive
         // the key for an empty secret, so never sign a command that authorizes it.

@@ -95,6 +95,7 @@ pub async fn open_console(
         PresentedCredential::Absent
         | PresentedCredential::Oidc
         | PresentedCredential::ApiKey(_)
+        | PresentedCredential::Token(..)
         | PresentedCredential::Console(..) => None,
     };
     let token = match message.secret.as_str() {
