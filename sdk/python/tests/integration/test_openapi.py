@@ -27,6 +27,8 @@ def test_schemathesis_finds_no_violations(dev_node: DevNode, tmp_path: Path) -> 
         ],
         # The event stream never ends, so it is excluded.
         *["--exclude-path=/v1/sessions/{session}/events", f"--tls-verify={dev_node.ca}"],
+        # The admin API does not accept API keys.
+        "--exclude-path-regex=^/v1/admin/",
         f"--header=Authorization: Bearer {dev_node.api_key}",
     ]
     command = [
