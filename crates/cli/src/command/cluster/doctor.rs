@@ -91,6 +91,7 @@ async fn check_cluster(args: &RemoteArgs, api_key: Option<&str>) -> Vec<Problem>
     });
     if let Ok(remote) = args.connect() {
         problems.extend(check_api_keys(&remote, api_key).await);
+        problems.extend(check_tokens(&remote).await);
         problems.extend(check_guards(&remote).await);
     }
     problems
@@ -133,6 +134,24 @@ fn describe_hooks(agents: &[CodingAgent]) {
 fn unix_nanos(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Reports service tokens that expire soon. A pager's token is rarely used, so its expiry would
+/// otherwise be noticed only during an incident.
+async fn check_tokens(remote: &Remote) -> Vec<Problem> {
+    let tokens = match remote.list(admin::TokensListRequest::default()).await {
+        Ok(tokens) => tokens,
+        Err(error) => return check_failed("service tokens", &error),
+    };
+    let warn_before = unix_nanos(SystemTime::now() + KEY_EXPIRY_WARNING);
+    let expiring = tokens.iter().filter(|token| token.expires_at_ns < warn_before);
+    Vec::from_iter(expiring.map(|token| {
+        let (id, identity, expires_at) = (&token.token_id, &token.identity, output::utc(token.expires_at_ns));
+        Problem::new(
+            format!("service token {id} of {identity} expires at {expires_at}"),
+            "issue a replacement with `haltgate token issue`",
+        )
+    }))
 }
 
 /// Reports API keys that expire soon or are unused, and whether `configured_key` is invalid.
