@@ -32,6 +32,7 @@ mod guards;
 pub mod help_page;
 mod hook;
 mod kill_switch;
+mod kubernetes;
 mod mcp;
 mod prices;
 mod proxy;
@@ -60,6 +61,7 @@ pub use development::*;
 pub use guards::*;
 pub use hook::*;
 pub use kill_switch::*;
+pub use kubernetes::*;
 pub use prices::*;
 pub use run::*;
 pub use session::*;
@@ -369,6 +371,11 @@ pub enum Command {
     /// the node is not ready to answer calls.
     #[command(after_help = examples!["haltgate probe --config /etc/haltgate/node.toml"])]
     Probe(Probe),
+    /// Run a component of the Helm chart.
+    ///
+    /// The chart's pods run these commands. See docs/operations/kubernetes.md.
+    #[command(subcommand, after_help = examples!["haltgate kubernetes renew --name haltgate"])]
+    Kubernetes(Kubernetes),
     /// Transfer leadership to another node.
     #[command(after_help = examples!["haltgate transfer-leader"])]
     TransferLeader(TransferLeader),

@@ -15,6 +15,7 @@ mod emergency_stop;
 mod guard;
 mod hook;
 mod kill_switch;
+mod kubernetes;
 mod mcp;
 mod policy;
 mod prices;
@@ -73,6 +74,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Status(args) => Box::pin(cluster::status::run(args, output)).await,
         Command::Doctor(args) => Box::pin(cluster::doctor::run(args, output)).await,
         Command::Probe(args) => cluster::server::probe(args).await,
+        Command::Kubernetes(command) => Box::pin(kubernetes::run(command)).await,
         Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,
         Command::ActivateVersion(args) => cluster::activate_version(args, output).await,
         Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,

@@ -51,6 +51,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
             "activate-version",
             "backup",
             "restore",
+            "kubernetes",
         ],
     ),
     (

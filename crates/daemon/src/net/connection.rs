@@ -14,7 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
@@ -120,7 +120,7 @@ where
     S::Future: Send,
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let revocation = Arc::clone(&admission.revocation);
+    let (node, revocation) = (admission.node.clone(), Arc::clone(&admission.revocation));
     supervise(&admission.node, port, draining.clone(), async move {
         let (mut open, queues) = (JoinSet::new(), FairQueues::new());
         loop {
@@ -132,7 +132,14 @@ where
             let Some(connection) = connection else { break };
             let (http, service, revocation) = (http.clone(), service.clone(), Arc::clone(&revocation));
             let queue = queues.for_caller(&connection.caller);
-            let serving = serve_connection(connection, http, service, revocation, draining.clone());
+            let serving = serve_connection(
+                connection,
+                http,
+                service,
+                node.clone(),
+                revocation,
+                draining.clone(),
+            );
             open.spawn(queue.run(serving));
         }
         drop(incoming);
@@ -165,6 +172,7 @@ async fn serve_connection<I, S, B>(
     connection: Connection<I>,
     http: Http,
     service: S,
+    node: Node,
     revocation: Arc<RevocationChecker>,
     mut draining: watch::Receiver<bool>,
 ) where
@@ -177,7 +185,13 @@ async fn serve_connection<I, S, B>(
     // Hyper applies no timeout until it knows the protocol, nor to an HTTP/2 connection.
     let is_unused = Arc::new(AtomicBool::new(caller.identity.is_err()));
     let mut first_request_timeout = pin!(tokio::time::sleep(HEADER_TIMEOUT));
+    // A node that is out of service, such as a removed one, closes an agent's connection after the
+    // response, so that a load balancer can send the retry to another node.
+    let (may_be_agent, out_of_service) = (caller.is_agent() || caller.identity.is_err(), Notify::new());
     let handle = |mut request: Request<Incoming>| {
+        if may_be_agent && node.health().out_of_service().is_some() {
+            out_of_service.notify_one();
+        }
         if request.version() == Version::HTTP_2 {
             let is_unused = Arc::clone(&is_unused);
             request.extensions_mut().insert(ConnectionUse { is_unused });
@@ -198,6 +212,10 @@ async fn serve_connection<I, S, B>(
                 break;
             }
             _ = draining.wait_for(|draining| *draining), if !is_draining => {
+                is_draining = true;
+                serving.as_mut().graceful_shutdown();
+            }
+            () = out_of_service.notified(), if !is_draining => {
                 is_draining = true;
                 serving.as_mut().graceful_shutdown();
             }

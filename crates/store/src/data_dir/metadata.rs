@@ -75,7 +75,10 @@ impl Identity {
 
     /// Reads the `IDENTITY` file and checks the storage format. Returns `None` if there is no such
     /// file.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or damaged, or if the format is not supported.
+    pub fn read(dir: &Path) -> Result<Option<Self>, StoreError> {
         let Some(text) = read_file(dir, "IDENTITY")? else {
             return Ok(None);
         };

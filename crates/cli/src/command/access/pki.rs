@@ -97,21 +97,11 @@ impl CertificateAuthority {
     pub fn create(dir: &Path) -> Result<Self, CliError> {
         create_private_dir(dir)?;
         let files = CertificateFiles::named(&dir.join(CA_FILE_NAME));
-        let key = KeyPair::generate().map_err(CliError::failure)?;
-        let mut params = CertificateParams::default();
-        // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
-        let fingerprint = decision::Digest::sha256(key.public_key_raw()).to_string();
-        let short_fingerprint = fingerprint.get(..8).unwrap_or_default();
-        let name = format!("Haltgate development authority {short_fingerprint}");
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        set_validity(&mut params, Duration::days(CA_LIFETIME_DAYS));
-        let cert = params.self_signed(&key).map_err(CliError::failure)?;
-        write(&files, &cert.pem(), &key.serialize_pem())?;
+        let (cert, issuer) = generate_authority()?;
+        write(&files, &cert, &issuer.key().serialize_pem())?;
         Ok(Self {
             dir: dir.to_owned(),
-            issuer: Issuer::new(params, key),
+            issuer,
         })
     }
 
@@ -135,30 +125,55 @@ impl CertificateAuthority {
     /// Issues a certificate and writes it to `NAME.crt` and `NAME.key`. Only node certificates are
     /// valid for server authentication.
     pub fn issue(&self, spec: &CertificateSpec<'_>, name: &Path) -> Result<CertificateFiles, CliError> {
-        let (identity, uris) = identity_and_uris(spec)?;
-        let mut params = CertificateParams::new(spec.hosts.to_vec()).map_err(CliError::failure)?;
-        params.distinguished_name.push(DnType::CommonName, spec.identity);
-        for uri in uris {
-            let uri = Ia5String::try_from(uri).map_err(CliError::failure)?;
-            params.subject_alt_names.push(SanType::URI(uri));
-        }
-        params.is_ca = IsCa::NoCa;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = match identity {
-            Identity::Node(_) => vec![ClientAuth, ServerAuth],
-            _ => vec![ClientAuth],
-        };
-        set_validity(&mut params, spec.lifetime);
         let key = KeyPair::generate().map_err(CliError::failure)?;
-        let cert = params.signed_by(&key, &self.issuer).map_err(CliError::failure)?;
+        let cert = sign(&self.issuer, spec, &key)?;
         let files = CertificateFiles::named(name);
         if spec.replace {
             files.remove()?;
         }
-        write(&files, &cert.pem(), &key.serialize_pem())?;
+        write(&files, &cert, &key.serialize_pem())?;
         Ok(files)
     }
+}
+
+/// Generates a CA in memory. Returns its certificate in PEM format, and its name and key.
+pub fn generate_authority() -> Result<(String, Issuer<'static, KeyPair>), CliError> {
+    let key = KeyPair::generate().map_err(CliError::failure)?;
+    let mut params = CertificateParams::default();
+    // Two CAs are trusted at once during a rotation, so each needs a distinct subject name.
+    let fingerprint = decision::Digest::sha256(key.public_key_raw()).to_string();
+    let short_fingerprint = fingerprint.get(..8).unwrap_or_default();
+    let name = format!("Haltgate authority {short_fingerprint}");
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    set_validity(&mut params, Duration::days(CA_LIFETIME_DAYS));
+    let cert = params.self_signed(&key).map_err(CliError::failure)?;
+    Ok((cert.pem(), Issuer::new(params, key)))
+}
+
+/// Returns a certificate for `key` in PEM format.
+pub fn sign(
+    issuer: &Issuer<'_, KeyPair>,
+    spec: &CertificateSpec<'_>,
+    key: &KeyPair,
+) -> Result<String, CliError> {
+    let (identity, uris) = identity_and_uris(spec)?;
+    let mut params = CertificateParams::new(spec.hosts.to_vec()).map_err(CliError::failure)?;
+    params.distinguished_name.push(DnType::CommonName, spec.identity);
+    for uri in uris {
+        let uri = Ia5String::try_from(uri).map_err(CliError::failure)?;
+        params.subject_alt_names.push(SanType::URI(uri));
+    }
+    params.is_ca = IsCa::NoCa;
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = match identity {
+        Identity::Node(_) => vec![ClientAuth, ServerAuth],
+        _ => vec![ClientAuth],
+    };
+    set_validity(&mut params, spec.lifetime);
+    Ok(params.signed_by(key, issuer).map_err(CliError::failure)?.pem())
 }
 
 /// Returns the certificate's identity and URI names. Fails if nodes would reject the identity.

@@ -55,7 +55,7 @@ pub async fn run(command: AuditKey, output: Output) -> Result<(), CliError> {
 }
 
 /// Retires a key, and returns the Raft log index of the change.
-async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
+pub async fn retire(remote: &Remote, key_id: &str, justification: String) -> Result<u64, CliError> {
     let request = admin::ClusterRetireKeyRequest {
         request_id: request_id(),
         key_id: key_id.to_owned(),

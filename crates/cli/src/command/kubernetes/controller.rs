@@ -1,0 +1,312 @@
+//! The controller, which repeatedly observes a release and performs the step that `plan` selects.
+//!
+//! It keeps no state in memory, so it can be restarted at any time. Verdicts do not depend on it.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use client::request_id;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use wire::proto::haltgate::admin::v1 as admin;
+
+use super::api::{Api, Kind, number, text};
+use super::plan::{Marker, Observation, Pod, Step};
+use super::release::{CLUSTER_ID_KEY, NODES_MAX, REMOVING_KEY, RESTORE_KEY};
+use crate::args::KubernetesController;
+use crate::command::audit::signing_keys;
+use crate::connection::Remote;
+use crate::error::CliError;
+use crate::output;
+
+/// The port of the pod's readiness probe. It opens when the cluster first has the requested voters,
+/// which makes `helm --wait` wait for that.
+const READY_PORT: u16 = 9091;
+/// The pause between steps while there is work to do.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout of a status request. The node itself waits half a second for each of its peers.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn run(args: KubernetesController) -> Result<(), CliError> {
+    let mut term = signal(SignalKind::terminate()).map_err(CliError::failure)?;
+    let controller = Controller {
+        api: Api::in_cluster()?,
+        args,
+    };
+    tokio::select! {
+        result = Box::pin(controller.run()) => result,
+        _ = term.recv() => Ok(()),
+    }
+}
+
+struct Controller {
+    api: Api,
+    args: KubernetesController,
+}
+
+impl Controller {
+    async fn run(&self) -> Result<(), CliError> {
+        let (mut last_message, mut is_ready) = (String::new(), false);
+        loop {
+            let result = Box::pin(self.reconcile()).await;
+            let (is_done, message) = result.unwrap_or_else(|error| (false, format!("retrying: {error}")));
+            if message != last_message {
+                output::announce(&format!(
+                    "{} {message}",
+                    humantime::format_rfc3339_seconds(SystemTime::now())
+                ));
+                last_message = message;
+            }
+            if is_done && !is_ready {
+                open_ready_port().await?;
+                is_ready = true;
+            }
+            tokio::time::sleep(if is_done { IDLE_INTERVAL } else { BUSY_INTERVAL }).await;
+        }
+    }
+
+    /// Performs one step. Returns whether no work remains, and a message for the log.
+    async fn reconcile(&self) -> Result<(bool, String), CliError> {
+        let (seen, failures) = self.observe().await?;
+        let step = seen.next_step(self.args.replicas, self.args.restore);
+        let (is_done, is_waiting) = (step == Step::Done, matches!(step, Step::Wait(_)));
+        let message = Box::pin(self.perform(step, &seen)).await?;
+        Ok(match failures.first() {
+            Some(failure) if is_waiting => (is_done, format!("{message} ({failure})")),
+            Some(_) | None => (is_done, message),
+        })
+    }
+
+    /// Returns the state of the release, and the errors from running nodes that did not respond.
+    async fn observe(&self) -> Result<(Observation, Vec<CliError>), CliError> {
+        let release = &self.args.release;
+        let set = self.api.get(Kind::StatefulSet, &release.name).await?;
+        let set = set
+            .filter(|set| number(set, "/status/observedGeneration") == number(set, "/metadata/generation"));
+        let set = set.ok_or_else(|| CliError::failure("Kubernetes has not processed the StatefulSet yet"))?;
+        let state = self.api.get(Kind::ConfigMap, &release.state_config_map()).await?;
+        let mut seen = Observation {
+            scale: number(&set, "/spec/replicas"),
+            has_rolling_updates: text(&set, "/spec/updateStrategy/type") == "RollingUpdate",
+            removing: state.and_then(|state| text(&state, &format!("/data/{REMOVING_KEY}")).parse().ok()),
+            marker: match self.api.secret(&release.ca_secret()).await? {
+                Some(mut data) => data
+                    .remove(CLUSTER_ID_KEY)
+                    .map_or(Marker::NeverBootstrapped, Marker::Bootstrapped),
+                None => Marker::Lost,
+            },
+            ..Observation::default()
+        };
+        for node in 1..=seen.scale.min(NODES_MAX) {
+            if let Some(pod) = self.api.get(Kind::Pod, &release.pod(node)).await? {
+                seen.pods
+                    .insert(node, parse_pod(&pod, text(&set, "/status/updateRevision")));
+            }
+        }
+        let running = Vec::from_iter(
+            seen.pods
+                .iter()
+                .filter(|(_, pod)| pod.is_running)
+                .map(|(node, _)| *node),
+        );
+        let responses = futures::future::join_all(running.iter().map(|node| self.status(*node))).await;
+        let mut failures = Vec::new();
+        for (node, response) in running.into_iter().zip(responses) {
+            match response {
+                Ok(status) => seen.nodes.extend([(node, status)]),
+                Err(error) => failures.push(error),
+            }
+        }
+        Ok((seen, failures))
+    }
+
+    async fn status(&self, node: u64) -> Result<admin::ClusterStatusResponse, CliError> {
+        let mut remote = self.connect(node)?;
+        remote.timeout = STATUS_TIMEOUT;
+        remote.status().await
+    }
+
+    /// Performs a step and returns its description.
+    async fn perform(&self, step: Step, seen: &Observation) -> Result<String, CliError> {
+        let (release, replicas) = (&self.args.release, self.args.replicas);
+        // Only the bootstrap needs a connection while there is no leader, and it uses node 1.
+        let leader = || self.connect(seen.leader().map_or(1, |leader| leader.node_id));
+        let (request_id, justification) = (request_id(), format!("scaled to {replicas} replicas"));
+        Ok(match step {
+            Step::Done => format!("the cluster has {replicas} of {replicas} voters"),
+            Step::Wait(reason) => format!("waiting: {reason}"),
+            Step::ReportDataLoss => format!(
+                "all nodes have lost their data, and an empty cluster would have no halts or revocations. To restore a \
+                 backup, set the chart's restore.from value (docs/runbooks/restore-kubernetes.md). To start over, run: \
+                 kubectl patch secret {} --patch '{}'",
+                release.ca_secret(),
+                json!({ "data": { CLUSTER_ID_KEY: null } })
+            ),
+            Step::Scale(pods) => {
+                let patch = json!({ "spec": { "replicas": pods } });
+                self.api
+                    .patch(Kind::StatefulSet, &format!("{}/scale", release.name), patch)
+                    .await?;
+                format!("scaled the StatefulSet to {pods}")
+            }
+            Step::ReplacePod(node) => {
+                self.delete_pod(seen, node).await?;
+                format!("replacing the outdated pod of node {node}")
+            }
+            Step::Bootstrap => {
+                let members = (1..=replicas).map(|node| self.member(node, 0)).collect();
+                let created = leader()?
+                    .call(admin::ClusterInitRequest { request_id, members })
+                    .await?;
+                self.record_cluster(&created.cluster_id).await?;
+                format!("bootstrapped the cluster {}", created.cluster_id)
+            }
+            Step::Restore { raft_id } => {
+                self.set_state(RESTORE_KEY, Some(raft_id)).await?;
+                self.delete_pod(seen, 1).await?;
+                format!(
+                    "restarting node 1 to restore the backup; see `kubectl logs {}`",
+                    release.pod(1)
+                )
+            }
+            Step::RecordCluster(cluster_id) => {
+                self.set_state(RESTORE_KEY, None).await?;
+                self.set_state(REMOVING_KEY, None).await?;
+                self.record_cluster(&cluster_id).await?;
+                format!("recorded the cluster {cluster_id}")
+            }
+            Step::AddLearner { node, raft_id } => {
+                let member = Some(self.member(node, raft_id));
+                leader()?
+                    .call(admin::ClusterAddLearnerRequest { request_id, member })
+                    .await?;
+                format!("added node {node} as a learner")
+            }
+            Step::Promote { node, raft_id } => {
+                leader()?
+                    .call(admin::ClusterPromoteRequest { request_id, raft_id })
+                    .await?;
+                format!("promoted node {node} to a voter")
+            }
+            Step::Remove { node, raft_id } => {
+                self.set_state(REMOVING_KEY, Some(node)).await?;
+                leader()?
+                    .call(admin::ClusterRemoveRequest {
+                        request_id,
+                        raft_id,
+                        justification,
+                        force: false,
+                    })
+                    .await?;
+                format!("removed node {node}")
+            }
+            Step::FinishRemoval(node) => {
+                self.finish_removal(&leader()?, seen, node, &justification)
+                    .await?;
+                format!("retired the signing key of node {node} and deleted its data volume")
+            }
+            Step::CancelRemoval => {
+                self.set_state(REMOVING_KEY, None).await?;
+                "canceled the removal of a node that is needed again".to_owned()
+            }
+        })
+    }
+
+    /// Discards what a removed node leaves behind. Its data could never rejoin the cluster, so the
+    /// volume would block the next scale-up.
+    async fn finish_removal(
+        &self,
+        leader: &Remote,
+        seen: &Observation,
+        node: u64,
+        justification: &str,
+    ) -> Result<(), CliError> {
+        for key in signing_keys::keys(leader).await? {
+            if key.node == node.to_string() && key.retired_at.is_none() {
+                signing_keys::retire(leader, &key.key_id, justification.to_owned()).await?;
+            }
+        }
+        let claim = format!("data-{}", self.args.release.pod(node));
+        self.api.delete(Kind::Claim, &claim, None).await?;
+        self.delete_pod(seen, node).await?;
+        self.set_state(REMOVING_KEY, None).await
+    }
+
+    /// Deletes the observed pod of a node, but not a newer pod with the same name.
+    async fn delete_pod(&self, seen: &Observation, node: u64) -> Result<(), CliError> {
+        match seen.pods.get(&node).filter(|pod| !pod.is_terminating) {
+            Some(pod) => {
+                self.api
+                    .delete(Kind::Pod, &self.args.release.pod(node), Some(&pod.uid))
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn record_cluster(&self, cluster_id: &str) -> Result<(), CliError> {
+        let patch = json!({ "stringData": { CLUSTER_ID_KEY: cluster_id } });
+        self.api
+            .patch(Kind::Secret, &self.args.release.ca_secret(), patch)
+            .await
+    }
+
+    async fn set_state(&self, key: &str, value: Option<u64>) -> Result<(), CliError> {
+        let patch = json!({ "data": { key: value.map(|value| value.to_string()) } });
+        self.api
+            .patch(Kind::ConfigMap, &self.args.release.state_config_map(), patch)
+            .await
+    }
+
+    fn connect(&self, node: u64) -> Result<Remote, CliError> {
+        self.args.remote.connect_to(&self.args.release.member(node).grpc)
+    }
+
+    fn member(&self, node_id: u64, raft_id: u64) -> admin::Member {
+        let entry = self.args.release.member(node_id);
+        admin::Member {
+            node_id,
+            raft_id,
+            grpc_addr: entry.grpc,
+            peer_addr: entry.peer,
+            http_addr: entry.http,
+            ..admin::Member::default()
+        }
+    }
+}
+
+fn parse_pod(pod: &Value, newest_revision: &str) -> Pod {
+    let containers = pod.pointer("/status/containerStatuses").and_then(Value::as_array);
+    // An admission webhook may have added other containers.
+    let node = containers
+        .into_iter()
+        .flatten()
+        .find(|container| text(container, "/name") == "haltgate");
+    Pod {
+        uid: text(pod, "/metadata/uid").to_owned(),
+        is_outdated: text(pod, "/metadata/labels/controller-revision-hash") != newest_revision,
+        is_running: node.is_some_and(|node| node.pointer("/state/running").is_some()),
+        is_terminating: !text(pod, "/metadata/deletionTimestamp").is_empty(),
+    }
+}
+
+async fn open_ready_port() -> Result<(), CliError> {
+    // The first address accepts both protocols. The second is for hosts without IPv6.
+    let addresses: [SocketAddr; 2] = [
+        (Ipv6Addr::UNSPECIFIED, READY_PORT).into(),
+        (Ipv4Addr::UNSPECIFIED, READY_PORT).into(),
+    ];
+    let listener = TcpListener::bind(addresses.as_slice())
+        .await
+        .map_err(CliError::failure)?;
+    tokio::spawn(async move {
+        loop {
+            if listener.accept().await.is_err() {
+                tokio::time::sleep(BUSY_INTERVAL).await;
+            }
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! The names that these commands share with the templates in charts/haltgate.
+
+use daemon::config::MemberEntry;
+
+use crate::args::Release;
+
+/// The largest value of the chart's `replicas`. Every possible node has a certificate and a Service
+/// from the start, so that scaling does not restart the existing pods.
+pub const NODES_MAX: u64 = 7;
+
+/// The key in the CA's Secret that marks the release as bootstrapped.
+pub const CLUSTER_ID_KEY: &str = "cluster-id";
+/// The key in the state ConfigMap with the Raft ID of the empty data directory that a restore may
+/// replace. A Raft ID is never reused, so the request cannot take effect twice.
+pub const RESTORE_KEY: &str = "restore-into";
+/// The key in the state ConfigMap with the ID of the node that the controller is removing.
+pub const REMOVING_KEY: &str = "removing";
+
+impl Release {
+    /// Returns the name of the Secret with the CA and the bootstrap marker.
+    pub fn ca_secret(&self) -> String {
+        format!("{}-ca", self.name)
+    }
+
+    /// Returns the name of the Secret with the certificates and keys of the nodes.
+    pub fn nodes_secret(&self) -> String {
+        format!("{}-nodes", self.name)
+    }
+
+    /// Returns the name of the Secret with the admin's certificate and key.
+    pub fn admin_secret(&self) -> String {
+        format!("{}-admin", self.name)
+    }
+
+    /// Returns the name of the ConfigMap with the CA's certificate and the controller's requests.
+    pub fn state_config_map(&self) -> String {
+        format!("{}-cluster", self.name)
+    }
+
+    /// Returns the name of a node's pod, which is also the name of its Service.
+    pub fn pod(&self, node: u64) -> String {
+        format!("{}-{node}", self.name)
+    }
+
+    pub fn host(&self, node: u64) -> String {
+        format!("{}.{}", self.pod(node), self.domain)
+    }
+
+    pub fn member(&self, node: u64) -> MemberEntry {
+        let host = self.host(node);
+        MemberEntry {
+            id: u32::try_from(node).unwrap_or(u32::MAX),
+            grpc: format!("{host}:9000"),
+            peer: format!("{host}:9001"),
+            http: format!("{host}:9091"),
+        }
+    }
+}
