@@ -165,9 +165,10 @@ test-monitoring: build-tests ## Trigger every alert on real nodes and follow its
 	@$(STEP) thresholds scripts/test-monitoring thresholds
 	@$(STEP) alerts scripts/test-monitoring all
 
-.PHONY: test-chart
-test-chart: dist ## Run the Helm chart's pods under Podman.
-	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate $(STEP) chart scripts/test-helm-chart all
+.PHONY: test-kubernetes
+test-kubernetes: setup-test $(if $(HALTGATE_BIN),,build) ## Test the Helm chart on a real Kubernetes; SCENARIOS=NAME selects tests.
+	@$(STEP) chart scripts/test-helm-chart all
+	@$(STEP) kubernetes scripts/test-kubernetes $(if $(SCENARIOS),-k '$(SCENARIOS)')
 
 .PHONY: test-packages
 test-packages: setup-test dist ## Install and run each package on a minimal Debian system.

@@ -1,23 +1,10 @@
 # JSON Schemas for the `spec` of each custom resource that the Helm chart creates.
 # scripts/test-helm-chart rejects any resource or field that is not listed here.
-cert-manager.io/v1/Issuer:
-  additionalProperties: false
-  minProperties: 1
-  maxProperties: 1
-  properties:
-    selfSigned: { type: object, maxProperties: 0 }
-    ca:
-      additionalProperties: false
-      required: [secretName]
-      properties: { secretName: &text { type: string, minLength: 1 } }
-
 cert-manager.io/v1/Certificate:
   additionalProperties: false
   required: [secretName, privateKey, issuerRef]
   properties:
-    secretName: *text
-    commonName: { type: string, maxLength: 64 }
-    isCA: { type: boolean }
+    secretName: &text { type: string, minLength: 1 }
     duration: { type: string, pattern: "^[0-9]+h$" }
     uris: &texts { type: array, minItems: 1, uniqueItems: true, items: *text }
     dnsNames: *texts
@@ -28,7 +15,7 @@ cert-manager.io/v1/Certificate:
     issuerRef:
       additionalProperties: false
       required: [kind, name]
-      properties: { kind: { enum: [Issuer] }, name: *text }
+      properties: { kind: { enum: [Issuer, ClusterIssuer] }, name: *text }
 
 gateway.networking.k8s.io/v1/TLSRoute:
   additionalProperties: false

@@ -9,16 +9,28 @@ image:
   repository: haltgate
   # Defaults to the chart's appVersion.
   tag: ""
+  pullPolicy: IfNotPresent
   # The names of Secrets with credentials for a private registry.
   pullSecrets: []
 
+# These replace "haltgate" in the names of objects, or their whole prefix.
+nameOverride: ""
+fullnameOverride: ""
+
+# The DNS domain of the Kubernetes cluster. It cannot be changed after the installation.
+clusterDomain: cluster.local
+
+# By default, the chart creates its own CA, and a CronJob renews the certificates.
 tls:
-  # The name of a cert-manager Issuer. If it is empty, the chart creates a CA. Use an Issuer that is
-  # dedicated to Haltgate, because anyone who can request certificates from it can assume any
-  # Haltgate identity.
+  # The lifetime of the certificates. It must be much longer than the time between renewals.
+  days: 90
+  renewalSchedule: "43 3 * * 1"
+  # The name of a cert-manager issuer to use instead. It must be dedicated to Haltgate, because
+  # anyone who can request certificates from it can assume any Haltgate identity.
   issuer: ""
-  # The name of a Secret with your own certificates, to use instead of cert-manager. See "Use your
-  # own certificates" in README.md.
+  # Issuer or ClusterIssuer.
+  issuerKind: Issuer
+  # The name of a Secret with your own certificates, to use instead of a CA or an issuer.
   secret: ""
   # Additional DNS names for the node certificates, such as haltgate.example.com.
   hosts: []
@@ -35,30 +47,121 @@ config: |
 # channels or an OIDC provider. Each key is mounted as a file next to the configuration file.
 configSecrets: []
 
+# The organizations, budgets, meters and guards that `haltgate apply` sets after each installation,
+# upgrade and rollback, such as { organizations: { acme: { budget: 100 } } }.
+provisioning: {}
+# Whether to run `haltgate apply` with --prune.
+provisioningPrune: false
+
+# The data volume of each node.
 storage:
   size: 20Gi
   # The StorageClass. If it is empty, the cluster's default is used. Choose fast storage, because
   # every verdict waits for a disk write.
   class: ""
 
-# A CronJob that runs `haltgate backup`. Each run writes a new directory. You must delete old
-# backups yourself.
+# The archive to which the nodes copy the audit log before they prune it.
+archive:
+  # A location in object storage, such as s3://BUCKET/PREFIX. If it is empty, the volume is used.
+  url: ""
+  # A second volume for each node. It cannot be added or removed after the installation.
+  volume:
+    enabled: true
+    size: 20Gi
+    class: ""
+
+# A CronJob that runs `haltgate backup`. It exists only if `to` or `claim` is set.
 backup:
-  # The name of an existing PersistentVolumeClaim, which should not share disks with the nodes. If
-  # it is empty, backups are disabled.
+  # A location in object storage, such as s3://BUCKET/PREFIX. Put the credentials in extraEnvFrom.
+  to: ""
+  # The name of an existing PersistentVolumeClaim, which should not share disks with the nodes.
   claim: ""
   schedule: "17 2 * * *"
+  # The number of backups to keep.
+  keep: 14
 
+# Restores a backup if no node has any data. See docs/runbooks/restore-kubernetes.md.
+restore:
+  # The location of the backups: s3://BUCKET/PREFIX, or /backups/haltgate together with `claim`.
+  from: ""
+  claim: ""
+  # The remaining values are the options of `haltgate restore` with the same names.
+  backup: ""
+  digest: ""
+  revoke: []
+  stateOnly: false
+  justification: restored with the Helm value restore.from
+
+# The resources of each node. The requests fit a small cluster. For production, see
+# docs/operations/sizing.md.
 resources:
   requests:
-    cpu: "1"
-    memory: 1Gi
+    cpu: 100m
+    memory: 256Mi
   limits:
     memory: 4Gi
 
-# Selects the hosts that may run a node. Nodes share a host only if no other host is eligible.
+# The resources of the controller and of each Job.
+toolResources:
+  requests:
+    cpu: 50m
+    memory: 32Mi
+  limits:
+    memory: 512Mi
+
+# Additional variables for the nodes and the backup Job, such as the credentials of object storage.
+extraEnv: []
+extraEnvFrom: []
+
+# The service account of the nodes and the backup Job. It needs no Kubernetes permissions.
+serviceAccount:
+  create: true
+  name: ""
+  annotations: {}
+
+# The placement of the nodes. By default, nodes share a host only if no other host is eligible.
+affinity: {}
+topologySpreadConstraints: []
+
+# These settings apply to all pods.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# A Deployment of the model proxy. See docs/reference/proxy.md.
+proxy:
+  enabled: false
+  # Set this to null if a HorizontalPodAutoscaler scales the Deployment.
+  replicas: 2
+  # The proxy's configuration in TOML, and the Secrets with the files that it refers to.
+  config: ""
+  configSecrets: []
+  # The protocol of the probes. Set it to HTTPS if the configuration has a [tls] section.
+  scheme: HTTP
+  # Additional variables, such as OPENAI_API_KEY.
+  extraEnv: []
+  extraEnvFrom: []
+  resources:
+    requests:
+      cpu: 100m
+      memory: 64Mi
+    limits:
+      memory: 1Gi
 
 # The Service for the HTTPS port (8443). Use LoadBalancer to expose it outside the cluster.
 https:

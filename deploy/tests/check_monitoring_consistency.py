@@ -147,6 +147,7 @@ for name, alert in alerts.items():
 # sections.
 scenarios = (ROOT / "deploy/tests/run_alert_scenario.py").read_text()
 process_tests = "".join(test.read_text() for test in (ROOT / "chaos/tests/process_tests").glob("*.rs"))
+process_tests += (ROOT / "deploy/tests/kubernetes/test_restore.py").read_text()
 for page in RUNBOOKS.glob("*.md"):
     text = page.read_text()
     if f'\n    "{page.stem}": (' not in scenarios and f'"docs/runbooks/{page.name}"' not in process_tests:

@@ -1,5 +1,8 @@
+{{- /* The prefix of all object names. A CronJob's name, with its suffix, may have 52 characters. */ -}}
 {{- define "haltgate.name" -}}
-{{- contains "haltgate" .Release.Name | ternary .Release.Name (printf "%s-haltgate" .Release.Name) | trunc 40 | trimSuffix "-" -}}
+{{- $chart := .Values.nameOverride | default "haltgate" -}}
+{{- $default := contains $chart .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $chart) -}}
+{{- .Values.fullnameOverride | default $default | trunc 39 | trimSuffix "-" -}}
 {{- end -}}
 
 {{- define "haltgate.selector" -}}
@@ -7,43 +10,90 @@ app.kubernetes.io/name: haltgate
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{- /* The labels that select the pods of one component. Arguments: (list $ component). */ -}}
+{{- define "haltgate.component" -}}
+{{ include "haltgate.selector" (first .) }}
+app.kubernetes.io/component: {{ last . }}
+{{- end -}}
+
 {{- define "haltgate.nodes" -}}
-{{ include "haltgate.selector" . }}
-app.kubernetes.io/component: node
+{{ include "haltgate.component" (list . "node") }}
 {{- end -}}
 
 {{- define "haltgate.labels" -}}
 {{ include "haltgate.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
-{{- /* The stable DNS name of a node, for peers and clients. Arguments: (list $ id). */ -}}
+{{- /* An object's name, namespace and labels. Arguments: (list $ suffix). */ -}}
+{{- define "haltgate.metadata" -}}
+{{- $ := first . -}}
+name: {{ include "haltgate.name" $ }}{{ last . }}
+namespace: {{ $.Release.Namespace }}
+labels:
+  {{- include "haltgate.labels" $ | nindent 2 }}
+{{- end -}}
+
+{{- /*
+A pod's labels and annotations. They omit the chart's version, because changing it would restart the
+pod. Arguments: (list $ component annotations).
+*/ -}}
+{{- define "haltgate.podMetadata" -}}
+{{- $ := first . -}}
+labels:
+  {{- merge (include "haltgate.component" (initial .) | fromYaml) $.Values.podLabels | toYaml | nindent 2 }}
+{{- with merge (last .) $.Values.podAnnotations }}
+annotations:
+  {{- range $key, $value := . }}
+  {{ $key | quote }}: {{ $value | quote }}
+  {{- end }}
+{{- end }}
+{{- end -}}
+
+{{- define "haltgate.domain" -}}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{- /* The DNS name of a node's own Service. Arguments: (list $ id). */ -}}
 {{- define "haltgate.host" -}}
-{{- $ := index . 0 -}}
-{{- $name := include "haltgate.name" $ -}}
-{{ $name }}-{{ index . 1 }}.{{ $name }}-nodes.{{ $.Release.Namespace }}.svc
+{{ include "haltgate.name" (first .) }}-{{ last . }}.{{ include "haltgate.domain" (first .) }}
 {{- end -}}
 
-{{- /* The node IDs, separated by spaces, such as "1 2 3". */ -}}
-{{- define "haltgate.ids" -}}
-{{- untilStep 1 (add1 .Values.replicas | int) 1 | join " " -}}
+{{- /* The DNS names in every node's certificate, separated by spaces. */ -}}
+{{- define "haltgate.sharedHosts" -}}
+{{- $name := include "haltgate.name" . -}}
+{{- $namespace := .Release.Namespace -}}
+{{- $hosts := list "localhost" .Values.passthrough.grpc .Values.passthrough.https -}}
+{{- range list $name (print $name "-https") -}}
+{{- $hosts = concat $hosts (list . (print . "." $namespace) (print . "." $namespace ".svc") (print . "." (include "haltgate.domain" $))) -}}
+{{- end -}}
+{{- concat $hosts .Values.tls.hosts | compact | uniq | join " " -}}
 {{- end -}}
 
-{{- /* The pod settings that nodes and jobs share. */ -}}
+{{- define "haltgate.releaseArgs" -}}
+- --name={{ include "haltgate.name" . }}
+- --domain={{ include "haltgate.domain" . }}
+{{- end -}}
+
+{{- define "haltgate.certificateArgs" -}}
+{{ include "haltgate.releaseArgs" . }}
+- --ttl={{ .Values.tls.days }}d
+{{- range include "haltgate.sharedHosts" . | splitList " " }}
+- --host={{ . }}
+{{- end }}
+{{- end -}}
+
+{{- /* The pod settings that all components share. */ -}}
 {{- define "haltgate.pod" -}}
-automountServiceAccountToken: false
 # Haltgate would interpret the HALTGATE_* service link variables as configuration.
 enableServiceLinks: false
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -60,95 +110,150 @@ tolerations:
 {{- end }}
 {{- end -}}
 
+{{- /* The service account of the pods that use object storage. It has no Kubernetes permissions. */ -}}
+{{- define "haltgate.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "haltgate.name" .) "default") }}
+{{- end -}}
+
+{{- /* A service account and its permissions. Arguments: (list $ suffix rules annotations). */ -}}
+{{- define "haltgate.rbac" -}}
+{{- $ := first . -}}
+{{- $name := print (include "haltgate.name" $) (index . 1) -}}
+{{- $metadata := merge (include "haltgate.metadata" (slice . 0 2) | fromYaml) (dict "annotations" (last .)) | toYaml | nindent 2 -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- $metadata }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- $metadata }}
+rules:
+  {{- index . 2 | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- $metadata }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ $.Release.Namespace }} }
+{{- end -}}
+
+{{- define "haltgate.renewalRules" -}}
+{{- $name := include "haltgate.name" . -}}
+- { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-ca], verbs: [get] }
+- { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-nodes, {{ $name }}-admin], verbs: [get, patch] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-cluster], verbs: [get, patch] }
+{{- end -}}
+
 {{- define "haltgate.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: [ALL]
+  {{- toYaml .Values.securityContext | nindent 2 }}
 {{- end -}}
 
-{{- /* Settings that are not in node.toml, which all nodes share. HALTGATE_NODE_ID must be defined first. */ -}}
-{{- define "haltgate.settings" -}}
-- name: HALTGATE_CONFIG
-  value: /etc/haltgate/node.toml
-- name: HALTGATE_NODE_DATA_DIR
-  value: /var/lib/haltgate/node
-- name: HALTGATE_TLS_CA
-  value: ca.crt
-- name: HALTGATE_TLS_CERT
-  value: node-$(HALTGATE_NODE_ID).crt
-- name: HALTGATE_TLS_KEY
-  value: node-$(HALTGATE_NODE_ID).key
+{{- /* The container settings of the controller and the Jobs. */ -}}
+{{- define "haltgate.toolContainer" -}}
+{{ include "haltgate.container" . }}
+resources:
+  {{- toYaml .Values.toolResources | nindent 2 }}
 {{- end -}}
 
-{{- /* A container that runs one CLI command as the admin, with the given node's configuration. Arguments: (list $ id args...). */ -}}
-{{- define "haltgate.command" -}}
+{{- /* The node settings that override `config`. HALTGATE_NODE_ID must be defined first. */ -}}
+{{- define "haltgate.nodeEnv" -}}
+{{- $host := include "haltgate.host" (list . "$(HALTGATE_NODE_ID)") -}}
+- { name: HALTGATE_CONFIG, value: /etc/haltgate/node.toml }
+- { name: HALTGATE_NODE_DATA_DIR, value: /var/lib/haltgate/node }
+- { name: HALTGATE_TLS_CA, value: ca.crt }
+- { name: HALTGATE_TLS_CERT, value: node-$(HALTGATE_NODE_ID).crt }
+- { name: HALTGATE_TLS_KEY, value: /etc/haltgate-key/node.key }
+- { name: HALTGATE_LISTEN_HTTP, value: "0.0.0.0:9091" }
+- { name: HALTGATE_LISTEN_HTTPS, value: "0.0.0.0:8443" }
+- { name: HALTGATE_LISTEN_ADVERTISE_GRPC, value: "{{ $host }}:9000" }
+- { name: HALTGATE_LISTEN_ADVERTISE_PEER, value: "{{ $host }}:9001" }
+- { name: HALTGATE_LISTEN_ADVERTISE_HTTP, value: "{{ $host }}:9091" }
+{{- if or .Values.archive.url .Values.archive.volume.enabled }}
+- { name: HALTGATE_AUDIT_ARCHIVE, value: {{ .Values.archive.url | default "/var/lib/haltgate-archive/audit" | quote }} }
+{{- end }}
+{{- with .Values.passthrough.https }}
+- { name: HALTGATE_CONSOLE_URL, value: "https://{{ . }}" }
+{{- end }}
+{{- with .Values.extraEnv }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{- /*
+The volume sources for a configuration file and the Secrets that it refers to. The file comes from an
+annotation of the pod and not from a ConfigMap, so a change never reaches a pod that already exists.
+Arguments: (list file secrets).
+*/ -}}
+{{- define "haltgate.configSources" -}}
+- downwardAPI:
+    items:
+      - { path: {{ first . }}, fieldRef: { apiVersion: v1, fieldPath: "metadata.annotations['haltgate/config']" } }
+{{- range last . }}
+- secret: { name: {{ . | quote }} }
+{{- end }}
+{{- end -}}
+
+{{- /* The name of the Secret with the CA's certificate and the admin's credentials. */ -}}
+{{- define "haltgate.adminSecret" -}}
+{{ .Values.tls.secret | default (print (include "haltgate.name" .) "-admin") }}
+{{- end -}}
+
+{{- define "haltgate.caSource" -}}
+- secret: { name: {{ include "haltgate.adminSecret" . }}, items: [{ key: ca.crt, path: ca.crt }] }
+{{- end -}}
+
+{{- /* The volume sources for node-1.EXTENSION to node-7.EXTENSION. Arguments: (list $ extension). */ -}}
+{{- define "haltgate.nodeSources" -}}
+{{- $extension := last . -}}
 {{- $ := first . -}}
-- name: node-{{ index . 1 }}
-  {{- include "haltgate.container" $ | nindent 2 }}
-  args: {{ slice . 2 | toJson }}
-  env:
-    - name: HALTGATE_NODE_ID
-      value: {{ index . 1 | quote }}
-    {{- include "haltgate.settings" $ | nindent 4 }}
-    # Lists all seven possible nodes, so that the leader is included while the cluster is resized.
-    - name: HALTGATE_ENDPOINTS
-      value: {{ range $index := until 7 }}{{ gt $index 0 | ternary "," "" }}{{ include "haltgate.host" (list $ (add1 $index)) }}:9000{{ end }}
-    - name: HALTGATE_CA
-      value: /etc/haltgate/ca.crt
-    - name: HALTGATE_CERT
-      value: /etc/haltgate/admin.crt
-    - name: HALTGATE_KEY
-      value: /etc/haltgate/admin.key
-  resources:
-    requests:
-      cpu: 10m
-      memory: 32Mi
-    limits:
-      memory: 128Mi
-  volumeMounts:
-    - name: settings
-      mountPath: /etc/haltgate
+{{- $name := include "haltgate.name" $ -}}
+{{- range $id := untilStep 1 8 1 }}
+{{- $file := printf "node-%d.%s" $id $extension }}
+{{- if $.Values.tls.issuer }}
+- secret: { name: {{ $name }}-node-{{ $id }}, items: [{ key: tls.{{ $extension }}, path: {{ $file }} }] }
+{{- else }}
+- secret: { name: {{ $.Values.tls.secret | default (print $name "-nodes") }}, items: [{ key: {{ $file }}, path: {{ $file }} }], optional: {{ gt $id 1 }} }
+{{- end }}
+{{- end }}
 {{- end -}}
 
-{{- /* The spec of a Job that retries each command until it succeeds. Arguments: (list $ commands). */ -}}
-{{- define "haltgate.job" -}}
-{{- $ := first . -}}
-template:
-  metadata:
-    labels:
-      {{- include "haltgate.selector" $ | nindent 6 }}
-  spec:
-    {{- include "haltgate.pod" $ | nindent 4 }}
-    restartPolicy: OnFailure
-    containers:
-      {{- range last . }}
-      {{- include "haltgate.command" (prepend . $) | nindent 6 }}
-      {{- end }}
-    volumes:
-      {{- include "haltgate.volume" (list $ "admin") | nindent 6 }}
+{{- /* The variables with which the CLI connects as the admin. */ -}}
+{{- define "haltgate.adminEnv" -}}
+- name: HALTGATE_ENDPOINTS
+  value: {{ range until (int .Values.replicas) }}{{ gt . 0 | ternary "," "" }}{{ include "haltgate.host" (list $ (add1 .)) }}:9000{{ end }}
+- { name: HALTGATE_URL, value: "https://{{ include "haltgate.name" . }}-https.{{ include "haltgate.domain" . }}:8443" }
+- { name: HALTGATE_CA, value: /etc/haltgate/ca.crt }
+- { name: HALTGATE_CERT, value: /etc/haltgate/admin.crt }
+- { name: HALTGATE_KEY, value: /etc/haltgate/admin.key }
 {{- end -}}
 
-{{- /* A volume with node.toml and the named certificates. Arguments: (list $ names...). */ -}}
-{{- define "haltgate.volume" -}}
-{{- $ := first . -}}
-{{- $userSecret := $.Values.tls.secret -}}
-- name: settings
-  projected:
+{{- define "haltgate.adminMounts" -}}
+- { name: admin, mountPath: /etc/haltgate }
+- { name: tmp, mountPath: /tmp }
+{{- end -}}
+
+{{- define "haltgate.adminVolumes" -}}
+{{- $key := empty .Values.tls.secret | ternary "tls" "admin" -}}
+- name: admin
+  secret:
+    secretName: {{ include "haltgate.adminSecret" . }}
     defaultMode: 0440
-    sources:
-      - configMap:
-          name: {{ include "haltgate.name" $ }}
-      {{- range $index, $name := rest . }}
-      - secret:
-          name: {{ $userSecret | default (printf "%s-%s" (include "haltgate.name" $) $name) }}
-          items:
-            {{- if eq $index 0 }}
-            - { key: ca.crt, path: ca.crt }
-            {{- end }}
-            - { key: {{ empty $userSecret | ternary "tls" $name }}.crt, path: {{ $name }}.crt }
-            - { key: {{ empty $userSecret | ternary "tls" $name }}.key, path: {{ $name }}.key }
-      {{- end }}
+    items:
+      - { key: ca.crt, path: ca.crt }
+      - { key: {{ $key }}.crt, path: admin.crt }
+      - { key: {{ $key }}.key, path: admin.key }
+- { name: tmp, emptyDir: {} }
+{{- end -}}
+
+{{- /*
+A suffix for the names of Jobs. Jobs are immutable, so `kubectl apply` needs a new name whenever the
+values or the chart change.
+*/ -}}
+{{- define "haltgate.revision" -}}
+{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 8 }}
 {{- end -}}

@@ -1,13 +1,10 @@
-{{- if .Values.backup.claim }}
-{{- $container := include "haltgate.command" (list . 1 "backup" "/backups/$(POD)") | fromYamlArray | first }}
-{{- $_ := set $container "env" (append $container.env (fromYaml "{name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}")) }}
-{{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" "backups" "mountPath" "/backups")) }}
+{{- if and .Values.backup.to .Values.backup.claim }}
+{{- fail "backup: both `to` and `claim` are set; choose one destination" }}
+{{- else if or .Values.backup.to .Values.backup.claim }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ include "haltgate.name" . }}-backup
-  labels:
-    {{- include "haltgate.labels" . | nindent 4 }}
+  {{- include "haltgate.metadata" (list . "-backup") | nindent 2 }}
 spec:
   schedule: {{ .Values.backup.schedule | quote }}
   concurrencyPolicy: Forbid
@@ -15,16 +12,30 @@ spec:
     spec:
       template:
         metadata:
-          labels:
-            {{- include "haltgate.selector" . | nindent 12 }}
+          {{- include "haltgate.podMetadata" (list . "backup" dict) | nindent 10 }}
         spec:
           {{- include "haltgate.pod" . | nindent 10 }}
-          restartPolicy: OnFailure
+          serviceAccountName: {{ include "haltgate.serviceAccount" . }}
+          automountServiceAccountToken: false
+          restartPolicy: Never
           containers:
-            {{- list $container | toYaml | nindent 12 }}
+            - name: backup
+              {{- include "haltgate.toolContainer" . | nindent 14 }}
+              args: [backup, {{ .Values.backup.to | default "/backups/haltgate" | quote }}, --keep={{ .Values.backup.keep }}]
+              env:
+                {{- include "haltgate.adminEnv" . | nindent 16 }}
+                {{- with .Values.extraEnv }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
+              envFrom: {{ toJson .Values.extraEnvFrom }}
+              volumeMounts:
+                {{- include "haltgate.adminMounts" . | nindent 16 }}
+                {{- if .Values.backup.claim }}
+                - { name: backups, mountPath: /backups }
+                {{- end }}
           volumes:
-            {{- include "haltgate.volume" (list . "admin") | nindent 12 }}
-            - name: backups
-              persistentVolumeClaim:
-                claimName: {{ .Values.backup.claim }}
+            {{- include "haltgate.adminVolumes" . | nindent 12 }}
+            {{- with .Values.backup.claim }}
+            - { name: backups, persistentVolumeClaim: { claimName: {{ . }} } }
+            {{- end }}
 {{- end }}

@@ -1,75 +1,57 @@
-{{- if not .Values.tls.secret }}
 {{- $name := include "haltgate.name" . }}
-{{- $labels := include "haltgate.labels" . | nindent 4 }}
-{{- $issuer := .Values.tls.issuer | default (print $name "-ca") }}
-{{- if not .Values.tls.issuer }}
-# The cluster's CA. Anyone who can request certificates from it can assume any Haltgate identity.
-apiVersion: cert-manager.io/v1
-kind: Issuer
-metadata:
-  name: {{ $name }}-root
-  labels: {{- $labels }}
-spec:
-  selfSigned: {}
----
+{{- if .Values.tls.issuer }}
+{{- $issuer := dict "kind" .Values.tls.issuerKind "name" .Values.tls.issuer | toJson }}
+{{- range $id := untilStep 1 8 1 }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $issuer }}
-  labels: {{- $labels }}
-spec:
-  secretName: {{ $issuer }}
-  commonName: {{ $issuer }}
-  isCA: true
-  duration: 87600h
-  privateKey: { algorithm: ECDSA, rotationPolicy: Never }
-  issuerRef: { kind: Issuer, name: {{ $name }}-root }
----
-apiVersion: cert-manager.io/v1
-kind: Issuer
-metadata:
-  name: {{ $issuer }}
-  labels: {{- $labels }}
-spec:
-  ca:
-    secretName: {{ $issuer }}
-{{- end }}
-{{- range $id := include "haltgate.ids" . | splitList " " }}
----
-apiVersion: cert-manager.io/v1
-kind: Certificate
-metadata:
-  name: {{ $name }}-node-{{ $id }}
-  labels: {{- $labels }}
+  {{- include "haltgate.metadata" (list $ (print "-node-" $id)) | nindent 2 }}
 spec:
   secretName: {{ $name }}-node-{{ $id }}
+  duration: {{ mul $.Values.tls.days 24 }}h
   uris: [spiffe://haltgate/node/{{ $id }}]
-  dnsNames:
-    - localhost
-    - {{ include "haltgate.host" (list $ $id) }}
-    {{- range $service := list $name (print $name "-https") }}
-    - {{ $service }}
-    - {{ $service }}.{{ $.Release.Namespace }}
-    - {{ $service }}.{{ $.Release.Namespace }}.svc
-    {{- end }}
-    {{- range concat $.Values.tls.hosts (list $.Values.passthrough.grpc $.Values.passthrough.https) | compact | uniq }}
-    - {{ . }}
-    {{- end }}
+  dnsNames: {{ prepend (include "haltgate.sharedHosts" $ | splitList " ") (include "haltgate.host" (list $ $id)) | toJson }}
   usages: [digital signature, server auth, client auth]
-  privateKey: { algorithm: ECDSA, rotationPolicy: Always }
-  issuerRef: { kind: Issuer, name: {{ $issuer }} }
-{{- end }}
+  # Kubernetes does not update the key in a running pod, because it is mounted through a subPath.
+  privateKey: { algorithm: ECDSA, rotationPolicy: Never }
+  issuerRef: {{ $issuer }}
 ---
-# The admin certificate. The chart's jobs use it, and you can use it until you have your own.
+{{- end }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $name }}-admin
-  labels: {{- $labels }}
+  {{- include "haltgate.metadata" (list . "-admin") | nindent 2 }}
 spec:
   secretName: {{ $name }}-admin
+  duration: {{ mul .Values.tls.days 24 }}h
   uris: [spiffe://haltgate/cluster/admin/{{ $name }}]
   usages: [digital signature, client auth]
   privateKey: { algorithm: ECDSA, rotationPolicy: Always }
-  issuerRef: { kind: Issuer, name: {{ $issuer }} }
+  issuerRef: {{ $issuer }}
+{{- else if not .Values.tls.secret }}
+{{ include "haltgate.rbac" (list . "-certificates" (include "haltgate.renewalRules" .) dict) }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- include "haltgate.metadata" (list . "-certificates") | nindent 2 }}
+spec:
+  schedule: {{ .Values.tls.renewalSchedule | quote }}
+  concurrencyPolicy: Replace
+  jobTemplate:
+    spec:
+      template:
+        metadata:
+          {{- include "haltgate.podMetadata" (list . "certificates" dict) | nindent 10 }}
+        spec:
+          {{- include "haltgate.pod" . | nindent 10 }}
+          serviceAccountName: {{ $name }}-certificates
+          restartPolicy: Never
+          containers:
+            - name: renew
+              {{- include "haltgate.toolContainer" . | nindent 14 }}
+              args:
+                - kubernetes
+                - renew
+                {{- include "haltgate.certificateArgs" . | nindent 16 }}
 {{- end }}

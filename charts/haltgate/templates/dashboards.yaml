@@ -3,6 +3,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "haltgate.name" . }}-dashboards
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
     grafana_dashboard: "1"

@@ -5,6 +5,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
 spec:
@@ -19,6 +20,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
 spec:
@@ -39,7 +41,7 @@ spec:
       {{- with .Values.networkPolicy.from }}
       from:
         {{- toYaml . | nindent 8 }}
-    - ports: [{ port: grpc }]
+    - ports: [{ port: grpc }, { port: https }]
       from: *release
       {{- end }}
 {{- end }}

@@ -6,6 +6,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels: {{- $labels }}
 spec:
   # The alerts require the job name `haltgate`, regardless of the release name.
@@ -43,6 +44,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels: {{- $labels }}
 spec:
   {{- toYaml $spec | nindent 2 }}

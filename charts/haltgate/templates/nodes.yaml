@@ -1,13 +1,26 @@
 {{- $name := include "haltgate.name" . -}}
+{{- if .Values.serviceAccount.create }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "haltgate.serviceAccount" . }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "haltgate.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.serviceAccount.annotations }}
+---
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ .Values.replicas }}
+  # The controller sets `replicas`, so that pods stop only as fast as members can be removed.
+  #
   # A pod's ordinal is its node ID, so haltgate-1 is node 1.
   ordinals:
     start: 1
@@ -15,17 +28,28 @@ spec:
   podManagementPolicy: Parallel
   updateStrategy:
     type: {{ .Values.updateStrategy }}
+    {{- if eq .Values.updateStrategy "RollingUpdate" }}
+    # Without this field, a deleted pod can be recreated from the previous template.
+    rollingUpdate: { partition: 0 }
+    {{- end }}
   selector:
     matchLabels: &nodes
       {{- include "haltgate.nodes" . | nindent 6 }}
   template:
     metadata:
-      labels: *nodes
-      annotations:
-        checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
+      {{- include "haltgate.podMetadata" (list . "node" (dict "haltgate/config" .Values.config)) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "haltgate.serviceAccount" . }}
+      automountServiceAccountToken: false
+      {{- with .Values.affinity }}
+      affinity:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       topologySpreadConstraints:
+        {{- with .Values.topologySpreadConstraints }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
@@ -37,37 +61,48 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: *nodes
+        {{- end }}
       containers:
         - name: haltgate
           {{- include "haltgate.container" . | nindent 10 }}
-          args: [server]
+          args:
+            - kubernetes
+            - node
+            {{- include "haltgate.releaseArgs" . | nindent 12 }}
+            {{- with .Values.restore }}
+            {{- if .from }}
+            - "--"
+            - {{ .from | quote }}
+            {{- range $option, $value := pick . "backup" "digest" "justification" }}
+            {{- if $value }}
+            - {{ printf "--%s=%s" $option $value | quote }}
+            {{- end }}
+            {{- end }}
+            {{- if .stateOnly }}
+            - --state-only
+            {{- end }}
+            {{- range .revoke }}
+            - {{ print "--revoke=" . | quote }}
+            {{- end }}
+            {{- end }}
+            {{- end }}
           env:
             - name: HALTGATE_NODE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            {{- include "haltgate.settings" . | nindent 12 }}
-            - name: HALTGATE_LISTEN_HTTP
-              value: 0.0.0.0:9091
-            - name: HALTGATE_LISTEN_HTTPS
-              value: 0.0.0.0:8443
-            {{- with .Values.passthrough.https }}
-            # Browsers outside the Kubernetes cluster cannot resolve the node's own DNS name.
-            - name: HALTGATE_CONSOLE_URL
-              value: https://{{ . }}
-            {{- end }}
-            - name: HALTGATE_CLUSTER_BOOTSTRAP
-              value: "true"
+            {{- include "haltgate.nodeEnv" . | nindent 12 }}
+          envFrom: {{ toJson .Values.extraEnvFrom }}
           ports:
             - { name: grpc, containerPort: 9000 }
             - { name: peer, containerPort: 9001 }
             - { name: http, containerPort: 9091 }
             - { name: https, containerPort: 8443 }
-          # Allows up to ten minutes for the node to read its Raft log and start listening.
+          # Allows ten minutes for the node to read its Raft log, or six hours to restore a backup.
           startupProbe:
             httpGet: { path: /livez, port: http }
             periodSeconds: 2
-            failureThreshold: 300
+            failureThreshold: {{ empty .Values.restore.from | ternary 300 10800 }}
           # Fails only if Raft has stopped. It passes without a quorum, which a restart cannot fix.
           livenessProbe:
             httpGet: { path: /livez, port: http }
@@ -89,26 +124,48 @@ spec:
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
-            - name: settings
-              mountPath: /etc/haltgate
-            - name: data
-              mountPath: /var/lib/haltgate
+            - { name: settings, mountPath: /etc/haltgate }
+            # The container receives only its own node's private key.
+            - { name: keys, mountPath: /etc/haltgate-key/node.key, subPathExpr: node-$(HALTGATE_NODE_ID).key }
+            - { name: data, mountPath: /var/lib/haltgate }
+            - { name: tmp, mountPath: /tmp }
+            {{- if .Values.archive.volume.enabled }}
+            - { name: archive, mountPath: /var/lib/haltgate-archive }
+            {{- end }}
+            {{- if .Values.restore.claim }}
+            - { name: backups, mountPath: /backups, readOnly: true }
+            {{- end }}
       terminationGracePeriodSeconds: 40
       volumes:
-        {{- $certificates := include "haltgate.ids" . | replace " " " node-" | print "node-" | splitList " " }}
-        {{- include "haltgate.volume" (concat (list .) $certificates) | nindent 8 }}
-              {{- range .Values.configSecrets }}
-              - secret:
-                  name: {{ . | quote }}
-              {{- end }}
+        - name: settings
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "haltgate.configSources" (list "node.toml" .Values.configSecrets) | nindent 14 }}
+              {{- include "haltgate.caSource" . | nindent 14 }}
+              {{- include "haltgate.nodeSources" (list . "crt") | trim | nindent 14 }}
+              - configMap: { name: {{ $name }}-cluster, items: [{ key: restore-into, path: restore-into }], optional: true }
+        - name: keys
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "haltgate.nodeSources" (list . "key") | trim | nindent 14 }}
+        - { name: tmp, emptyDir: {} }
+        {{- with .Values.restore.claim }}
+        - { name: backups, persistentVolumeClaim: { claimName: {{ . }}, readOnly: true } }
+        {{- end }}
   volumeClaimTemplates:
+    {{- range $claim, $volume := dict "data" .Values.storage "archive" .Values.archive.volume }}
+    {{- if dig "enabled" true $volume }}
     - metadata:
-        name: data
+        name: {{ $claim }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.class }}
+        {{- with $volume.class }}
         storageClassName: {{ . }}
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ $volume.size }}
+    {{- end }}
+    {{- end }}

@@ -20,6 +20,7 @@ apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" $ | nindent 4 }}
   annotations:
@@ -48,6 +49,7 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: TLSRoute
 metadata:
   name: {{ $name }}-{{ .port }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" $ | nindent 4 }}
 spec:

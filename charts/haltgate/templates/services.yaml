@@ -1,9 +1,10 @@
 {{- $name := include "haltgate.name" . -}}
-# The headless Service for peer discovery. It includes nodes that are not ready.
+# The headless Service for the StatefulSet and for metrics. It includes nodes that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-nodes
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
     app.kubernetes.io/component: node
@@ -22,6 +23,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
 spec:
@@ -35,6 +37,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-https
+  namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "haltgate.labels" . | nindent 4 }}
   {{- with .Values.https.annotations }}
@@ -47,3 +50,20 @@ spec:
     {{- include "haltgate.nodes" . | nindent 4 }}
   ports:
     - { name: https, port: 8443 }
+{{- range $id := untilStep 1 8 1 }}
+---
+# A fixed address for one node. A pod's own address changes when it restarts, and its DNS name does
+# not exist before it starts, so DNS caches would keep the nodes apart.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "haltgate.metadata" (list $ (print "-" $id)) | nindent 2 }}
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $name }}-{{ $id }}
+  ports:
+    - { name: grpc, port: 9000 }
+    - { name: peer, port: 9001 }
+    - { name: http, port: 9091 }
+{{- end }}

@@ -1,16 +1,21 @@
+# `haltgate status` fails if a member is unreachable or not ready.
 apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "haltgate.name" . }}-status
-  labels:
-    {{- include "haltgate.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation
+  namespace: {{ .Release.Namespace }}
+  {{- include "haltgate.podMetadata" (list . "test" (dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation")) | nindent 2 }}
 spec:
   {{- include "haltgate.pod" . | nindent 2 }}
+  automountServiceAccountToken: false
   restartPolicy: Never
   containers:
-    {{- include "haltgate.command" (list . 1 "status") | nindent 4 }}
+    - name: status
+      {{- include "haltgate.toolContainer" . | nindent 6 }}
+      args: [status]
+      env:
+        {{- include "haltgate.adminEnv" . | nindent 8 }}
+      volumeMounts:
+        {{- include "haltgate.adminMounts" . | nindent 8 }}
   volumes:
-    {{- include "haltgate.volume" (list . "admin") | nindent 4 }}
+    {{- include "haltgate.adminVolumes" . | nindent 4 }}

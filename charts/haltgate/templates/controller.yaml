@@ -1,0 +1,65 @@
+{{- define "haltgate.controllerRules" -}}
+{{- $name := include "haltgate.name" . -}}
+- { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get] }
+- { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [patch] }
+- { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-ca], verbs: [get, patch] }
+- { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-cluster], verbs: [get, patch] }
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [get, delete]
+  resourceNames:
+    {{- range untilStep 1 8 1 }}
+    - {{ $name }}-{{ . }}
+    {{- end }}
+# The controller cannot delete the volumes of the first three nodes, which it never removes.
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [delete]
+  resourceNames:
+    {{- range untilStep 4 8 1 }}
+    - data-{{ $name }}-{{ . }}
+    {{- end }}
+{{- end -}}
+{{ include "haltgate.rbac" (list . "-controller" (include "haltgate.controllerRules" .) dict) }}
+---
+# The controller bootstraps the cluster and scales it. Admins also run CLI commands in its pod.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "haltgate.metadata" (list . "-controller") | nindent 2 }}
+spec:
+  replicas: 1
+  # Two controllers with different values of `replicas` must not run at once.
+  strategy: { type: Recreate }
+  # A new node can take a long time to copy the cluster's data.
+  progressDeadlineSeconds: 3600
+  selector:
+    matchLabels:
+      {{- include "haltgate.component" (list . "controller") | nindent 6 }}
+  template:
+    metadata:
+      {{- include "haltgate.podMetadata" (list . "controller" dict) | nindent 6 }}
+    spec:
+      {{- include "haltgate.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "haltgate.name" . }}-controller
+      containers:
+        - name: controller
+          {{- include "haltgate.toolContainer" . | nindent 10 }}
+          args:
+            - kubernetes
+            - controller
+            {{- include "haltgate.releaseArgs" . | nindent 12 }}
+            - --replicas={{ .Values.replicas }}
+            {{- if .Values.restore.from }}
+            - --restore
+            {{- end }}
+          env:
+            {{- include "haltgate.adminEnv" . | nindent 12 }}
+          # The port opens when the cluster first has the requested voters.
+          readinessProbe:
+            tcpSocket: { port: 9091 }
+            periodSeconds: 2
+          volumeMounts:
+            {{- include "haltgate.adminMounts" . | nindent 12 }}
+      volumes:
+        {{- include "haltgate.adminVolumes" . | nindent 8 }}

@@ -1,0 +1,76 @@
+{{- /* The Job that validates the values and creates the CA, before Helm changes any other object. */ -}}
+{{- if and .Values.tls.issuer .Values.tls.secret }}
+{{- fail "tls: both issuer and secret are set; choose one source of certificates" }}
+{{- end }}
+{{- if and .Values.restore.claim (not (hasPrefix "/backups/" .Values.restore.from)) }}
+{{- fail "restore.from: must be a directory in /backups, such as /backups/haltgate, because restore.claim is set" }}
+{{- end }}
+{{- $name := include "haltgate.name" . }}
+{{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- /* RBAC cannot limit `create` to certain names, so only this temporary account has that verb. */}}
+{{- $rules := print (include "haltgate.renewalRules" .) "\n" `- { apiGroups: [""], resources: [secrets, configmaps], verbs: [create] }` }}
+{{ include "haltgate.rbac" (list . "-prepare" $rules $hook) }}
+{{- with .Values.provisioning }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "haltgate.metadata" (list $ "-prepare") | nindent 2 }}
+  annotations:
+    {{- toYaml $hook | nindent 4 }}
+data:
+  provisioning.json: {{ toJson . | quote }}
+{{- end }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "haltgate.metadata" (list . (print "-prepare-" (include "haltgate.revision" .))) | nindent 2 }}
+  annotations:
+    {{- toYaml $hook | nindent 4 }}
+    helm.sh/hook-weight: "1"
+    helm.sh/hook-output-log-policy: hook-failed
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 600
+  template:
+    metadata:
+      {{- include "haltgate.podMetadata" (list . "prepare" (dict "haltgate/config" .Values.config)) | nindent 6 }}
+    spec:
+      {{- include "haltgate.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}-prepare
+      restartPolicy: Never
+      containers:
+        - name: prepare
+          {{- include "haltgate.toolContainer" . | nindent 10 }}
+          args:
+            - kubernetes
+            - prepare
+            {{- include "haltgate.certificateArgs" . | nindent 12 }}
+            {{- if or .Values.tls.issuer .Values.tls.secret }}
+            - --external-certificates
+            {{- end }}
+          env:
+            - { name: HALTGATE_NODE_ID, value: "1" }
+            {{- include "haltgate.nodeEnv" . | nindent 12 }}
+          envFrom: {{ toJson .Values.extraEnvFrom }}
+          volumeMounts:
+            - { name: settings, mountPath: /etc/haltgate }
+            - { name: tmp, mountPath: /tmp }
+        {{- if .Values.provisioning }}
+        - name: check-provisioning
+          {{- include "haltgate.toolContainer" . | nindent 10 }}
+          args: [apply, --check, -f, /etc/haltgate/provisioning.json]
+          volumeMounts:
+            - { name: settings, mountPath: /etc/haltgate }
+        {{- end }}
+      volumes:
+        - { name: tmp, emptyDir: {} }
+        - name: settings
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "haltgate.configSources" (list "node.toml" .Values.configSecrets) | nindent 14 }}
+              {{- if .Values.provisioning }}
+              - configMap: { name: {{ $name }}-prepare }
+              {{- end }}

@@ -1,0 +1,58 @@
+"""Deletes all volumes, and then runs the commands of the restore runbook."""
+
+import pytest
+
+RUNBOOK = "docs/runbooks/restore-kubernetes.md"
+
+
+def lose_all_volumes(release):
+    release.run("kubectl delete pvc,pod -l app.kubernetes.io/component=node")
+    release.wait_for_log("deploy/haltgate-controller", "all nodes have lost their data")
+    release.wait_for_log("haltgate-1", RUNBOOK)
+    assert not release.get("statefulset/haltgate")["status"].get("readyReplicas")
+
+
+@pytest.mark.parametrize("ca", ["kept", "lost"])
+def test_restore_from_s3_keeps_halts_and_revocations(release, bucket, ca):
+    release.helm()
+    key, old = release.issue_key(), release.secret("haltgate-ca")
+    release.admin("budget set org/globex 1")
+    release.admin("kill engage org/globex --reason runaway")
+    release.admin("identity revoke cluster/admin/mallory --reason stolen")
+    release.run_cron_job("backup")
+    lose_all_volumes(release)
+    if ca == "lost":
+        release.run("kubectl delete secret haltgate-ca")
+        with pytest.raises(AssertionError, match="If the CA is lost"):
+            release.helm()
+        release.follow(RUNBOOK, "If the CA is lost")
+    release.follow(RUNBOOK, "1. Restore the backup")
+    release.wait_for_voters(3)
+    call = f"call search --cost 0.01 --api-key {key}"
+    with pytest.raises(AssertionError, match="(?i)halt(ed)?\\b|kill.switch"):
+        release.admin(call)
+    release.follow(RUNBOOK, "2. Review the cluster and release the halt")
+    release.follow(RUNBOOK, "Verification")
+    assert "runaway" in release.admin("kill list")
+    assert "mallory" in release.admin("identity list")
+    assert "ALLOW" in release.admin(call)
+    assert (release.secret("haltgate-ca")["ca.key"] == old["ca.key"]) == (ca == "kept")
+
+
+def test_starting_over_needs_an_explicit_command(release):
+    release.helm()
+    old = release.secret("haltgate-ca")["cluster-id"]
+    lose_all_volumes(release)
+    release.follow(RUNBOOK, "Start over without a backup")
+    release.wait_for_voters(3)
+    assert release.secret("haltgate-ca")["cluster-id"] != old
+
+
+def test_running_cluster_replaces_a_lost_ca(release):
+    release.helm()
+    cluster_id = release.secret("haltgate-ca")["cluster-id"]
+    release.run("kubectl delete secret haltgate-ca")
+    release.follow("docs/operations/kubernetes.md", "Replace the CA")
+    assert release.ca_file().read_text() == (release.directory / "new/ca.crt").read_text()
+    assert release.secret("haltgate-ca")["cluster-id"] == cluster_id
+    assert "ALLOW" in release.admin(f"call search --cost 0.01 --api-key {release.issue_key()}")
