@@ -534,7 +534,10 @@ async fn send_rpc(rpc: &str, channel: Channel, session: &str) -> Result<(), Stat
             ClusterClient::new(channel).remove(remove).await.map(drop)
         }
         "Audit.GetEntry" => audits
-            .get_entry(audit::AuditGetEntryRequest { sequence: 1 })
+            .get_entry(audit::AuditGetEntryRequest {
+                sequence: 1,
+                sign: false,
+            })
             .await
             .map(drop),
         "Audit.Stream" => {
@@ -542,6 +545,7 @@ async fn send_rpc(rpc: &str, channel: Channel, session: &str) -> Result<(), Stat
                 from_sequence: 1,
                 follow: false,
                 to_sequence: 1,
+                sign: false,
             };
             audits
                 .stream(request)

@@ -22,7 +22,7 @@ use crate::mass_expiry::{
 };
 
 /// The database key of the row that describes the end of the audit chain, and the key prefix of
-/// seals (see `crates/store/src/db_keys.rs`). A seal contains the signatures for a range of audit
+/// seals (see `crates/store/src/db_keys.rs`). A seal contains the signature for a range of audit
 /// entries.
 const CHAIN: [u8; 1] = [2];
 const SEAL: u8 = 14;

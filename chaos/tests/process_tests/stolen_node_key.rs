@@ -251,7 +251,7 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         attacker.submit(&Command::Engage(engage)).await,
         Reply::Halt(_)
     ));
-    // A seal (the signatures for a range of audit entries) cannot be forged either.
+    // A seal (the signature for a range of audit entries) cannot be forged either.
     let next = u64::try_from(before.len()).unwrap() + 1;
     let keys = cluster.cli_json("admin", &["audit", "key", "list"]);
     let key_id = keys[0]["key_id"].as_str();
@@ -259,7 +259,6 @@ async fn stolen_node_key_cannot_forge_signed_commands() {
         from: next,
         to: next,
         key_id: key_id.unwrap().to_owned(),
-        signatures: vec![[0; 64]],
         chain_signature: [0; 64],
     };
     let reply = attacker.submit(&Command::Seal(seal)).await;

@@ -3,6 +3,5 @@
 //! Each node has a private key, the [`signer`]. The matching public keys are registered in the
 //! audit log itself and collected in a [`keyring`], which also tracks their rotation and retirement.
 
-pub(crate) mod batch_verify;
 pub mod keyring;
 pub mod signer;

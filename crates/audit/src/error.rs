@@ -1,10 +1,9 @@
 //! Errors from signing, parsing and verifying audit data.
 //!
 //! The audit log is a chain of numbered entries, each of which contains the hash of the previous
-//! one. A seal signs a range of entries, with one signature per entry and one chain signature over
-//! the whole range. A checkpoint is a signed statement of the log's length and Merkle root, in the
-//! text format of the C2SP specifications. A witness is an external service that cosigns
-//! checkpoints. A ticket is a signed, single-use authorization to execute one call.
+//! one. A seal signs a range of entries. A checkpoint is a signed statement of the log's length and
+//! Merkle root, in the text format of the C2SP specifications. A witness is an external service
+//! that cosigns checkpoints. A ticket is a signed, single-use authorization to execute one call.
 
 use thiserror::Error;
 
@@ -56,9 +55,6 @@ pub enum Error {
     )]
     OtherGenesis,
 
-    /// The individual signature of an entry is invalid.
-    #[error("the entry's signature is invalid: the signature or one of the signed fields was modified")]
-    EntrySignature,
     /// The chain signature of the seal for the entries `from..=to` is invalid.
     #[error(
         "invalid signature for the range of entries {from} to {to}: entries in that range were modified, removed or reordered"
@@ -66,17 +62,15 @@ pub enum Error {
     ChainSignature { from: u64, to: u64 },
     /// A seal starts at `from` and not directly after the previous seal.
     #[error(
-        "the next batch of signatures should start at this entry, but starts at entry {from}: signatures are missing, duplicated or out of order"
+        "the next signed range should start at this entry, but starts at entry {from}: signatures are missing, duplicated or out of order"
     )]
     SealNotContiguous { from: u64 },
     /// A seal ends at entry `to`, which the verifier has not received.
-    #[error("the entry is missing, although the log contains signatures for entries up to {to}")]
+    #[error("the entry is missing, although the log contains a signature for the entries up to {to}")]
     SealBeyondEntries { to: u64 },
-    /// The range `from..=to` is invalid or too long, or does not match the number of `signatures`.
-    #[error(
-        "malformed batch of signatures for entries {from} to {to}: the range is invalid or too long, or does not match the number of signatures ({signatures})"
-    )]
-    SealMalformed { from: u64, to: u64, signatures: u64 },
+    /// The range `from..=to` is invalid or too long.
+    #[error("malformed signature for entries {from} to {to}: the range is invalid or too long")]
+    SealMalformed { from: u64, to: u64 },
     /// The log ends at entry `to` with unsealed entries, and the caller does not allow that.
     #[error("this entry and all later entries, up to entry {to}, are not signed")]
     Unsealed { to: u64 },

@@ -8,11 +8,9 @@
 //!
 //! 1. Every replica calls [`link`] to append an [`Entry`]. Each entry contains the hash of the
 //!    previous one, so the entries form a hash chain.
-//! 2. In the background, the leader signs ranges of entries, which produces a [`Seal`]. Each entry
-//!    gets the signature that SP/1.0, the protocol that Haltgate implements, requires. That
-//!    signature covers only some of the fields, and not the link to the previous entry. A seal
-//!    therefore also has a chain signature over the hash of its last entry, which covers all
-//!    earlier entries through the links.
+//! 2. In the background, the leader signs ranges of entries, which produces a [`Seal`]. A seal has
+//!    one signature over the hash of its last entry, which covers all earlier entries through the
+//!    links.
 //! 3. The nodes sign a [`Checkpoint`], which contains the root of a Merkle tree over all entries. A
 //!    checkpoint that is stored outside the cluster reveals truncation and rewriting.
 //!
@@ -83,7 +81,7 @@ pub use crypto::signer::Signer;
 pub use entry::{Entry, Kind};
 pub use entry_detail::Detail;
 pub use error::{ChainError, Error};
-pub use seal::{Seal, seal};
+pub use seal::{EntrySignature, Seal, SealedRange, seal};
 pub use ticket::Ticket;
 pub use transparency::checkpoint::Checkpoint;
 pub use transparency::merkle::Frontier;

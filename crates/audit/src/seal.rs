@@ -3,26 +3,28 @@
 //! Signing is too slow for the request path, so the leader signs committed entries in the
 //! background. Section 16.2 of `docs/internals/specification.md` defines the format.
 //!
-//! SP/1.0, the published protocol that Haltgate implements, requires one signature per entry. That
-//! signature covers only the entry's fields 1–13, and not the hash that links the entry to the
-//! previous one. A seal therefore also has a chain signature, which covers every field and link.
+//! A seal has one signature, over the hash of the last entry in its range. That hash depends on
+//! every field of every earlier entry, so the signature covers them all.
+//!
+//! SP/1.0, the published protocol that Haltgate implements, also defines a signature for a single
+//! entry. These signatures are not stored. [`SealedRange`] computes them on request.
 
 use crate::canonical_encoding::{self, push_with_length};
 use crate::chain::is_chain_leading_to;
-use crate::crypto::keyring::PublicKey;
+use crate::crypto::keyring::{KeyRing, PublicKey};
 use crate::crypto::signer::Signer;
 use crate::entry::Entry;
 use crate::error::Error;
 
-/// The maximum number of entries in one seal. 4,096 signatures take about 100 ms to compute and 256
-/// KiB to store, which is the size limit of a Raft log entry.
+/// The maximum number of entries in one seal. A verifier keeps a whole range in memory, which
+/// typically takes a few megabytes.
 pub const SEAL_ENTRIES_MAX: u64 = 4096;
 
 /// The domain separator for chain signatures.
 const SEAL_LABEL: &[u8] = b"haltgate audit seal v1\n";
 
 decision::stored! {
-    /// The signatures for one range of entries.
+    /// The signature for one range of entries.
     ///
     /// The seals of a chain cover consecutive ranges without gaps. A seal is not an audit entry.
     pub struct Seal {
@@ -30,16 +32,12 @@ decision::stored! {
         0 from: u64,
         /// The sequence number of the last entry.
         1 to: u64,
-        /// The ID of the key that made all the signatures.
+        /// The ID of the key that made the signature.
         2 key_id: String,
-        /// One Ed25519 signature per entry, in order. Each is computed over the entry's fields
-        /// 1–13.
-        #[cbor(with = "crate::cbor_array")]
-        3 signatures: Vec<[u8; 64]>,
         /// An Ed25519 signature over a domain separator, the chain ID, the range and the hash of
         /// the last entry. It covers the other entries through the hash chain.
         #[cbor(with = "minicbor::bytes")]
-        4 chain_signature: [u8; 64],
+        3 chain_signature: [u8; 64],
     }
 }
 
@@ -60,62 +58,96 @@ pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
         from,
         to,
         key_id: signer.key_id().to_owned(),
-        signatures: entries
-            .iter()
-            .map(|entry| signer.sign(&canonical_encoding::signed_bytes(entry)))
-            .collect(),
         chain_signature: signer.sign(&message),
     })
 }
 
 impl Seal {
-    /// Checks that the range is valid, is not too long, and has one signature per entry.
-    pub fn check_shape(&self) -> Result<(), Error> {
-        let signatures = u64::try_from(self.signatures.len()).unwrap_or(u64::MAX);
-        let (from, to) = (self.from, self.to);
-        let count = to.checked_sub(from).and_then(|distance| distance.checked_add(1));
-        if from == 0 || count != Some(signatures) || signatures > SEAL_ENTRIES_MAX {
-            return Err(Error::SealMalformed { from, to, signatures });
-        }
-        Ok(())
+    /// Returns the number of entries in the range.
+    pub fn entry_count(&self) -> usize {
+        usize::try_from(self.to.saturating_add(1).saturating_sub(self.from)).unwrap_or(usize::MAX)
     }
 
-    /// Verifies all signatures against the entries of the range, which must be in order.
+    /// Returns whether the range contains the entry `sequence`.
+    pub fn covers(&self, sequence: u64) -> bool {
+        (self.from..=self.to).contains(&sequence)
+    }
+
+    /// Checks that the range is valid and is not too long.
+    pub fn check_shape(&self) -> Result<(), Error> {
+        let (from, to) = (self.from, self.to);
+        match to.checked_sub(from) {
+            Some(distance) if from > 0 && distance < SEAL_ENTRIES_MAX => Ok(()),
+            _ => Err(Error::SealMalformed { from, to }),
+        }
+    }
+
+    /// Verifies that `entries` are exactly the entries that `key` sealed, in order.
     ///
     /// # Errors
-    /// Fails if the entries do not match the range, or if a signature is not valid for `key`.
+    /// Fails if the entries do not match the range or are not linked, or if the signature is not
+    /// valid for `key`.
     pub fn verify(&self, key: &PublicKey, entries: &[Entry]) -> Result<(), Error> {
         self.check_shape()?;
         let (from, to, max) = (self.from, self.to, SEAL_ENTRIES_MAX);
-        let last = entries.last().filter(|_| entries.len() == self.signatures.len());
-        let last = last.ok_or(Error::InvalidSealRange { max })?;
-        if !self.chain_signature_verifies(key, &last.chain_id, &canonical_encoding::hash(last)) {
+        let range = entries
+            .split_last()
+            .filter(|_| entries.len() == self.entry_count());
+        let (last, earlier) = range.ok_or(Error::InvalidSealRange { max })?;
+        if last.sequence != to || !is_chain_leading_to(earlier, last) {
             return Err(Error::ChainSignature { from, to });
         }
-        let messages: Vec<Vec<u8>> = entries.iter().map(canonical_encoding::signed_bytes).collect();
-        let signed = messages.iter().map(Vec::as_slice).zip(&self.signatures);
-        let is_valid = key.verifies_batch(&signed.collect::<Vec<_>>());
-        is_valid.then_some(()).ok_or(Error::EntrySignature)
+        self.verify_head(key, &last.chain_id, &canonical_encoding::hash(last))
     }
 
-    /// Returns whether the chain signature is valid for `key` and a range that ends in `last_hash`.
-    pub fn chain_signature_verifies(&self, key: &PublicKey, chain_id: &str, last_hash: &[u8; 32]) -> bool {
-        let message = chain_message(chain_id, self.from, self.to, last_hash);
-        key.verifies(&message, &self.chain_signature)
+    /// Verifies the signature against the hash of the last entry. This authenticates the other
+    /// entries only if the caller has checked or computed their links.
+    pub fn verify_head(&self, key: &PublicKey, chain_id: &str, last_hash: &[u8; 32]) -> Result<(), Error> {
+        let (from, to) = (self.from, self.to);
+        let is_valid = key.verifies(
+            &chain_message(chain_id, from, to, last_hash),
+            &self.chain_signature,
+        );
+        is_valid.then_some(()).ok_or(Error::ChainSignature { from, to })
+    }
+}
+
+/// A range of entries that has been verified against its seal.
+///
+/// This is the only way to sign a single entry, so that a node never signs an entry that was
+/// modified on its disk.
+#[derive(Debug)]
+pub struct SealedRange(Vec<Entry>);
+
+impl SealedRange {
+    /// Verifies `entries` against `seal`, whose key must be in `keys`.
+    pub fn verify(seal: &Seal, keys: &KeyRing, entries: Vec<Entry>) -> Result<Self, Error> {
+        seal.verify(keys.signing(&seal.key_id, seal.to)?, &entries)?;
+        Ok(Self(entries))
     }
 
-    /// Returns whether the signature of the entry `sequence` is valid for `key` and `signed_bytes`.
-    pub fn entry_signature_verifies(&self, key: &PublicKey, sequence: u64, signed_bytes: &[u8]) -> bool {
-        // Use the batch equation even for one signature, so that the result always agrees with
-        // `verify`.
-        self.signature(sequence)
-            .is_some_and(|signature| key.verifies_batch(&[(signed_bytes, signature)]))
+    /// Signs an entry. Returns `None` unless it is identical to an entry of this range.
+    pub fn sign_entry(&self, signer: &Signer, entry: &Entry) -> Option<EntrySignature> {
+        self.0.contains(entry).then(|| EntrySignature {
+            key_id: signer.key_id().to_owned(),
+            signature: signer.sign(&canonical_encoding::signed_bytes(entry)),
+        })
     }
+}
 
-    /// Returns the signature of an entry, or `None` if it is outside the range.
-    pub fn signature(&self, sequence: u64) -> Option<&[u8; 64]> {
-        let offset = sequence.checked_sub(self.from)?;
-        self.signatures.get(usize::try_from(offset).ok()?)
+/// The signature of a single entry, which is field 14 of SP/1.0's `AuditEntry`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntrySignature {
+    /// The ID of the key that made the signature.
+    pub key_id: String,
+    /// An Ed25519 signature over the entry's fields 1–13.
+    pub signature: [u8; 64],
+}
+
+impl EntrySignature {
+    /// Returns whether `key` made this signature for `entry`.
+    pub fn verifies(&self, key: &PublicKey, entry: &Entry) -> bool {
+        key.verifies(&canonical_encoding::signed_bytes(entry), &self.signature)
     }
 }
 

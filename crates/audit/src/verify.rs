@@ -2,9 +2,8 @@
 //! `docs/internals/specification.md`.
 //!
 //! Each entry contains the hash of the previous one. A *seal* signs a range of entries. It has one
-//! signature per entry, which covers only some of the entry's fields, and one *chain signature*
-//! over the hash of the last entry, which covers everything. A *checkpoint* is a signed statement
-//! of the log's length, last hash and Merkle root.
+//! *chain signature* over the hash of the last entry, which covers all earlier entries. A
+//! *checkpoint* is a signed statement of the log's length, last hash and Merkle root.
 //!
 //! Verification answers two separate questions. The first is whether the log is internally
 //! consistent, which means that its hashes, signatures and checkpoints all match. The second is
@@ -24,7 +23,7 @@ use crate::transparency::checkpoint::Checkpoint;
 use crate::transparency::merkle::Frontier;
 
 /// The maximum number of entries that are buffered while they wait for a seal. This limits the
-/// buffered signed bytes to about 500 MB.
+/// buffer to about 100 MB.
 pub const UNSEALED_MAX: u64 = 1 << 20;
 
 /// A streaming verifier for an audit log. See the [crate documentation](crate) for an example.
@@ -168,8 +167,6 @@ struct Pending {
     previous_hash: [u8; 32],
     /// Whether the entry ID matches the timestamp, chain ID and sequence number.
     has_valid_id: bool,
-    /// The bytes that the entry's own signature covers.
-    signed_bytes: Vec<u8>,
     /// The whole entry, if it changes a key. The change takes effect only once it is sealed.
     key_change: Option<Box<Entry>>,
 }
@@ -325,7 +322,6 @@ impl Verifier {
             hash,
             previous_hash: entry.previous_hash,
             has_valid_id,
-            signed_bytes: canonical_encoding::signed_bytes(entry),
             key_change: matches!(
                 entry.kind,
                 Kind::KeyRegistered | Kind::KeyRotated | Kind::KeyRetired
@@ -464,7 +460,7 @@ impl Verifier {
             let cause = Error::SealBeyondEntries { to: seal.to };
             return Err(error_at(self.next_sequence(), cause));
         };
-        self.check_signatures(seal, from, last, covered)?;
+        self.check_signature(seal, from, last, covered)?;
         let sealed = Some((last.sequence, last.hash));
         for entry in self.pending.drain(..covered) {
             if let Some(change) = entry.key_change {
@@ -493,11 +489,9 @@ impl Verifier {
 
     /// Verifies a seal against the first `covered` pending entries, from `from` to `last`.
     ///
-    /// The order of the checks locates the modified entry as precisely as possible. If the chain
-    /// signature is valid, the last hash is correct, so a broken link identifies the entry.
-    /// Otherwise, an invalid entry signature identifies it. If there is none, only the range is
-    /// known.
-    fn check_signatures(
+    /// If the signature is valid, the last hash is correct, so a broken link identifies the
+    /// modified entry. Otherwise, only the range is known, and the error names its last entry.
+    fn check_signature(
         &self,
         seal: &Seal,
         from: u64,
@@ -506,19 +500,9 @@ impl Verifier {
     ) -> Result<(), ChainError> {
         let key = self.ring.signing(&seal.key_id, seal.to);
         let key = key.map_err(|cause| error_at(from, cause))?;
-        let chain_is_valid = seal.chain_signature_verifies(key, self.chain_id(), &last.hash);
-        if chain_is_valid {
-            self.check_links(covered)?;
-        }
-        let mut entries = self.pending.iter().take(covered);
-        match entries.find(|entry| !seal.entry_signature_verifies(key, entry.sequence, &entry.signed_bytes)) {
-            Some(entry) => Err(error_at(entry.sequence, Error::EntrySignature)),
-            None if chain_is_valid => Ok(()),
-            None => {
-                let (from, to) = (seal.from, seal.to);
-                Err(error_at(to, Error::ChainSignature { from, to }))
-            }
-        }
+        seal.verify_head(key, self.chain_id(), &last.hash)
+            .map_err(|cause| error_at(seal.to, cause))?;
+        self.check_links(covered)
     }
 
     /// Follows the links of the first `covered` pending entries backward, assuming that the hash of

@@ -1,7 +1,7 @@
 //! Signs and stores the audit log, in memory or in a file.
 //!
 //! Every entry is stored before its verdict is returned. Signing takes longer than a verdict, so
-//! entries are signed later, in ranges. The signatures of one range are called a seal.
+//! entries are signed later, in ranges. The signature of one range is called a seal.
 //!
 //! An export ends with its public key. The file therefore gets the key line after every write, and
 //! the next write overwrites that line. If the process is killed, the file is still a valid export,

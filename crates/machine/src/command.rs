@@ -98,7 +98,7 @@ decision::stored! {
         12 Session(ControlSession),
         /// Registers a node's public key for signing the audit log.
         13 RegisterKey(RegisterKey),
-        /// Adds signatures over a range of audit entries.
+        /// Adds a signature over a range of audit entries.
         14 Seal(Seal),
         /// Records a Raft membership change in the audit log.
         15 RecordMembership(RecordMembership),

@@ -106,7 +106,7 @@ decision::stored! {
         9 IdempotencyRecord(IdempotencyRecord),
         /// The public keys that sign the audit log.
         10 KeyRing(KeyRing),
-        /// The signatures over a range of audit entries.
+        /// The signature over a range of audit entries.
         11 Seal(Seal),
         /// A row without a value, such as an index entry or a timer.
         12 Empty,

@@ -6,10 +6,9 @@
 //! The messages come from two protobuf packages. `shackle` belongs to the SP/1.0 protocol and
 //! defines the audit entry, and `proto` is Haltgate's own audit service.
 //!
-//! The entries form a hash chain. A seal has one signature for each entry in its range, and a chain
-//! signature that covers the whole range. A checkpoint is a signed Merkle tree head of the log.
+//! The entries form a hash chain. A checkpoint is a signed Merkle tree head of the log.
 
-use audit::{Checkpoint, Entry, Kind, PublicKey, Seal};
+use audit::{Checkpoint, Entry, EntrySignature, Kind, PublicKey, Seal};
 use decision::{NanoUsd, Timestamp, Verdict};
 use uuid::Uuid;
 
@@ -55,9 +54,8 @@ pub fn range(message: &proto::AuditStreamRequest) -> Result<Range, ValidationErr
     })
 }
 
-/// Converts an entry to a message. The message includes the entry's signatures if `seal` covers it.
-pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry {
-    let seal = seal.and_then(|seal| seal.signature(entry.sequence).map(|signature| (seal, signature)));
+/// Converts an entry to a message, with its own signature if the client requested one.
+pub fn entry_message(entry: &Entry, signature: Option<&EntrySignature>) -> shackle::AuditEntry {
     shackle::AuditEntry {
         entry_id: Uuid::from_bytes(entry.entry_id).to_string(),
         timestamp_ns: nanoseconds(entry.timestamp),
@@ -75,7 +73,9 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         budget_before_usd: money::to_dollars(entry.budget_before),
         budget_after_usd: money::to_dollars(entry.budget_after),
         operator_id: entry.operator_id.clone(),
-        signature: seal.map(|(_, signature)| signature.to_vec()).unwrap_or_default(),
+        signature: signature
+            .map(|signed| signed.signature.to_vec())
+            .unwrap_or_default(),
         previous_entry_hash: entry.previous_hash.to_vec(),
         sequence: entry.sequence,
         kind: entry.kind.as_str().to_owned(),
@@ -86,12 +86,8 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
         policy_digest: entry.policy_digest.clone(),
         approval_id: entry.approval_id.clone(),
         info_digest: entry.info_digest.clone(),
-        key_id: seal.map(|(seal, _)| seal.key_id.clone()).unwrap_or_default(),
+        key_id: signature.map(|signed| signed.key_id.clone()).unwrap_or_default(),
         chain_id: entry.chain_id.clone(),
-        chain_signature: seal
-            .filter(|(seal, _)| seal.to == entry.sequence)
-            .map(|(seal, _)| seal.chain_signature.to_vec())
-            .unwrap_or_default(),
         budget_before_nanos: Some(entry.budget_before.nanos()),
         budget_after_nanos: Some(entry.budget_after.nanos()),
         nonce: entry.nonce.unwrap_or(0),
@@ -104,8 +100,8 @@ pub fn entry_message(entry: &Entry, seal: Option<&Seal>) -> shackle::AuditEntry 
     }
 }
 
-/// Parses an entry, restoring exactly the values that were hashed. The signatures in the message
-/// are ignored, because they are verified as part of the seal.
+/// Parses an entry, restoring exactly the values that were hashed. A signature in the message is
+/// ignored, because verification relies on seals.
 ///
 /// # Errors
 /// Fails if a field is malformed. This function does not check that the entry is authentic.
@@ -157,30 +153,23 @@ pub fn seal_message(seal: &Seal) -> proto::Seal {
         from: seal.from,
         to: seal.to,
         key_id: seal.key_id.clone(),
-        signatures: seal.signatures.iter().map(Vec::from).collect(),
         chain_signature: seal.chain_signature.to_vec(),
     }
 }
 
-/// Parses a seal without verifying its signatures.
+/// Parses a seal without verifying its signature.
 ///
 /// # Errors
-/// Fails if a signature has the wrong length, or if the range is invalid or does not match the
-/// number of signatures.
+/// Fails if the signature has the wrong length, or if the range is invalid.
 pub fn seal(message: &proto::Seal) -> Result<Seal, ValidationError> {
     let seal = Seal {
         from: message.from,
         to: message.to,
         key_id: message.key_id.clone(),
-        signatures: message
-            .signatures
-            .iter()
-            .map(|signature| fixed_bytes("signatures", signature))
-            .collect::<Result<_, _>>()?,
         chain_signature: fixed_bytes("chain_signature", &message.chain_signature)?,
     };
     seal.check_shape()
-        .map_err(|error| ValidationError::new("signatures", error.to_string()))?;
+        .map_err(|error| ValidationError::new("to", error.to_string()))?;
     Ok(seal)
 }
 

@@ -1,7 +1,7 @@
 //! The audit export format, which `audit export` writes and `audit verify` reads.
 //!
 //! An export is a JSON Lines file that contains every entry, seal and public key. A seal contains
-//! the signatures of a range of consecutive entries. Bytes are encoded as lowercase hexadecimal,
+//! the signature of a range of consecutive entries. Bytes are encoded as lowercase hexadecimal,
 //! and amounts are in nano-USD.
 
 #![expect(missing_docs, reason = "the types in the `audit` crate describe the fields")]
@@ -205,14 +205,13 @@ impl ExportField<i32> for DenyReason {
     }
 }
 
-/// The signatures over the entries `from` to `to`, inclusive.
+/// The signature over the entries `from` to `to`, inclusive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SealLine {
     pub from: u64,
     pub to: u64,
     pub key_id: String,
-    pub signatures: Vec<String>,
     pub chain_signature: String,
 }
 
@@ -239,7 +238,6 @@ impl From<&Seal> for SealLine {
             from: seal.from,
             to: seal.to,
             key_id: seal.key_id.clone(),
-            signatures: seal.signatures.iter().map(|signature| hex(signature)).collect(),
             chain_signature: hex(&seal.chain_signature),
         }
     }
@@ -249,12 +247,10 @@ impl TryFrom<SealLine> for Seal {
     type Error = MalformedFieldError;
 
     fn try_from(line: SealLine) -> Result<Self, MalformedFieldError> {
-        let signatures = line.signatures.iter().map(|text| unhex_array(text, "signatures"));
         Ok(Self {
             from: line.from,
             to: line.to,
             key_id: line.key_id,
-            signatures: signatures.collect::<Result<_, _>>()?,
             chain_signature: unhex_array(&line.chain_signature, "chain_signature")?,
         })
     }
@@ -300,7 +296,6 @@ mod tests {
             from: 1,
             to: 2,
             key_id: "k".to_owned(),
-            signatures: vec![[1; 64], [2; 64]],
             chain_signature: [3; 64],
         };
         let text = serde_json::to_string(&Line::Seal(SealLine::from(&seal))).unwrap();

@@ -22,7 +22,7 @@
 //! Parsing also converts floating-point amounts to integers (see [`money`]), and computes the
 //! fingerprint that distinguishes a retry from a different request with the same idempotency key.
 //!
-//! A guard is a set of limits and policy rules for agents. A seal contains the signatures for a
+//! A guard is a set of limits and policy rules for agents. A seal contains the signature for a
 //! range of audit entries, and a checkpoint is a signed Merkle tree head of the audit log.
 
 #![deny(missing_docs)]

@@ -2,7 +2,7 @@
 //! (`haltgate.audit.v1`).
 //!
 //! A halt is an engaged kill switch, a guard is a set of limits and policy rules, and a meter is a
-//! usage limit per calendar period. A seal contains the signatures for a range of audit entries. A
+//! usage limit per calendar period. A seal contains the signature for a range of audit entries. A
 //! request's fingerprint (`payload`) is the hash that a retry must match.
 
 use audit::{Entry, Kind, Seal, Signer, link, seal};
@@ -378,12 +378,14 @@ fn entries_seals_and_keys_round_trip() {
             wire_audit::entry(&wire_audit::entry_message(entry, None)).unwrap(),
             *entry
         );
-        let message = wire_audit::entry_message(entry, Some(&seal));
+        let signed = audit::EntrySignature {
+            key_id: signer.key_id().to_owned(),
+            signature: [5; 64],
+        };
+        let message = wire_audit::entry_message(entry, Some(&signed));
         assert_eq!(wire_audit::entry(&message).unwrap(), *entry);
-        assert_eq!(message.signature, seal.signature(entry.sequence).unwrap());
+        assert_eq!(message.signature, signed.signature);
         assert_eq!(message.key_id, signer.key_id());
-        // Only the last of the three sealed entries carries the chain signature.
-        assert_eq!(message.chain_signature.is_empty(), entry.sequence != 3);
     }
     assert_eq!(wire_audit::seal(&wire_audit::seal_message(&seal)).unwrap(), seal);
     let mut ring = audit::KeyRing::default();
@@ -415,14 +417,13 @@ fn malformed_audit_entry_is_rejected() {
         change(&mut message);
         assert_eq!(wire_audit::entry(&message).unwrap_err().field, field);
     }
-    let short = chain::Seal {
-        from: 1,
+    let reversed = chain::Seal {
+        from: 3,
         to: 2,
-        signatures: vec![vec![0; 64]],
         chain_signature: vec![0; 64],
         ..Default::default()
     };
-    assert_eq!(wire_audit::seal(&short).unwrap_err().field, "signatures");
+    assert_eq!(wire_audit::seal(&reversed).unwrap_err().field, "to");
 }
 
 #[test]
@@ -441,6 +442,7 @@ fn audit_range_is_validated() {
             from_sequence,
             follow,
             to_sequence,
+            sign: false,
         };
         let parsed = wire_audit::range(&message)
             .map(|range| (range.from, range.to, range.follow))

@@ -14,7 +14,6 @@ use base64ct::{Base64, Encoding as _};
 use minicbor::{Decode, Encode};
 
 use crate::canonical_encoding::push_with_length;
-use crate::crypto::batch_verify::verify_batch;
 use crate::crypto::signer::{Signer, is_valid_key, key_id, verifies};
 use crate::entry::{Entry, Kind};
 use crate::error::Error;
@@ -170,12 +169,6 @@ impl KeyRing {
 impl PublicKey {
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         verifies(&self.public, message, signature)
-    }
-
-    /// Returns whether every `(message, signature)` pair is valid for this key. The result for a
-    /// signature does not depend on the size of the batch.
-    pub(crate) fn verifies_batch(&self, signed: &[(&[u8], &[u8; 64])]) -> bool {
-        verify_batch(&self.public, signed)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the audit log verifier, and the sample chain that its submodules share.
 //!
-//! A *seal* contains the signatures for a range of entries. A *checkpoint* is a signed statement of
+//! A *seal* contains the signature for a range of entries. A *checkpoint* is a signed statement of
 //! the log's length and Merkle root.
 
 use decision::value::time::Timestamp;

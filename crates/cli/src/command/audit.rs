@@ -2,7 +2,7 @@
 //! `export`.
 //!
 //! Audit entries have consecutive sequence numbers that start at 1. The leader signs them shortly
-//! after they are written, and the signatures of a range of entries are called a seal. A checkpoint
+//! after they are written, and the signature of a range of entries is called a seal. A checkpoint
 //! is a signed statement of the log's size. This file uses it only to learn that size.
 
 use std::collections::VecDeque;
@@ -122,6 +122,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
         from_sequence,
         follow,
         to_sequence,
+        sign: false,
     };
     let mut items = remote.subscribe(request).await?;
     if output == Output::Table {
@@ -214,6 +215,7 @@ fn stream_from_start(follow: bool) -> proto::AuditStreamRequest {
         from_sequence: 1,
         follow,
         to_sequence: 0,
+        sign: false,
     }
 }
 
@@ -223,7 +225,7 @@ struct Export<'p> {
     file: AtomicFile,
     /// The signing keys that the written entries register. They are listed at the end of the file.
     keys: KeyRing,
-    /// Entries that are buffered until their seal (the signatures that cover them) arrives.
+    /// Entries that are buffered until their seal (the signature that covers them) arrives.
     unsealed: VecDeque<Entry>,
     /// The number of entries that have been received.
     entries: u64,

@@ -139,7 +139,7 @@ impl Batcher {
             false => options.entry_bytes,
         };
         // An empty queue must accept the largest valid command. Otherwise, a large command that is
-        // retried until it succeeds, such as the signatures of a range of audit entries, would be
+        // retried until it succeeds, such as the signature of a range of audit entries, would be
         // rejected forever.
         let capacity = |entries: usize| entries.saturating_mul(max_entry_bytes).max(options.command_bytes);
         let (calls, call_receiver) = queue(capacity(CALL_QUEUE_ENTRIES), CALL_QUEUE_COMMANDS);

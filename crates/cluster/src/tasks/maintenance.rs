@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMER_PAUSE_FACTOR: u32 = 3;
 /// The pause between seals if there is no backlog, so that each seal covers many entries.
 const SEAL_INTERVAL: Duration = Duration::from_millis(50);
-/// The usual maximum number of entries in a seal, which takes about 12 ms to sign.
+/// The usual maximum number of entries in a seal. A node reads the whole range to sign a single
+/// entry on request, and a verifier may be able to locate tampering only to within a range.
 const SEAL_BATCH_SIZE: usize = 512;
 /// How many times a leader with an untrusted key tries to transfer leadership before it signs with
 /// that key anyway.
@@ -116,10 +117,10 @@ async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submit
     let (reader, signer) = (replica.reader.clone(), key.signer());
     let signing = replica.reader.run(move || sign_next_range(&reader, &signer));
     let seal = signing.await.ok()??;
-    let entries = seal.to.saturating_sub(seal.from).saturating_add(1);
+    let entries = seal.entry_count();
     // A refusal means that another seal was committed first. The next attempt starts after it.
     submitter.propose_as_leader(Command::Seal(seal)).await.ok()?;
-    Some(usize::try_from(entries).unwrap_or(usize::MAX))
+    Some(entries)
 }
 
 /// Signs the oldest entries that have no seal. Returns `None` if there are none, if the key is

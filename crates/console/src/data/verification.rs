@@ -1,6 +1,6 @@
 //! Verifies the most recent entries of the audit log.
 //!
-//! The log is a hash chain whose entries are numbered from 1. A seal contains the signatures of a
+//! The log is a hash chain whose entries are numbered from 1. A seal contains the signature of a
 //! range of entries, so the newest entries are unsigned until their seal is written.
 
 use ::audit::{KeyRing, Start, Unsealed, Verifier};
@@ -72,6 +72,7 @@ async fn read_range(
         from_sequence,
         follow: false,
         to_sequence,
+        sign: false,
     };
     let mut stream = ctx.subscribe(request).await?;
     while let Some(item) = stream.next().await {

@@ -36,7 +36,12 @@ async fn body(ctx: &PageContext, sequence: &str) -> Result<Markup, RpcError> {
     let sequence = sequence
         .parse()
         .map_err(|_| ValidationError::new("sequence", "must be a number"))?;
-    let response = ctx.call(AuditGetEntryRequest { sequence }).await?;
+    let response = ctx
+        .call(AuditGetEntryRequest {
+            sequence,
+            sign: false,
+        })
+        .await?;
     let entry = response.entry.ok_or_else(incomplete_response)?;
     let messages = match entry.reason.starts_with("policy:") {
         true => rule_messages(ctx, &entry.organization_id, &entry.agent_id).await,

@@ -7,6 +7,7 @@ mod approval_binding;
 mod at_most_once;
 mod audit_quota;
 mod audit_search;
+mod audit_signatures;
 mod certificate_expiry_and_revocation;
 mod console;
 mod console_escaping;

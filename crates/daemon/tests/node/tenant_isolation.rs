@@ -560,7 +560,10 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             approvals.decide(decide).await.map(drop)
         }
         "Audit.GetEntry" => {
-            let get = audit::AuditGetEntryRequest { sequence: ids.entry };
+            let get = audit::AuditGetEntryRequest {
+                sequence: ids.entry,
+                sign: false,
+            };
             AuditClient::new(channel).get_entry(get).await.map(drop)
         }
         other => panic!("no such lookup: {other}"),

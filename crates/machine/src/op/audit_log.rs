@@ -1,7 +1,7 @@
 //! The commands that maintain the audit log: its signing keys and seals, the authorization failures
 //! that nodes report, and the positions up to which notification channels have read it.
 
-use audit::{Entry, KeyChange, KeyRing, Kind, Seal};
+use audit::{Entry, KeyChange, KeyRing, Kind, Seal, canonical_encoding};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AdvanceChannelCursor, RecordAuthFailure, RegisterKey, RetireKey};
@@ -47,9 +47,8 @@ pub(crate) fn retire_key(ctx: &mut ApplyContext<'_>, retire: &RetireKey) -> Appl
     })
 }
 
-/// Stores a seal, which is a set of signatures over the next unsigned range of the audit log. The
-/// signatures are verified against this replica's own entries, so a seal over any other entries is
-/// refused.
+/// Stores a seal, which is a signature over the next unsigned range of the audit log. The signature
+/// is verified against this replica's own entries, so a seal over any other entries is refused.
 pub(crate) fn seal(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let (sealed_to, head) = (ctx.chain.sealed_to, ctx.chain.head.sequence);
     if seal.from != sealed_to.saturating_add(1) || seal.to > head {
@@ -66,9 +65,13 @@ pub(crate) fn seal(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     let invalid = |error: audit::Error| InvalidError::Seal(error.to_string());
     seal.check_shape().map_err(invalid)?;
     let key = keys.signing(&seal.key_id, seal.to).map_err(invalid)?;
-    // Storing an invalid seal would make every future audit verification fail.
-    let entries = ctx.entries(seal.from, seal.to)?;
-    seal.verify(key, &entries).map_err(invalid)?;
+    // Storing an invalid seal would make every future audit verification fail. This replica
+    // computed the links itself, so it needs only the last entry.
+    let (from, to) = (seal.from, seal.to);
+    let last = ctx.entries(to, to)?.pop();
+    let last = last.ok_or_else(|| invalid(audit::Error::ChainSignature { from, to }))?;
+    seal.verify_head(key, &last.chain_id, &canonical_encoding::hash(&last))
+        .map_err(invalid)?;
     ctx.chain.sealed_to = seal.to;
     ctx.save(Record::new(seal.to, seal.clone()));
     Ok(Reply::Done(ctx.position(0)))

@@ -3,7 +3,7 @@
 //! A guard is a set of limits and policy rules. A halt is an engaged kill switch. A drain is a halt
 //! that only refuses new sessions. A hold is the budget that is reserved for an allowed call until
 //! its actual cost is reported. A meter limits an account's cost, tokens or calls per calendar
-//! period. A seal is a set of signatures over a range of audit entries. Log time is the cluster's
+//! period. A seal is a signature over a range of audit entries. Log time is the cluster's
 //! clock, which the leader writes into each Raft log entry.
 
 use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};

@@ -1,4 +1,4 @@
-//! Tests the validation of seals. A seal contains the signatures for a range of audit entries.
+//! Tests the validation of seals. A seal contains the signature for a range of audit entries.
 
 use audit::{Signer, seal};
 use machine::command::RegisterKey;
@@ -17,8 +17,9 @@ fn seal_with_an_invalid_signature_is_rejected() {
     });
     world.send(OLDEST, vec![key, membership_change("a")]).unwrap();
     let good = seal(&signer, &world.entries).unwrap();
-    let mut entry_broken = good.clone();
-    entry_broken.signatures[1][0] ^= 1;
+    let mut other_entries = world.entries.clone();
+    other_entries.last_mut().unwrap().reason.push('x');
+    let entry_broken = seal(&signer, &other_entries).unwrap();
     let mut chain_broken = good.clone();
     chain_broken.chain_signature = [0; 64];
     for broken in [entry_broken, chain_broken] {

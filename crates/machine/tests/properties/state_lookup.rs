@@ -2,7 +2,7 @@
 //!
 //! A step is a randomly generated action of a property test. A hold is the budget that is reserved
 //! for an allowed call until its actual cost is reported. A halt is an engaged kill switch. A guard
-//! is a set of limits and policy rules. A seal is a set of signatures over a range of audit
+//! is a set of limits and policy rules. A seal is a signature over a range of audit
 //! entries.
 
 use audit::{Entry, Seal, Signer};

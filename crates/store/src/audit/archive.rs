@@ -156,8 +156,8 @@ impl Archive {
                 found => found?.into_iter().find(|seal| seal.to == to),
             };
             let Some(seal) = found else { return Ok(None) };
-            let entries = chain.entries(seal.from, seal.signatures.len())?;
-            Ok((entries.len() == seal.signatures.len()).then_some((seal, entries)))
+            let entries = chain.entries(seal.from, seal.entry_count())?;
+            Ok((entries.len() == seal.entry_count()).then_some((seal, entries)))
         })
         .await
     }

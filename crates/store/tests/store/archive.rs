@@ -175,7 +175,7 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
             assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
         }
         let mut forged = sealed;
-        forged.signatures[0][0] ^= 1;
+        forged.chain_signature[0] ^= 1;
         assert!(matches!(
             target.archive.backfill(forged, intact).await,
             Err(StoreError::Backfill(_))

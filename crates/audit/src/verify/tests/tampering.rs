@@ -1,7 +1,7 @@
 //! Tests that the verifier detects each kind of tampering and reports the affected entry.
 //!
 //! The tests modify the sample chain of 12 entries that [`Chain`] describes. It has four seals
-//! (signatures for a range of entries), which cover the entries 1–3, 4–5, 6–8 and 9–10. Entry 5
+//! (signatures of ranges of entries), which cover the entries 1–3, 4–5, 6–8 and 9–10. Entry 5
 //! rotates the signing key.
 
 use super::{
@@ -12,7 +12,7 @@ use crate::crypto::keyring::KeyChange;
 use crate::crypto::signer::Signer;
 use crate::entry::{Entry, Kind};
 use crate::error::{ChainError, Error};
-use crate::seal::seal;
+use crate::seal::{SealedRange, seal};
 use crate::transparency::checkpoint::Checkpoint;
 use crate::verify::tests::field_mutations::MUTATIONS;
 
@@ -95,8 +95,8 @@ fn tampering_is_reported_at_the_affected_entry() {
                 chain.entries.insert(6, chain.entries[5].clone());
                 relink(&mut chain.entries);
             },
-            7,
-            Error::EntrySignature,
+            8,
+            chain_signature_error(6, 8),
         ),
         (
             "first entries removed",
@@ -140,18 +140,8 @@ fn tampering_is_reported_at_the_affected_entry() {
         (
             "seal over fewer entries",
             |chain| chain.seals[2].to = 7,
-            6,
-            Error::SealMalformed {
-                from: 6,
-                to: 7,
-                signatures: 3,
-            },
-        ),
-        (
-            "entry signature flipped",
-            |chain| chain.seals[2].signatures[1][0] ^= 1,
             7,
-            Error::EntrySignature,
+            chain_signature_error(6, 7),
         ),
         (
             "chain signature flipped",
@@ -160,10 +150,10 @@ fn tampering_is_reported_at_the_affected_entry() {
             chain_signature_error(6, 8),
         ),
         (
-            "entry signatures swapped",
-            |chain| chain.seals[2].signatures.swap(0, 1),
-            6,
-            Error::EntrySignature,
+            "signature taken from another seal of the same key",
+            |chain| chain.seals[1].chain_signature = chain.seals[0].chain_signature,
+            5,
+            chain_signature_error(4, 5),
         ),
         (
             "sealed by an unknown key",
@@ -179,8 +169,8 @@ fn tampering_is_reported_at_the_affected_entry() {
                 chain.seals[2] = seal(&Signer::from_seed(&[9; 32]), &chain.entries[5..8]).unwrap();
                 chain.seals[2].key_id = key_c().key_id().to_owned();
             },
-            6,
-            Error::EntrySignature,
+            8,
+            chain_signature_error(6, 8),
         ),
         (
             "sealed by a key after its rotation",
@@ -247,24 +237,28 @@ fn tampering_is_reported_at_the_affected_entry() {
 
 #[test]
 fn chain_signature_detects_relinking() {
-    // Change a field that the entry signature does not cover, and relink the later entries. Every
-    // entry signature remains valid.
-    let mut changed = chain();
-    changed.entries[6].detail = "nothing happened".into();
-    relink(&mut changed.entries);
-    assert_eq!(
-        verify(&changed),
-        Err(ChainError {
-            sequence: 8,
-            cause: chain_signature_error(6, 8)
-        })
-    );
+    for (name, _, mutate) in MUTATIONS {
+        let mut changed = chain();
+        mutate(&mut changed.entries[6]);
+        relink(&mut changed.entries);
+        let (sequence, cause) = match *name {
+            // Relinking reverts these two changes.
+            "sequence" | "previous_hash" => continue,
+            "chain_id" => (
+                7,
+                Error::OtherChain {
+                    found: format!("{CHAIN_ID}x"),
+                },
+            ),
+            _ => (8, chain_signature_error(6, 8)),
+        };
+        assert_eq!(verify(&changed), Err(ChainError { sequence, cause }), "{name}");
+    }
 
-    // Remove an entry, relink the rest, and shift the signatures and ranges to match.
+    // Remove an entry, relink the rest, and shift the ranges to match.
     let mut shortened = chain();
     shortened.entries.remove(6);
     relink(&mut shortened.entries);
-    shortened.seals[2].signatures.remove(1);
     shortened.seals[2].to = 7;
     shortened.seals[3].from = 8;
     shortened.seals[3].to = 9;
@@ -400,5 +394,27 @@ fn external_checkpoint_detects_truncation_and_rollback() {
         let mut chain = chain();
         chain.checkpoint = Some(checkpoint_for(&chain.entries[..size], &signer));
         assert!(verify(&chain).is_ok(), "checkpoint of {size}");
+    }
+}
+
+#[test]
+fn entry_is_signed_only_if_it_matches_its_seal() {
+    let chain = chain();
+    let keys = verify(&chain).unwrap().ring;
+    let (seal, entries) = (&chain.seals[2], &chain.entries[5..8]);
+    let range = SealedRange::verify(seal, &keys, entries.to_vec()).unwrap();
+    let signature = range.sign_entry(&key_c(), &entries[0]).unwrap();
+    let key = keys.signing(&signature.key_id, 6).unwrap();
+    assert!(signature.verifies(key, &entries[0]));
+    assert!(!signature.verifies(key, &entries[1]));
+    assert_eq!(range.sign_entry(&key_c(), &chain.entries[8]), None);
+    assert!(SealedRange::verify(seal, &keys, entries[1..].to_vec()).is_err());
+    for position in 0..entries.len() {
+        for (name, _, mutate) in MUTATIONS {
+            let mut changed = entries.to_vec();
+            mutate(&mut changed[position]);
+            assert_eq!(range.sign_entry(&key_c(), &changed[position]), None, "{name}");
+            assert!(SealedRange::verify(seal, &keys, changed).is_err(), "{name}");
+        }
     }
 }

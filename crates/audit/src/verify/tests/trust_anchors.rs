@@ -4,7 +4,7 @@
 //! of the first entry, or a checkpoint.
 //!
 //! A chain is a hash-linked audit log, and its first entry is called the genesis. A seal contains
-//! the signatures for a range of audit entries. A checkpoint is a signed statement of the log's
+//! the signature for a range of audit entries. A checkpoint is a signed statement of the log's
 //! length and hashes. `anchored.to` is the last entry that the anchors authenticate. In these
 //! tests, a chain is an (entries, seals) pair.
 

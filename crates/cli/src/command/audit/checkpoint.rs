@@ -250,6 +250,7 @@ async fn prove(
                 from_sequence: cached_size + 1,
                 follow: false,
                 to_sequence: checkpoint.size,
+                sign: false,
             };
             let mut items = remote.subscribe(request).await?;
             while prover.tree().size() < checkpoint.size {

@@ -151,7 +151,12 @@ fn matched_rules(entry: &Entry, metadata: &CallMetadata<'_>, guards: &Guards) ->
 /// Fetches an entry from the cluster. If policy rules were evaluated for it, this also loads the
 /// current guards.
 async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
-    let response = remote.call(AuditGetEntryRequest { sequence }).await?;
+    let response = remote
+        .call(AuditGetEntryRequest {
+            sequence,
+            sign: false,
+        })
+        .await?;
     let entry = wire::audit::entry(&response.entry.unwrap_or_default()).map_err(CliError::failure)?;
     if DecisionInputs::from_entry(&entry).is_some_and(|inputs| !inputs.metadata.rules.is_empty()) {
         for listed in remote.list(GuardsListRequest::default()).await? {

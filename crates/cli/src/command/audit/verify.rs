@@ -1,7 +1,7 @@
 //! `haltgate audit verify`: verifies an audit export offline.
 //!
 //! An export has one JSON object per line. Each range of entries is followed by its seal, which
-//! contains the signatures of those entries. The file ends with one line for each signing key.
+//! contains the signature of those entries. The file ends with one line for each signing key.
 //!
 //! Verification has two parts. Integrity means that every hash, link and signature in the file is
 //! consistent. An attacker can create a consistent file with new keys, so authenticity also
@@ -29,7 +29,7 @@ use wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
 
-/// The maximum length of a line in bytes. The longest line is a seal with 4,096 signatures.
+/// The maximum length of a line in bytes. The longest line is an entry that contains a guard.
 const LINE_MAX: u64 = 4 << 20;
 
 /// A public key and, if it was retired, the last entry that it may sign.
@@ -268,7 +268,7 @@ impl ExportChecker {
         // If the file has no key lines, `check_key_lines` reports that instead.
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
             let message = format!(
-                "line {seal}: the seal (a batch of signatures) does not directly follow the last entry that it signs"
+                "line {seal}: the seal (the signature of a range of entries) does not directly follow the last entry that it signs"
             );
             return Err(CliError::failure(message));
         }

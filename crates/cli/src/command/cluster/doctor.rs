@@ -220,6 +220,7 @@ async fn agents_without_verdict(
             from_sequence: previous_page_end.saturating_add(1),
             follow: false,
             to_sequence,
+            sign: false,
         };
         let (mut items, mut is_last_page) = (remote.subscribe(page).await?, previous_page_end == 0);
         while let Some(message) = items.message().await? {

@@ -1,13 +1,14 @@
 //! The `Audit` service, which exports the entries, seals, checkpoints and public keys of the audit
 //! log.
 //!
-//! A seal contains the signatures of a range of consecutive entries. The leader creates it shortly
+//! A seal contains the signature of a range of consecutive entries. The leader creates it shortly
 //! after the entries, so the newest entries may not be sealed yet. A checkpoint is a signed
 //! statement of the log's size and Merkle root.
 
+mod entry_signatures;
 mod search;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,6 +69,7 @@ pub async fn stream(
         caller: Arc::clone(&ctx.caller),
         liveness: StreamLiveness::new(state, &ctx.caller),
         organization_filter: ctx.identity.organization().cloned(),
+        sign: message.sign,
         next: range.from,
         end: match range {
             Range { follow: true, .. } => StreamEnd::Never,
@@ -98,11 +100,15 @@ pub async fn get_entry(
         let resource = format!("audit entry {sequence}");
         return Err(state.admission.deny_as_not_found(ctx, &resource, not_found()));
     }
-    let seal = seals.first().filter(|seal| seal.signature(sequence).is_some());
+    let sealed = seals.first().is_some_and(|seal| seal.covers(sequence));
+    let signatures = match message.sign && sealed {
+        true => entry_signatures::sign(&state.node, vec![entry.clone()]).await?,
+        false => BTreeMap::new(),
+    };
     Ok(proto::AuditGetEntryResponse {
         hash: canonical_encoding::hash(&entry).to_vec(),
-        sealed: seal.is_some(),
-        entry: Some(wire::audit::entry_message(&entry, seal)),
+        sealed,
+        entry: Some(wire::audit::entry_message(&entry, signatures.get(&sequence))),
     })
 }
 
@@ -206,6 +212,8 @@ struct AuditStream {
     caller: Arc<Caller>,
     liveness: StreamLiveness,
     organization_filter: Option<OrganizationId>,
+    /// Whether the client requested a signature for each entry.
+    sign: bool,
     /// The sequence number of the next entry to send.
     next: u64,
     end: StreamEnd,
@@ -295,10 +303,16 @@ impl AuditStream {
         let read = read.await.map_err(|error| failed(error.to_string()))?;
         let (entries, seals) = read.map_err(|error| failed(error.to_string()))?;
         let mut seals: VecDeque<Seal> = seals.into();
+        let mut signatures = BTreeMap::new();
+        if self.sign {
+            let mut visible = entries.clone();
+            visible.retain(|entry| is_visible(entry, self.organization_filter.as_ref()));
+            let signed = entry_signatures::sign(&self.state.node, visible).await;
+            signatures = signed.map_err(|failure| self.state.cluster.status(failure))?;
+        }
         for entry in entries {
-            let covering = seals.iter().find(|seal| seal.signature(entry.sequence).is_some());
             if is_visible(&entry, self.organization_filter.as_ref()) {
-                let message = wire::audit::entry_message(&entry, covering);
+                let message = wire::audit::entry_message(&entry, signatures.get(&entry.sequence));
                 self.send(Item::Entry(message)).await?;
             }
             self.next = entry.sequence.saturating_add(1);

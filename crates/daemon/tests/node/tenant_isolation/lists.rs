@@ -47,15 +47,9 @@ async fn all_lists(node: &TestNode) -> Vec<(&'static str, String)> {
         .into_inner();
     let mut audit_log = String::new();
     while let Some(message) = entries.message().await.unwrap() {
-        // Ignore the signatures, because entries are signed asynchronously.
+        // Ignore the seals, because entries are signed asynchronously.
         if let Some(audit::audit_stream_response::Item::Entry(entry)) = message.item {
-            let unsigned = shackle::AuditEntry {
-                signature: Vec::new(),
-                key_id: String::new(),
-                chain_signature: Vec::new(),
-                ..entry
-            };
-            audit_log += &format!("{unsigned:?}\n");
+            audit_log += &format!("{entry:?}\n");
         }
     }
     let sessions = admin::SessionsListRequest {

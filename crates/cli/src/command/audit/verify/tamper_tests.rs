@@ -1,7 +1,7 @@
 //! Tests that every modification of an export is either detected or reported as not authenticated.
 //!
 //! An export has one JSON line for each audit entry, seal and public key. A seal contains the
-//! signatures of a range of entries. An export is authenticated only if it matches something that
+//! signature of a range of entries. An export is authenticated only if it matches something that
 //! the auditor already trusts, such as a key or a checkpoint (a signed hash of the log).
 
 use audit::{ChainHead, Checkpoint, Entry, Frontier, KeyChange, KeyRing, Kind, Signer, Unsealed, link, seal};

@@ -27,6 +27,7 @@ pub async fn check(remote: &Remote, guards: &[admin::Guard]) -> Result<Vec<Probl
         from_sequence: size.saturating_sub(AUDIT_PAGE_SIZE).saturating_add(1),
         follow: false,
         to_sequence: 0,
+        sign: false,
     };
     let (mut items, mut calls) = (remote.subscribe(latest).await?, BTreeMap::<_, BTreeSet<_>>::new());
     while let Some(message) = items.message().await? {
