@@ -5,4 +5,6 @@
 //! `reader` presents both parts as one log.
 
 pub(crate) mod archive;
+pub(crate) mod block;
 pub(crate) mod reader;
+pub(crate) mod segment;

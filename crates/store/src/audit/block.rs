@@ -1,0 +1,131 @@
+//! The compressed form of consecutive audit entries, which the history and the archive share.
+//!
+//! Hashes cannot be compressed, so a block omits every field that `audit::link` derives: the
+//! sequence number, the chain ID, the entry ID and the previous hash. Decoding links the entries
+//! again, and compares the result with the stored hash of the last entry.
+
+use std::io::{self, Read as _};
+
+use audit::{ChainHead, Entry};
+use decision::Timestamp;
+use minicbor::{Decode, Encode};
+
+/// The default level of Zstandard. Most of the compressed bytes are hashes and random IDs, which a
+/// higher level cannot shrink.
+const COMPRESSION_LEVEL: i32 = 3;
+/// The size limit of decompressed data. It allows for a seal in which every entry contains a guard,
+/// at twice the maximum size of a guard.
+pub const DECODED_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
+
+/// One or more consecutive entries.
+#[derive(Debug, Encode, Decode)]
+pub(crate) struct Block {
+    /// The head of the chain before the first entry.
+    #[n(0)]
+    pub previous: ChainHead,
+    /// The hash of the last entry.
+    #[cbor(n(1), with = "minicbor::bytes")]
+    pub last_hash: [u8; 32],
+    /// The compressed entries. Each timestamp and log index is the difference from the previous one.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    entries: Vec<u8>,
+}
+
+/// The reason why audit entries cannot be encoded or decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum FormatError {
+    /// The data does not start with the name and version of the format.
+    #[error("the data is not an audit segment, or a newer version of Haltgate wrote it")]
+    UnknownFormat,
+    /// The data is not valid Zstandard or CBOR.
+    #[error("the data cannot be decoded: {0}")]
+    Encoding(String),
+    /// There are no entries, or they do not match their hashes.
+    #[error("the entries do not form an unbroken hash chain")]
+    BrokenChain,
+    /// The seals do not cover exactly the entries.
+    #[error("the seals do not cover exactly the entries")]
+    Seals,
+}
+
+impl FormatError {
+    pub(crate) fn encoding(error: impl ToString) -> Self {
+        Self::Encoding(error.to_string())
+    }
+}
+
+impl Block {
+    /// Compresses entries. Fails unless they are linked, because decoding would change them.
+    pub fn new(entries: &[Entry]) -> Result<Self, FormatError> {
+        let first = entries.first().ok_or(FormatError::BrokenChain)?;
+        let previous = ChainHead {
+            chain_id: first.chain_id.clone(),
+            sequence: first.sequence.saturating_sub(1),
+            hash: first.previous_hash,
+        };
+        let (mut head, mut nanos, mut log_index) = (previous.clone(), 0, 0);
+        let mut encoded = Vec::new();
+        for entry in entries {
+            if !audit::chain::follows(&head, entry) {
+                return Err(FormatError::BrokenChain);
+            }
+            let reduced = Entry {
+                sequence: 0,
+                chain_id: String::new(),
+                entry_id: [0; 16],
+                previous_hash: [0; 32],
+                timestamp: Timestamp::from_nanos(entry.timestamp.nanos().wrapping_sub(nanos)),
+                log_index: entry.log_index.wrapping_sub(log_index),
+                ..entry.clone()
+            };
+            minicbor::encode(&reduced, &mut encoded).map_err(FormatError::encoding)?;
+            (head, nanos, log_index) = (ChainHead::at(entry), entry.timestamp.nanos(), entry.log_index);
+        }
+        Ok(Self {
+            previous,
+            last_hash: head.hash,
+            entries: compress(&encoded).map_err(FormatError::encoding)?,
+        })
+    }
+
+    /// Restores the entries and checks their hashes.
+    pub fn entries(&self) -> Result<Vec<Entry>, FormatError> {
+        let encoded = decompress(&self.entries).map_err(FormatError::encoding)?;
+        let mut decoder = minicbor::Decoder::new(&encoded);
+        let (mut head, mut nanos, mut log_index) = (self.previous.clone(), 0_u64, 0_u64);
+        let mut entries = Vec::new();
+        while decoder.position() < encoded.len() {
+            let mut entry: Entry = decoder.decode().map_err(FormatError::encoding)?;
+            nanos = nanos.wrapping_add(entry.timestamp.nanos());
+            log_index = log_index.wrapping_add(entry.log_index);
+            (entry.timestamp, entry.log_index) = (Timestamp::from_nanos(nanos), log_index);
+            let linked = audit::link(&head, entry);
+            head = linked.head;
+            entries.push(linked.entry);
+        }
+        if entries.is_empty() || head.hash != self.last_hash {
+            return Err(FormatError::BrokenChain);
+        }
+        Ok(entries)
+    }
+}
+
+/// Returns the size of the fields of an entry that can be large.
+pub(crate) fn variable_bytes(entry: &Entry) -> usize {
+    let signed_command = entry.signed_command.as_ref().map_or(0, String::len);
+    entry.facts().len() + entry.detail.len() + signed_command
+}
+
+pub(crate) fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    zstd::bulk::compress(bytes, COMPRESSION_LEVEL)
+}
+
+pub(crate) fn decompress(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let limit = u64::try_from(DECODED_BYTES_MAX).unwrap_or(u64::MAX);
+    let mut decoded = Vec::new();
+    let decoder = zstd::Decoder::with_buffer(bytes)?;
+    if decoder.take(limit).read_to_end(&mut decoded)? == DECODED_BYTES_MAX {
+        return Err(io::Error::other("the decompressed data exceeds the size limit"));
+    }
+    Ok(decoded)
+}

@@ -1,0 +1,146 @@
+//! Segments, which are the files of the audit archive.
+//!
+//! A segment contains consecutive entries and the seals that cover exactly those entries. Its end
+//! depends only on the log, so nodes that share an archive create the same segments without any
+//! coordination.
+
+use audit::{Entry, Seal};
+use minicbor::bytes::ByteVec;
+
+use crate::audit::block::{self, Block, FormatError};
+use crate::raft::codec;
+
+/// The first bytes of a segment.
+const HEADER: &[u8] = b"haltgate audit segment v1\n";
+/// A segment ends with the seal that reaches a multiple of this sequence number. It then takes
+/// about 10 MB of memory and 0.5 MB of storage.
+pub const SEGMENT_ENTRIES: u64 = 8_192;
+/// A segment ends earlier if the large fields of its entries, such as guards, reach this size.
+const SEGMENT_BYTES: usize = 8 << 20;
+
+/// An inclusive range of audit entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EntryRange {
+    /// The sequence number of the first entry.
+    pub from: u64,
+    /// The sequence number of the last entry.
+    pub to: u64,
+}
+
+impl EntryRange {
+    /// Returns the number of entries.
+    pub const fn count(self) -> u64 {
+        self.to.saturating_add(1).saturating_sub(self.from)
+    }
+
+    /// Returns whether the range contains an entry.
+    pub const fn contains(self, sequence: u64) -> bool {
+        self.from <= sequence && sequence <= self.to
+    }
+
+    /// Returns the part of the range that is within `from..=to`, if there is one.
+    pub fn within(self, from: u64, to: u64) -> Option<Self> {
+        let (from, to) = (self.from.max(from), self.to.min(to));
+        (from <= to).then_some(Self { from, to })
+    }
+}
+
+/// Consecutive audit entries and their seals.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Segment {
+    entries: Vec<Entry>,
+    seals: Vec<Seal>,
+    /// The total size of the entries' large fields.
+    bytes: usize,
+}
+
+impl Segment {
+    /// Appends a seal and the entries that it covers.
+    pub fn push(&mut self, seal: Seal, entries: Vec<Entry>) {
+        self.bytes += entries.iter().map(block::variable_bytes).sum::<usize>();
+        self.entries.extend(entries);
+        self.seals.push(seal);
+    }
+
+    /// Returns whether the next seal belongs in a new segment.
+    pub fn is_full(&self) -> bool {
+        self.bytes >= SEGMENT_BYTES || self.seals.last().is_some_and(Self::ends_with)
+    }
+
+    /// Returns whether a seal is always the last one of its segment.
+    pub fn ends_with(seal: &Seal) -> bool {
+        seal.from.saturating_sub(1) / SEGMENT_ENTRIES < seal.to / SEGMENT_ENTRIES
+    }
+
+    /// Returns the range of the entries, or `None` if there are none.
+    pub fn range(&self) -> Option<EntryRange> {
+        Some(EntryRange {
+            from: self.entries.first()?.sequence,
+            to: self.entries.last()?.sequence,
+        })
+    }
+
+    /// Returns the entries in order.
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// Returns the seals in order.
+    pub fn seals(&self) -> &[Seal] {
+        &self.seals
+    }
+
+    /// Returns each seal with the entries that it covers.
+    pub fn sealed_ranges(&self) -> impl Iterator<Item = (&Seal, &[Entry])> {
+        let position = |sequence| self.entries.partition_point(|entry| entry.sequence <= sequence);
+        self.seals.iter().map(move |seal| {
+            let covered = position(seal.from.saturating_sub(1))..position(seal.to);
+            (seal, self.entries.get(covered).unwrap_or_default())
+        })
+    }
+
+    /// Returns the contents of the segment's file.
+    ///
+    /// # Errors
+    /// Fails if the entries are not linked, or if the seals do not cover exactly the entries.
+    pub fn encode(&self) -> Result<Vec<u8>, FormatError> {
+        self.check_coverage()?;
+        let seals = block::compress(&machine::row::bytes(&self.seals)).map_err(FormatError::encoding)?;
+        let body = machine::row::bytes(&(Block::new(&self.entries)?, ByteVec::from(seals)));
+        Ok([HEADER, &body, &crc32c::crc32c(&body).to_be_bytes()].concat())
+    }
+
+    /// Decodes a file and checks its hash chain. This does not verify the signatures.
+    ///
+    /// # Errors
+    /// Fails if the file is damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
+        let parts = bytes.strip_prefix(HEADER).and_then(<[u8]>::split_last_chunk::<4>);
+        let (body, checksum) = parts.ok_or(FormatError::UnknownFormat)?;
+        if crc32c::crc32c(body).to_be_bytes() != *checksum {
+            return Err(FormatError::encoding("the checksum does not match"));
+        }
+        let (block, seals): (Block, ByteVec) = codec::decode_exact(body).map_err(FormatError::encoding)?;
+        let seals = block::decompress(&seals).map_err(FormatError::encoding)?;
+        let entries = block.entries()?;
+        let segment = Self {
+            bytes: entries.iter().map(block::variable_bytes).sum(),
+            entries,
+            seals: codec::decode_exact(&seals).map_err(FormatError::encoding)?,
+        };
+        segment.check_coverage()?;
+        Ok(segment)
+    }
+
+    /// Checks that the seals cover exactly the entries, and returns their range.
+    pub(crate) fn check_coverage(&self) -> Result<EntryRange, FormatError> {
+        let range = self.range().ok_or(FormatError::BrokenChain)?;
+        let end = self.seals.iter().try_fold(range.from, |next, seal| {
+            (seal.from == next && seal.check_shape().is_ok()).then_some(seal.to.saturating_add(1))
+        });
+        match end == Some(range.to.saturating_add(1)) {
+            true => Ok(range),
+            false => Err(FormatError::Seals),
+        }
+    }
+}
