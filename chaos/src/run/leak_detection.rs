@@ -9,7 +9,7 @@ use crate::simulated_hosts::disk::files;
 pub struct Sample {
     memory_mib: u64,
     descriptors: u64,
-    /// Disk usage. It excludes the audit archive, which is expected to grow, and the file that
+    /// Disk usage. It excludes the old audit log, which is expected to grow, and the file that
     /// reserves disk space.
     disk_mib: u64,
 }
@@ -26,8 +26,12 @@ impl Sample {
         };
         let disk = |node: usize| {
             let data = testbed.hosts[node].disk.data();
-            let is_excluded =
-                |path: &std::path::Path| path.starts_with(data.join("archive")) || path.ends_with("reserve");
+            let is_excluded = |path: &std::path::Path| {
+                ["history", "archive"]
+                    .iter()
+                    .any(|name| path.starts_with(data.join(name)))
+                    || path.ends_with("reserve")
+            };
             files(&data)
                 .iter()
                 .filter(|(path, _)| !is_excluded(path))

@@ -51,7 +51,7 @@ const JOIN_FAILPOINTS: [&str; 10] = [
 ];
 /// The failpoints that a node reaches while it removes uncommitted entries from its Raft log.
 const TRUNCATION_FAILPOINTS: [&str; 2] = ["BeforeTruncation", "TruncationSynced"];
-const ARCHIVE_FAILPOINTS: [&str; 3] = ["EntriesHalfArchived", "EntriesArchived", "EntriesLeftState"];
+const HISTORY_FAILPOINTS: [&str; 3] = ["EntriesHalfCopied", "EntriesCopied", "EntriesLeftState"];
 const RESTORE_FAILPOINTS: [&str; 3] = ["BackupLoaded", "RestoreHalfDone", "RestoreDone"];
 
 const FREQUENT_SNAPSHOTS: &str = "[raft]\nsnapshot_every = 100\nretained_entries = 100\n";
@@ -73,7 +73,7 @@ impl Drop for Process {
 }
 
 /// Runs a command with a node's configuration, and asserts that it crashes at the given failpoint.
-fn run_until_crash(cluster: &Cluster, node: usize, command: &[&str], failpoint: &str) {
+pub fn run_until_crash(cluster: &Cluster, node: usize, command: &[&str], failpoint: &str) {
     let log = cluster.dir().join(format!("{failpoint}.log"));
     // Only this second test binary has failpoints.
     let mut process = Command::new(next_binary());
@@ -118,11 +118,12 @@ fn every_failpoint_is_tested() {
         .lines()
         .filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
     let mut defined = Vec::from_iter(names.filter(|name| name.chars().all(char::is_alphabetic)));
-    let all: [&[&str]; 5] = [
+    let all: [&[&str]; 6] = [
+        &crate::audit_retention::RETENTION_FAILPOINTS,
         &SINGLE_NODE_FAILPOINTS,
         &JOIN_FAILPOINTS,
         &TRUNCATION_FAILPOINTS,
-        &ARCHIVE_FAILPOINTS,
+        &HISTORY_FAILPOINTS,
         &RESTORE_FAILPOINTS,
     ];
     let mut tested = Vec::from_iter(
@@ -231,9 +232,9 @@ async fn archiving_loses_no_entries_after_any_crash() {
     cluster.wait_idle();
     cluster.kill(0);
     // Add 66 signed ranges of audit entries, all in the state database. That is enough for the next
-    // start to move half of them to the archive.
-    let entries = crate::large_audit_log::extend_chain(&cluster, 66, 66);
-    for failpoint in ARCHIVE_FAILPOINTS {
+    // start to move half of them to the history.
+    let entries = crate::large_audit_log::extend_chain(&cluster, 66);
+    for failpoint in HISTORY_FAILPOINTS {
         run_until_crash(&cluster, 0, &["server"], failpoint);
     }
     cluster.start(0);

@@ -1,8 +1,7 @@
 //! Measures how a long audit log affects the time to start, to build a snapshot and to join.
 //!
 //! Generating millions of entries with real calls would take too long. The test therefore stops the
-//! nodes and writes the entries directly into their two RocksDB databases. The state database holds
-//! the recent entries, and the archive holds the older ones. In both, the column family `audit`
+//! nodes and writes the entries directly into their state databases. The column family `audit`
 //! contains the entries, and `rows` contains the seals and other records.
 
 #![expect(
@@ -28,8 +27,6 @@ const CHAIN: [u8; 1] = [2];
 const SEAL: u8 = 14;
 /// The number of audit entries that each seal signs.
 const ENTRIES_PER_SEAL: u64 = 500;
-/// The maximum number of seals that stay in the state database. Older ones are archived.
-const RECENT_SEALS: u64 = 64;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement that takes ten minutes and about 10 GB; set ENTRIES to change its size"]
@@ -42,13 +39,18 @@ async fn measure_ten_million_audit_entries() {
     session_with_one_call(&cluster).await;
     cluster.wait_idle();
     (0..3).for_each(|node| cluster.kill(node));
-    extend_chain(&cluster, entries / ENTRIES_PER_SEAL, RECENT_SEALS);
+    extend_chain(&cluster, entries / ENTRIES_PER_SEAL);
     copy_database_to_others(&cluster, "state-1");
-    copy_database_to_others(&cluster, "archive");
     println!(
         "{entries} entries: all nodes serve after {:?}",
         start_all(&mut cluster)
     );
+    // Wait until the nodes have moved the entries out of their states.
+    let (mut previous, mut sizes) = (None, [None; 3]);
+    while previous.replace(sizes) != Some(sizes) {
+        tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+        sizes = [0, 1, 2].map(|node| cluster.metric(node, "haltgate_audit_history_bytes"));
+    }
     measure_snapshots_and_rejoin(&mut cluster).await;
 }
 
@@ -56,9 +58,8 @@ async fn measure_ten_million_audit_entries() {
 /// new length.
 ///
 /// The function adds `seals` seals, each of which signs `ENTRIES_PER_SEAL` entries. The entries are
-/// linked and signed as the node would do it. The last `recent` seals are written to the state
-/// database, and the others to the archive.
-pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
+/// linked and signed as the node would do it.
+pub fn extend_chain(cluster: &Cluster, seals: u64) -> u64 {
     let seed = std::fs::read_to_string(cluster.dir().join("data-1/audit.key"))
         .expect("the signing key should be readable");
     let signer = Signer::from_seed(
@@ -66,25 +67,12 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
             .expect("the signing key should be hexadecimal")
             .as_bytes(),
     );
-    let (state, archive) = (database(cluster, "state-1"), database(cluster, "archive"));
-    // Move the existing entries and seals to the archive, and keep the first verdict entry as the
-    // template for the copies.
-    let mut verdict = None;
-    for name in ["audit", "rows"] {
-        let [from, to] =
-            [&state, &archive].map(|db| db.cf_handle(name).expect("the column family should exist"));
-        let records = state
-            .iterator_cf(from, IteratorMode::Start)
-            .map(|record| record.expect("the record should be readable"));
-        for (key, value) in records.filter(|(key, _)| name == "audit" || key.starts_with(&[SEAL])) {
-            let entry = minicbor::decode::<Entry>(&value).ok();
-            verdict = verdict.or(entry.filter(|entry| entry.kind == Kind::Verdict));
-            archive
-                .put_cf(to, &key, value)
-                .expect("the record should be archived");
-            state.delete_cf(from, key).expect("the record should be deleted");
-        }
-    }
+    let state = database(cluster, "state-1");
+    let entries = state.cf_handle("audit").expect("the column family should exist");
+    let verdict = state
+        .iterator_cf(entries, IteratorMode::Start)
+        .filter_map(|record| minicbor::decode::<Entry>(&record.ok()?.1).ok())
+        .find(|entry| entry.kind == Kind::Verdict);
     // Read the row that describes the end of the chain.
     let rows = state.cf_handle("rows").expect("the column family should exist");
     let chain = state
@@ -98,13 +86,15 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
     assert_eq!(chain.sealed_to, chain.head.sequence);
     // Append the copies, and write each range together with its seal. `frontier` is the Merkle tree
     // over the entries' hashes.
-    for remaining in (0..seals).rev() {
-        let db = if remaining < recent { &state } else { &archive };
-        let [entries, rows] =
-            ["audit", "rows"].map(|name| db.cf_handle(name).expect("the column family should exist"));
+    for _ in 0..seals {
         let (mut batch, mut appended) = (WriteBatch::default(), Vec::new());
         for _ in 0..ENTRIES_PER_SEAL {
-            let linked = audit::link(&chain.head, verdict.clone());
+            // Different hashes keep the entries from compressing to almost nothing.
+            let copy = Entry {
+                tool_params_hash: chain.head.hash.to_vec(),
+                ..verdict.clone()
+            };
+            let linked = audit::link(&chain.head, copy);
             chain.frontier.push(&linked.head.hash);
             chain.head = linked.head;
             batch.put_cf(entries, linked.entry.sequence.to_be_bytes(), bytes(&linked.entry));
@@ -117,17 +107,12 @@ pub fn extend_chain(cluster: &Cluster, seals: u64, recent: u64) -> u64 {
             [[SEAL].as_slice(), &seal.to.to_be_bytes()].concat(),
             bytes(&Row::Seal(seal)),
         );
-        db.write(batch).expect("the write should succeed");
+        state.write(batch).expect("the write should succeed");
     }
     // Store the new end of the chain.
     let length = chain.head.sequence;
     state
         .put_cf(rows, CHAIN, bytes(&Row::Chain(chain)))
         .expect("the write should succeed");
-    for name in ["audit", "rows"] {
-        archive
-            .flush_cf(archive.cf_handle(name).expect("the column family should exist"))
-            .expect("the archive should be flushed");
-    }
     length
 }

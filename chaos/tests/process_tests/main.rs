@@ -2,6 +2,7 @@
 //! time.
 
 mod approvals;
+mod audit_retention;
 mod authorization;
 mod call_retries;
 mod call_verdict_reasons;

@@ -305,6 +305,13 @@ decision::string_enum! {
         80 ArgumentsViewed "arguments_viewed",
         /// Recorded arguments were erased. `detail` contains the scope and the minimum age.
         81 ArgumentsErased "arguments_erased",
+        /// Old entries are being deleted from the nodes. `reason` is `archived` or `discarded`, and
+        /// `detail` contains their range.
+        90 AuditPruned "audit_pruned",
+        /// A node placed a legal hold, which stops the pruning of the audit log.
+        91 LegalHoldPlaced "legal_hold_placed",
+        /// A node released its legal hold.
+        92 LegalHoldReleased "legal_hold_released",
         /// A service token was issued. `detail` contains its ID, identity, expiry time and access.
         110 TokenIssued "token_issued",
         /// A service token was revoked. `detail` contains its ID and identity.

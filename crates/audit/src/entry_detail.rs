@@ -228,6 +228,9 @@ impl Detail {
             | Kind::MembershipChanged
             | Kind::ApprovalDecided
             | Kind::KeyRetired
+            | Kind::AuditPruned
+            | Kind::LegalHoldPlaced
+            | Kind::LegalHoldReleased
             | Kind::LatchReset
             | Kind::IdentityRevoked
             | Kind::IdentityReinstated

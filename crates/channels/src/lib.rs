@@ -205,7 +205,18 @@ impl Channel {
     /// Reads one page of audit entries. It is empty if they cannot be read, for example because this
     /// node is still fetching older entries from its peers.
     fn read_page(&self, node: &Node, from: u64) -> Vec<Entry> {
-        let entries = node.reader().entries(from, PAGE_SIZE);
+        let reader = node.reader();
+        let mut entries = reader.entries(from, PAGE_SIZE);
+        if matches!(entries, Err(store::StoreError::Pruned(_))) {
+            tracing::warn!(
+                channel = self.name(),
+                from,
+                "skipping the notifications for pruned audit entries"
+            );
+            let retention = reader.retention();
+            entries = retention
+                .and_then(|retention| reader.entries(retention.pruned_to.saturating_add(1), PAGE_SIZE));
+        }
         entries
             .inspect_err(|error| tracing::debug!(channel = self.name(), %error, "cannot read audit entries"))
             .unwrap_or_default()

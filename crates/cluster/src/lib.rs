@@ -23,7 +23,7 @@
 //! | `time` | Clocks and log time |
 //! | `health` | Divergence, disk space, leadership transfer and fast failover |
 //! | `proposal`, `linearizable_read` | The write path and the read path |
-//! | `audit_signing_key` | The key that signs the audit log |
+//! | `audit_log`, `audit_signing_key` | Reads of the audit log and its archive, and the signing key |
 //! | `membership` | Bootstrap, rejoin and membership changes |
 //! | `tasks`, `pending_call_params`, `recorded_arguments`, `drill_probe` | Background work and data that bypasses the log |
 //! | `peer_auth` | Authorizes requests from other nodes |
@@ -38,6 +38,7 @@
 
 #![deny(missing_docs)]
 
+mod audit_log;
 mod audit_signing_key;
 mod drill_probe;
 mod error;
@@ -60,6 +61,7 @@ mod tasks;
 mod time;
 mod transport;
 
+pub use audit_log::{AuditLog, AuditLogError};
 pub use audit_signing_key::SigningKey;
 pub use drill_probe::{NodeProbe, PROBE_ORGANIZATION, ProbeError};
 pub use error::{MemberError, OutOfService, Rejection, StartError, Unavailable};
@@ -77,6 +79,7 @@ pub use recorded_arguments::{ArgumentRecorder, FoundCalls, NewRecord};
 pub use replica::health::NodeHealth;
 pub use start::Setup;
 pub use status::{MemberReport, MemberStatus, Role, Status};
+pub use tasks::audit_retention::{ArchiveHealth, RetentionPolicy};
 pub use tasks::snapshot_scheduler::SnapshotScheduler;
 pub use time::clock_and_entropy::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use transport::connection::{Connecting, Connector, Io, PEER_MESSAGE_MAX};

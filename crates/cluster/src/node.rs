@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use decision::{DurationNs, SessionId};
 use machine::{Command, Reply};
-use store::{Archive, DiskSpace, Member, Progress, StateReader, StateView};
+use store::{DiskSpace, Member, Progress, StateReader, StateView};
 use tokio::sync::watch;
 
+use crate::audit_log::AuditLog;
 use crate::audit_signing_key::SigningKey;
 use crate::drill_probe::{NodeProbe, probe_local, probe_remote};
 use crate::error::{MemberError, OutOfService, Unavailable};
@@ -27,6 +28,7 @@ use crate::replica::Replica;
 use crate::replica::health::NodeHealth;
 use crate::status::Status;
 use crate::supervisor::Supervisor;
+use crate::tasks::audit_retention::ArchiveHealth;
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
 use crate::time::cluster_clock::ClusterClock;
@@ -50,7 +52,8 @@ pub(crate) struct Components {
     pub bootstrapper: Bootstrapper,
     pub session_heartbeats: Arc<HeartbeatBuffer>,
     pub snapshots: Arc<SnapshotScheduler>,
-    pub archive: Archive,
+    pub audit_log: Arc<AuditLog>,
+    pub archive_health: Arc<ArchiveHealth>,
     pub pending_params: Arc<ParamsReplicator>,
     pub arguments: Arc<ArgumentRecorder>,
     pub auth: PeerAuthorizer,
@@ -156,9 +159,24 @@ impl Node {
         self.0.clock.log_time_ahead()
     }
 
-    /// Returns the number of archived audit entries that this node has yet to fetch from its peers.
+    /// Returns the number of older audit entries that this node has yet to fetch from its peers.
     pub fn missing_entries(&self) -> u64 {
-        self.0.archive.missing_count()
+        self.0.audit_log.missing_count()
+    }
+
+    /// Returns a reader for the whole audit log, including the entries that have been pruned.
+    pub fn audit_log(&self) -> &AuditLog {
+        &self.0.audit_log
+    }
+
+    /// Returns the state of this node's audit archive.
+    pub fn archive_health(&self) -> &ArchiveHealth {
+        &self.0.archive_health
+    }
+
+    /// Returns whether a member is known to have placed a legal hold on the audit log.
+    pub fn has_legal_hold(&self) -> bool {
+        self.0.replica.has_legal_hold().unwrap_or(false)
     }
 
     /// Records that a session's agent is alive. Heartbeats are committed in batches, several

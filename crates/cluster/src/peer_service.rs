@@ -18,7 +18,7 @@ use machine::Command;
 use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
-use store::{Chunk, Gap, ParamsKind, Raft, SnapshotInfo};
+use store::{Chunk, EntryRange, ParamsKind, Raft, SnapshotInfo};
 use tonic::{Request, Response, Status, Streaming};
 use wire::proto::haltgate::peer::v1 as peer;
 use wire::proto::haltgate::peer::v1::peer_server::{Peer, PeerServer};
@@ -31,7 +31,7 @@ use crate::peer_auth::{self, PeerIdentity};
 use crate::proposal::batcher::Priority;
 use crate::proposal::submit::Submitter;
 use crate::proposal::trace;
-use crate::tasks::audit_archiver;
+use crate::tasks::audit_history;
 use crate::tasks::snapshot_scheduler::SnapshotState;
 use crate::transport::connection::PEER_MESSAGE_MAX;
 use crate::transport::raft_client::{CHUNK_TIMEOUT, SnapshotHeader, decode, encode};
@@ -103,7 +103,7 @@ impl Peer for PeerService {
             digest: digest(progress.applied_index),
             sender_applied_index: message.applied_index,
             digest_at_sender_index: digest(message.applied_index),
-            missing_entries: self.0.archive.missing_count(),
+            missing_entries: self.0.audit_log.missing_count(),
             uncommitted_ms: u64::try_from(uncommitted.as_millis()).unwrap_or(u64::MAX),
             wants_snapshot: self.0.snapshots.state() != SnapshotState::Idle,
             machine_version: self.0.replica.options.machine_version,
@@ -381,7 +381,7 @@ impl Peer for PeerService {
         let (identity, peer::ReadArchiveRequest { sender, from, to }) = split(request);
         self.0.auth.check_member(&identity, &sender)?;
         let identity = identity.ok_or_else(peer_auth::missing_certificate)?;
-        let responses = audit_archiver::serve(self.0.archive.clone(), Gap { from, to }, identity);
+        let responses = audit_history::serve(self.0.audit_log.clone(), EntryRange { from, to }, identity);
         Ok(Response::new(Box::pin(responses)))
     }
 

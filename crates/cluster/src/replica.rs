@@ -100,6 +100,12 @@ impl Replica {
         members
     }
 
+    /// Returns whether a current member has placed a legal hold on the audit log.
+    pub fn has_legal_hold(&self) -> Result<bool, store::StoreError> {
+        let (holds, members) = (self.reader.retention()?.legal_holds, self.status().members);
+        Ok(members.iter().any(|known| holds.contains(&known.member.name)))
+    }
+
     /// Returns the reason why the node has stopped, or `None` if it is running.
     pub fn stop_reason(&self) -> Option<String> {
         let failure = self.failure.borrow().clone();

@@ -7,6 +7,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 use store::{Member, StateReader, Store};
 
+use crate::audit_log::AuditLog;
 use crate::audit_signing_key::SigningKey;
 use crate::error::StartError;
 use crate::health::disk_space::DiskAdmission;
@@ -26,9 +27,10 @@ use crate::raft_config::Options;
 use crate::recorded_arguments::ArgumentRecorder;
 use crate::replica::Replica;
 use crate::supervisor::Supervisor;
+use crate::tasks::audit_retention::{ArchiveHealth, RetentionPolicy, RetentionTask};
 use crate::tasks::heartbeat_buffer::HeartbeatBuffer;
 use crate::tasks::snapshot_scheduler::SnapshotScheduler;
-use crate::tasks::{audit_archiver, maintenance};
+use crate::tasks::{audit_history, maintenance};
 use crate::time::clock_and_entropy::{Clock, Entropy};
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::connection::{ConnectionPool, Connector};
@@ -55,6 +57,8 @@ pub struct Setup {
     pub entropy: Arc<dyn Entropy>,
     /// Signs the audit log while this node is the leader.
     pub signer: Signer,
+    /// How the audit log is archived and pruned, or `None` to keep all of it on this node.
+    pub retention: Option<RetentionPolicy>,
 }
 
 impl Node {
@@ -94,7 +98,13 @@ impl Node {
         let (queues, batcher) = Batcher::new(&replica, &clock, &entropy);
         let submitter = Submitter::new(&replica, &disk, queues);
         let key = SigningKey::new(&replica, setup.signer);
-        let membership = Membership::new(&replica, &submitter, &store.archive);
+        let has_archive = setup
+            .retention
+            .as_ref()
+            .is_some_and(|policy| policy.archive.is_some());
+        let audit_log = AuditLog::new(replica.reader.clone(), store.history.clone(), has_archive);
+        let archive_health = Arc::new(ArchiveHealth::default());
+        let membership = Membership::new(&replica, &submitter, &audit_log);
         let session_heartbeats = Arc::new(HeartbeatBuffer::default());
         let snapshots = SnapshotScheduler::new(&replica, store.snapshots);
         let pending_params = ParamsReplicator::new(&replica, store.pending_params);
@@ -131,9 +141,18 @@ impl Node {
         );
         tasks.spawn("the snapshot scheduler", snapshots.clone().run());
         tasks.spawn(
-            "the audit archiver",
-            audit_archiver::run(replica.clone(), store.archive.clone()),
+            "the audit history task",
+            audit_history::run(replica.clone(), store.history),
         );
+        if let Some(policy) = setup.retention {
+            let task = RetentionTask {
+                policy,
+                submitter: submitter.clone(),
+                log: audit_log.clone(),
+                health: archive_health.clone(),
+            };
+            tasks.spawn("the audit retention task", task.run());
+        }
         tasks.spawn(
             "the parameter cleanup task",
             pending_params.clone().run_cleanup_loop(),
@@ -162,7 +181,8 @@ impl Node {
             membership,
             session_heartbeats,
             snapshots,
-            archive: store.archive,
+            audit_log,
+            archive_health,
             pending_params,
             arguments,
             auth,

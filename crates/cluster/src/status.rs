@@ -87,7 +87,7 @@ pub struct MemberReport {
     /// The halt epoch (the number of kill switch changes) that the member has applied, or `None` if
     /// it did not respond in time.
     pub halt_epoch: Option<u64>,
-    /// The number of archived audit entries that the member has yet to fetch from its peers.
+    /// The number of older audit entries that the member has yet to fetch from its peers.
     pub missing_entries: u64,
 }
 

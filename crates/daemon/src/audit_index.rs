@@ -70,6 +70,10 @@ pub trait Log {
     /// Returns the ID of the chain and the sequence number of its newest entry, or `None` if the
     /// node has no log yet.
     fn head(&self) -> Result<Option<(String, u64)>, StoreError>;
+    /// Returns the sequence number of the oldest entry that has not been pruned.
+    fn first(&self) -> Result<u64, StoreError> {
+        Ok(1)
+    }
     /// Returns one entry, or `None` if it does not exist yet.
     fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError>;
     /// Returns up to `max` consecutive entries, starting at `from`.
@@ -77,6 +81,10 @@ pub trait Log {
 }
 
 impl Log for StateReader {
+    fn first(&self) -> Result<u64, StoreError> {
+        Ok(self.retention()?.pruned_to.saturating_add(1))
+    }
+
     fn head(&self) -> Result<Option<(String, u64)>, StoreError> {
         Ok(self
             .chain()?
@@ -121,6 +129,7 @@ impl IndexError {
             Self::Log(StoreError::NotBackfilled(_)) => {
                 "The node is still fetching older audit entries from its peers."
             }
+            Self::Log(StoreError::Pruned(_)) => "Old audit entries were pruned during the search. Try again.",
             Self::Log(_) => "The node cannot read its audit log. See the node's log.",
             Self::DiskLow => "Indexing is paused because the node is low on disk space.",
             Self::Deadline => "The query took too long. Select a shorter time range.",
@@ -207,6 +216,10 @@ impl AuditIndex {
             *self.database.lock() = Some(database);
             self.publish(sequence);
         }
+        let first = log.first()?;
+        if let Some(database) = self.database.lock().as_mut() {
+            database.trim(first)?;
+        }
         let indexed = self.status().sequence;
         if indexed >= newest {
             return Ok(false);
@@ -215,7 +228,7 @@ impl AuditIndex {
             return Err(IndexError::DiskLow);
         }
         // The log is read without the lock, so that searches can run between two batches.
-        let Some(batch) = batch::Batch::read(log, indexed + 1)? else {
+        let Some(batch) = batch::Batch::read(log, first.max(indexed + 1))? else {
             return Ok(false);
         };
         if let Some(database) = self.database.lock().as_mut() {
@@ -248,6 +261,10 @@ impl AuditIndex {
                 true => Ok(false),
                 false => invalid("it has more entries than the log"),
             };
+        }
+        // All indexed entries have been pruned, so their rows are about to be deleted.
+        if head.sequence < log.first()? {
+            return Ok(true);
         }
         match log.entry(head.sequence)? {
             Some(entry) if canonical_encoding::hash(&entry) == head.hash => Ok(true),

@@ -20,7 +20,7 @@ use machine::Guard;
 use outbound::HttpProxy;
 use pipeline::evaluate::Protected;
 use serde::Deserialize;
-use store::Member;
+use store::{Location, Member};
 use wire::ValidationError;
 use wire::guard_config;
 use wire::proto::shackle::v1::GuardConfig;
@@ -55,7 +55,7 @@ pub struct Config {
     /// Resource and rate limits.
     #[serde(default)]
     pub limits: LimitsSection,
-    /// The audit signing key.
+    /// The signing key, the archive and the retention of the audit log.
     #[serde(default)]
     pub audit: AuditSection,
     /// Raft heartbeat and election timeouts.
@@ -132,6 +132,7 @@ macro_rules! from_variable {
 }
 
 from_variable! { true: String, PathBuf, SocketAddr, LogFormat, Option<String>, Option<PathBuf>, Option<SocketAddr> }
+from_variable! { true: Option<Location> }
 from_variable! { false: bool, f64, u32, u64, usize, Option<u32>, Vec<String>, Vec<PathBuf>, Vec<MemberEntry> }
 from_variable! { false: Option<bool>, Option<u64>, BTreeMap<String, u64> }
 from_variable! { true: Option<HttpProxy> }
@@ -280,6 +281,18 @@ section! { "audit" AuditSection
     /// readable by other users. The default is `audit.key` in the data directory, which is created
     /// on the first start.
     signing_key: Option<PathBuf> = None;
+    /// The directory or `s3://BUCKET/PREFIX` to which the audit log is copied. The default is
+    /// `archive` in the data directory.
+    archive: Option<Location> = None;
+    /// The age in days after which entries are pruned from this node, or 0 for no limit.
+    retention_days: u32 = 90;
+    /// The size of this node's compressed entries in MiB above which the oldest are pruned, or 0 for
+    /// no limit. The default is a quarter of the data disk.
+    retention_mib: Option<u32> = None;
+    /// Whether entries are pruned without being archived. They are then lost.
+    discard: bool = false;
+    /// Whether this node stops all nodes from pruning.
+    legal_hold: bool = false;
 }
 
 section! { "timing" TimingSection
@@ -504,6 +517,9 @@ impl Config {
         paths.extend(&mut self.node.protected_paths);
         paths.extend(&mut self.listen.socket);
         paths.extend(&mut self.audit.signing_key);
+        if let Some(Location::Directory(directory)) = &mut self.audit.archive {
+            paths.push(directory);
+        }
         if let Some(oidc) = &mut self.console.oidc {
             paths.extend(oidc.client_secret_file.iter_mut().chain(&mut oidc.ca));
         }
@@ -547,6 +563,8 @@ impl Config {
                 "timing.election_max_ms" "half of this value plus timing.heartbeat_ms must be less than timing.election_min_ms";
             (raft.snapshot_every > 0 && raft.retained_entries >= 100),
                 "raft" "snapshot_every must be at least 1, and retained_entries must be at least 100";
+            !(self.audit.discard && self.audit.archive.is_some()),
+                "audit.discard" "cannot be combined with audit.archive; remove one of them";
             (raft.log_mib > 0 && raft.log_hours > 0), "raft" "log_mib and log_hours must be at least 1";
             !capacities.contains(&0), "limits" "in_flight, stream_in_flight and connections must be at least 1";
             (16..=1 << 20).contains(&limits.cache_mib), "limits.cache_mib" "must be between 16 and 1,048,576";
@@ -602,9 +620,14 @@ impl Config {
     /// Returns the files and ports whose use by an agent has the signal `haltgate.access`.
     pub(crate) fn protected(&self) -> Protected {
         let own = [&self.node.data_dir, &self.tls.key, &self.signing_key()].map(PathBuf::clone);
+        let archive = match &self.audit.archive {
+            Some(Location::Directory(directory)) => Some(directory),
+            Some(Location::S3 { .. }) | None => None,
+        };
         let paths = own
             .iter()
             .chain(&self.node.protected_paths)
+            .chain(archive)
             .chain(&self.listen.socket);
         let absolute = |path: &PathBuf| Some(std::path::absolute(path).ok()?.to_str()?.to_owned());
         let addresses = self.listen.https.iter().chain([&self.listen.grpc]);
@@ -672,6 +695,22 @@ impl Config {
     pub fn signing_key(&self) -> PathBuf {
         let default_path = || self.node.data_dir.join("audit.key");
         self.audit.signing_key.clone().unwrap_or_else(default_path)
+    }
+
+    /// Returns the retention settings from `[audit]`. `disk_bytes` is the size of the data disk.
+    pub(crate) fn retention_policy(&self, disk_bytes: u64) -> cluster::RetentionPolicy {
+        let audit = &self.audit;
+        let default_archive = || Location::Directory(self.node.data_dir.join("archive"));
+        let max_bytes = audit
+            .retention_mib
+            .map_or(disk_bytes / 4, |mib| u64::from(mib) << 20);
+        let max_seconds = u64::from(audit.retention_days) * 86_400;
+        cluster::RetentionPolicy {
+            archive: (!audit.discard).then(|| audit.archive.clone().unwrap_or_else(default_archive)),
+            max_age: (max_seconds > 0).then(|| decision::DurationNs::from_secs(max_seconds)),
+            max_bytes: (max_bytes > 0).then_some(max_bytes),
+            legal_hold: audit.legal_hold,
+        }
     }
 
     /// Returns the Raft settings from `[timing]` and `[raft]`.

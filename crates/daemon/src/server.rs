@@ -233,7 +233,11 @@ impl Running {
             config.listen.https = addresses.https;
         }
         let clock = private.as_ref().and_then(|private| private.clock.clone());
+        // A private node has only one disk, so an archive would not save any space.
+        let disk_bytes = store.disk_monitor.refresh().total_bytes;
+        let retention = private.is_none().then(|| config.retention_policy(disk_bytes));
         let node = Node::start(Setup {
+            retention,
             member: config.member(),
             configured_members: config.members(),
             store,

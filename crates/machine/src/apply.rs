@@ -140,6 +140,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::Release(release) => op::kill_switch::release(ctx, release),
         Command::Session(action) => op::session::control(ctx, action),
         Command::RegisterKey(key) => op::audit_log::register_key(ctx, key),
+        Command::RecordRetention(record) => op::audit_log::record_retention(ctx, record),
         Command::Seal(seal) => op::audit_log::seal(ctx, seal),
         Command::RecordMembership(change) => op::cluster::record_membership(ctx, change),
         Command::RecordAuthFailure(failure) => op::audit_log::record_auth_failure(ctx, failure),

@@ -153,6 +153,8 @@ decision::stored! {
         60 ViewArguments(ViewArguments),
         /// Erases recorded arguments.
         61 EraseArguments(EraseArguments),
+        /// Records that a node prunes the audit log, or places or releases a legal hold.
+        70 RecordRetention(RecordRetention),
         /// Issues a service token.
         80 IssueToken(IssueToken),
         /// Revokes a service token.
@@ -192,6 +194,7 @@ impl_caller! {
     EndConsole DeleteBudget RevealSecrets SetAuthorities RenewHolds ViewArguments EraseArguments;
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
+        | Self::RecordRetention(_)
 }
 
 impl Command {
@@ -837,6 +840,27 @@ decision::stored! {
         /// The Ed25519 public key.
         #[cbor(with = "minicbor::bytes")]
         1 public: [u8; 32],
+    }
+
+    /// Records a change in the retention of the audit log.
+    pub struct RecordRetention {
+        /// The name of the node that makes the change.
+        0 node: String,
+        /// The change.
+        1 event: RetentionEvent,
+    }
+
+    /// A change in the retention of the audit log.
+    pub enum RetentionEvent {
+        /// The node is about to delete its oldest entries.
+        0 Pruned {
+            /// The last entry that is deleted.
+            0 to: u64,
+            /// Whether the entries are deleted without having been archived.
+            1 discarded: bool,
+        },
+        /// The node places (`true`) or releases (`false`) a legal hold.
+        1 LegalHold(bool),
     }
 
     /// Records a Raft membership change in the audit log.

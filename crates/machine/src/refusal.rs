@@ -277,6 +277,10 @@ decision::stored! {
         36 ForeignSigningKey { 0 from: String, 1 owner: String },
         #[error("the command-signing CAs can only be set on the leader; send the request directly to the leader node")]
         37 ForwardedTrustStore,
+        #[error("node {from} cannot change the audit retention of node {owner}")]
+        90 ForeignRetention { 0 from: String, 1 owner: String },
+        #[error("audit entry {0} cannot be pruned, because it is not sealed")]
+        91 UnsealedPruning(u64),
         #[error("a command that deletes a guard must not have any settings")]
         38 DeletionWithSettings,
         #[error("the limits of a run cannot have a setting that could loosen a guard or affect other runs")]

@@ -49,7 +49,7 @@ pub use budget_hold::Hold;
 pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, LISTED_REPORTS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
-pub use cluster::{Chain, Cluster, LeaderTerm};
+pub use cluster::{Chain, Cluster, LeaderTerm, Retention};
 pub use credential::{
     API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
     CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential, RevokedApiKey,

@@ -158,6 +158,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::FireTimers
         | Command::Engage(_)
         | Command::RegisterKey(_)
+        | Command::RecordRetention(_)
         | Command::Seal(_)
         | Command::RecordMembership(_)
         | Command::RecordAuthFailure(_)

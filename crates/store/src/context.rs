@@ -1,4 +1,4 @@
-//! The resources that the log, the state machine, the readers, the archive and the snapshots share.
+//! The resources that the log, the state machine, the readers, the history and the snapshots share.
 
 use std::sync::Arc;
 

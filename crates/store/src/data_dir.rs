@@ -37,8 +37,8 @@ pub(crate) trait DataDir: fmt::Debug + Send + Sync {
     /// it.
     fn activate_new_state(&self) -> Result<(), StoreError>;
 
-    /// Opens the archive database, creating it if necessary.
-    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError>;
+    /// Opens the history database, creating it if necessary.
+    fn history(&self) -> Result<Arc<dyn KvStore>, StoreError>;
 
     /// Starts writing a snapshot to a temporary file.
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError>;

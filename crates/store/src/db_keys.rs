@@ -70,8 +70,10 @@ pub(crate) const MEMBERSHIP: &[u8] = &[2];
 /// to the state applied log entries that this node had not synced yet. Its value is the index of
 /// the first unsynced entry.
 pub(crate) const AHEAD_OF_LOG: &[u8] = &[3];
-/// In the archive, the list of ranges of missing audit entries.
+/// In the history, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];
+/// In the history, the total size of the blocks and seals.
+pub(crate) const HISTORY_BYTES: &[u8] = &[5];
 
 /// Returns the lower bound for the keys of timers that expire at `time`.
 pub(crate) fn timer_bound(time: Timestamp) -> Vec<u8> {

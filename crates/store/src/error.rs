@@ -84,8 +84,11 @@ pub enum StoreError {
     /// The audit entry with this sequence number exists, but this node has not fetched it yet.
     #[error("audit entry {0} is not on this node yet; query another node or try again later")]
     NotBackfilled(u64),
+    /// The audit entry with this sequence number has been pruned. It may be in the archive.
+    #[error("audit entry {0} has been pruned from this node")]
+    Pruned(u64),
     /// Audit entries from a peer failed verification. The caller can fetch them from another peer.
-    #[error("rejected archived audit entries from a peer: {0}")]
+    #[error("rejected older audit entries from a peer: {0}")]
     Backfill(#[from] BackfillError),
     /// A database failed. The process must stop, because recent writes may be lost.
     #[error(transparent)]
@@ -166,8 +169,8 @@ pub enum BackupError {
     Version(Fault),
 }
 
-/// The reason why audit entries from a peer were not added to the archive. A node fills the gaps in
-/// its archive from newest to oldest, one signed range of entries (a seal) at a time. The number in
+/// The reason why audit entries from a peer were not added to the history. A node fills the gaps in
+/// its history from newest to oldest, one signed range of entries (a seal) at a time. The number in
 /// each variant is the sequence number of an entry.
 #[derive(Debug, thiserror::Error)]
 pub enum BackfillError {

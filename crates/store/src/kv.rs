@@ -1,6 +1,6 @@
 //! The interface to an ordered key-value database, and its durability guarantees.
 //!
-//! A node has three databases: the log, the state and the archive. They are stored in RocksDB, or
+//! A node has three databases: the log, the state and the history. They are stored in RocksDB, or
 //! in memory during tests.
 
 #[cfg(feature = "testing")]
@@ -30,7 +30,7 @@ pub enum Keyspace {
 impl Keyspace {
     /// The keyspaces of the log database.
     pub const LOG: &[Self] = &[Self::LogMeta, Self::LogEntries];
-    /// The keyspaces of the state database and of the archive.
+    /// The keyspaces of the state database and of the history.
     pub const STATE: &[Self] = &[Self::StateMeta, Self::Rows, Self::Audit];
 }
 

@@ -8,7 +8,7 @@
 //! | [`StateMachine`] | Applies committed log entries to the `state` database. |
 //! | [`StateReader`] | Consistent reads of the state and the audit log. |
 //! | [`Snapshots`] | Snapshot files, which also serve as backups. |
-//! | [`Archive`] | Old audit entries, in the `archive` database. |
+//! | [`History`] | Old audit entries in compressed blocks, in the `history` database. |
 //! | [`PendingParams`] | The parameters of calls that wait for approval, one file each. |
 //! | [`RecordedArguments`] | The redacted arguments of past calls, in an SQLite database. |
 //! | [`DiskMonitor`] | Free disk space and the thresholds at which writes are refused. |
@@ -47,8 +47,8 @@ mod snapshot;
 mod state;
 mod store;
 
-pub use crate::audit::archive::{Archive, Gap, RECENT_ENTRIES};
 pub use crate::audit::block::{DECODED_BYTES_MAX, FormatError};
+pub use crate::audit::history::{History, RECENT_ENTRIES};
 pub use crate::audit::segment::{EntryRange, SEGMENT_ENTRIES, Segment};
 pub use crate::backup::{Backup, RestoreTarget};
 pub use crate::blocking_executor::lower_thread_priority;

@@ -20,6 +20,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _, RetryConfig};
 use crate::audit::block::DECODED_BYTES_MAX;
 use crate::audit::segment::{EntryRange, Segment};
 use crate::blocking_executor::Executor;
+use crate::fault_injection::fail_point;
 
 const SEGMENTS_PREFIX: &str = "audit";
 const SEGMENT_SUFFIX: &str = ".segment";
@@ -230,6 +231,7 @@ impl ObjectStorage {
         let bytes = u64::try_from(encoded.len()).unwrap_or(u64::MAX);
         let written = self.objects.put(&path, encoded.into()).await;
         written.map_err(|error| self.location.access_error(error))?;
+        fail_point!(SegmentUploaded);
         Ok(StoredSegment { range, bytes })
     }
 

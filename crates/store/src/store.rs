@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::audit::archive::{Archive, RECENT_ENTRIES};
+use crate::audit::history::{History, RECENT_ENTRIES};
 use crate::blocking_executor::Executor;
 use crate::context::StoreContext;
 use crate::data_dir::disk_space::DiskMonitor;
@@ -36,8 +36,8 @@ pub struct Store {
     pub reader: StateReader,
     /// Builds and receives snapshots.
     pub snapshots: Snapshots,
-    /// The archive of old audit entries.
-    pub archive: Archive,
+    /// The history of old audit entries.
+    pub history: History,
     /// The parameters of calls that wait for approval.
     pub pending_params: PendingParams,
     /// The redacted arguments of past calls.
@@ -57,7 +57,7 @@ pub struct Options {
     /// The capacity of the decoded row cache. Each row counts as its size in KiB, rounded up.
     pub rows_max: usize,
     /// The number of recent audit entries that stay in the state, and therefore in snapshots. Older
-    /// entries are archived.
+    /// entries are moved to the history.
     pub recent_entries: u64,
     /// The memory budget in bytes. RocksDB's block caches and write buffers are fractions of it.
     pub cache_bytes: usize,
@@ -191,23 +191,24 @@ impl Store {
             data_dir: Arc::clone(&data_dir),
             executor,
         };
-        let archive_db = data_dir.archive()?;
-        let archive = Archive::open(ctx.clone(), Arc::clone(&archive_db), options.recent_entries)?;
+        let history_db = data_dir.history()?;
+        let history = History::open(ctx.clone(), Arc::clone(&history_db), options.recent_entries)?;
         let reader = StateReader {
-            archive: archive_db,
+            history: history_db,
+            block_cache: Arc::default(),
             log: Arc::clone(&log),
             ctx: ctx.clone(),
         };
         let log = LogStore::open(ctx.clone(), log, writer, options.log_memory_bytes)?;
         let last_purged = log.purged_after_startup(applied);
-        let state = StateMachine::open(ctx.clone(), archive.clone(), last_purged, options.rows_max)?;
+        let state = StateMachine::open(ctx.clone(), history.clone(), last_purged, options.rows_max)?;
         #[cfg(feature = "testing")]
         let state = state.with_install_stop(options.stop_install_at);
         Ok(Self {
             state,
             snapshots: Snapshots::new(ctx, log.growth()),
             log,
-            archive,
+            history,
             reader,
             pending_params: data_dir.pending_params(),
             recorded_arguments: RecordedArguments::new(

@@ -75,6 +75,7 @@ impl Host {
             self.seed.wrapping_mul(1_000_003) ^ (self.initial_raft_id << 32) ^ start_count,
         );
         let node = Node::start(Setup {
+            retention: None,
             member: member(&self.name),
             configured_members: self.names.iter().map(|name| member(name)).collect(),
             store,

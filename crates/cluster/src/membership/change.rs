@@ -21,10 +21,11 @@ use machine::{Command, Refusal, Reply};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use store::{Archive, Member, injected_bug};
+use store::{Member, injected_bug};
 use tokio::time::Instant;
 use wire::proto::haltgate::peer::v1 as peer;
 
+use crate::audit_log::AuditLog;
 use crate::error::{MemberError, Rejection, Unavailable};
 use crate::health::leader_transfer::MAX_LAG_ENTRIES;
 use crate::proposal::batcher::Priority;
@@ -57,17 +58,21 @@ pub enum Force {
 pub struct Membership {
     replica: Arc<Replica>,
     submitter: Arc<Submitter>,
-    archive: Archive,
+    audit_log: Arc<AuditLog>,
     /// Held for the duration of a change.
     change_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Membership {
-    pub(crate) fn new(replica: &Arc<Replica>, submitter: &Arc<Submitter>, archive: &Archive) -> Arc<Self> {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        submitter: &Arc<Submitter>,
+        audit_log: &Arc<AuditLog>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: replica.clone(),
             submitter: submitter.clone(),
-            archive: archive.clone(),
+            audit_log: audit_log.clone(),
             change_lock: Arc::default(),
         })
     }
@@ -445,7 +450,7 @@ impl Membership {
     pub async fn poll(&self, timeout: Duration) -> Vec<MemberReport> {
         let poll_one = |known: MemberStatus| async move {
             let response = if known.raft_id == self.replica.raft_id() {
-                Some((self.replica.progress().halt_epoch, self.archive.missing_count()))
+                Some((self.replica.progress().halt_epoch, self.audit_log.missing_count()))
             } else {
                 let hello = self.replica.peers.hello_member(&known, timeout).await;
                 hello.map(|hello| (hello.halt_epoch, hello.missing_entries))

@@ -323,6 +323,11 @@ fn check_forwardable(command: &Command, from: &str) -> Result<(), Refusal> {
             from: from.to_owned(),
             owner: key.node.clone(),
         },
+        // A node must not release another node's legal hold.
+        Command::RecordRetention(record) if record.node != from => InvalidError::ForeignRetention {
+            from: from.to_owned(),
+            owner: record.node.clone(),
+        },
         // The first set of command-signing CAs cannot be verified against an earlier set. The
         // leader therefore accepts this command only from a client that it has authenticated
         // itself.

@@ -73,7 +73,7 @@ pub(crate) enum TrafficClass {
     Urgent,
     /// Forwarded calls, reads and the parameters of pending calls.
     Calls,
-    /// Bulk transfers of snapshots and archived audit entries.
+    /// Bulk transfers of snapshots and older audit entries.
     Snapshots,
     /// The replication of recorded arguments, whose requests wait until there are new records.
     Arguments,

@@ -27,7 +27,7 @@ const SAVE_SESSION: &str = "
     INSERT INTO sessions VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)
     ON CONFLICT DO UPDATE SET
         last_sequence = ?2, last_time = ?8, ended = ?9, allowed = ?10, denied = ?11, cost = ?12";
-const SAVE_CALL: &str = "REPLACE INTO calls VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
+const SAVE_CALL: &str = "REPLACE INTO calls VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
 const SAVE_APPROVAL: &str = "REPLACE INTO approvals VALUES (?1, ?2, ?3, ?4)";
 
 /// The sessions of a batch, by ID and organization.
@@ -120,6 +120,7 @@ impl Batch {
                         call.success,
                         call.model,
                         call.finished_at,
+                        entry.sequence.cast_signed(),
                     ])?;
                 }
                 Kind::ApprovalDecided => {

@@ -11,9 +11,10 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 use wire::proto::haltgate::audit::v1::AuditSession;
 
 use super::IndexError;
+use super::postings::BLOCK_ENTRIES;
 
 /// The version of the schema and of its contents. An index with another version is rebuilt.
-const VERSION: i64 = 1;
+const VERSION: i64 = 2;
 const FILE_NAME: &str = "index.db";
 
 /// In exclusive mode, SQLite needs no memory-mapped file, whose I/O errors would be fatal signals.
@@ -46,13 +47,23 @@ const SCHEMA: &str = "
     CREATE INDEX sessions_by_name ON sessions (name, organization, agent);
     CREATE TABLE calls (
         session INTEGER, number INTEGER, cost INTEGER, input_tokens INTEGER, output_tokens INTEGER,
-        duration_ms INTEGER, success INTEGER, model TEXT, finished_at INTEGER,
+        duration_ms INTEGER, success INTEGER, model TEXT, finished_at INTEGER, last_sequence INTEGER,
         PRIMARY KEY (session, number)
     ) WITHOUT ROWID;
     CREATE TABLE approvals (
         session INTEGER, id TEXT, approver TEXT, decision TEXT, PRIMARY KEY (session, id)
     ) WITHOUT ROWID;
 ";
+
+/// Deletes the rows that describe only entries before the parameter.
+const TRIM: [&str; 3] = [
+    "DELETE FROM calls WHERE session < ?1 AND last_sequence < ?1",
+    "DELETE FROM sessions WHERE first_sequence < ?1 AND last_sequence < ?1",
+    "DELETE FROM approvals WHERE session < ?1 AND session NOT IN (SELECT first_sequence FROM sessions)",
+];
+/// Trimming scans the calls of all long sessions, so it waits until the pruned entries amount to
+/// the remaining ones divided by this number.
+const TRIM_DIVISOR: u64 = 32;
 
 pub const SELECT_SESSION: &str = "SELECT * FROM sessions WHERE id = ?1 AND organization = ?2";
 pub const SELECT_CALL: &str = "SELECT * FROM calls WHERE session = ?1 AND number = ?2";
@@ -64,6 +75,8 @@ pub struct Database {
     /// The newest entry that the database contains.
     pub head: ChainHead,
     file: Option<PathBuf>,
+    /// The oldest entry that the last trimming kept.
+    first: u64,
 }
 
 impl Database {
@@ -98,7 +111,23 @@ impl Database {
             connection,
             head,
             file,
+            first: 1,
         })
+    }
+
+    /// Deletes the rows for the entries before `first`. SQLite reuses their pages for new rows.
+    pub fn trim(&mut self, first: u64) -> Result<(), IndexError> {
+        if first.saturating_sub(self.first) <= self.head.sequence.saturating_sub(first) / TRIM_DIVISOR {
+            return Ok(());
+        }
+        let block = (first / BLOCK_ENTRIES).cast_signed();
+        self.connection
+            .execute("DELETE FROM postings WHERE block < ?1", [block])?;
+        for statement in TRIM {
+            self.connection.execute(statement, [first.cast_signed()])?;
+        }
+        self.first = first;
+        Ok(())
     }
 
     /// Fails if the file was deleted while it was open.

@@ -112,7 +112,7 @@ impl Indexer {
                     tracing::warn!(%error, "rebuilding the search index");
                     continue;
                 }
-                Ok(false) | Err(IndexError::Log(StoreError::NotBackfilled(_))) => {}
+                Ok(false) | Err(IndexError::Log(StoreError::NotBackfilled(_) | StoreError::Pruned(_))) => {}
                 Err(error) if is_new => tracing::warn!(%error, "the search index is not being updated"),
                 Err(_) => {}
             }

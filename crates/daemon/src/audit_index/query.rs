@@ -16,8 +16,6 @@ use super::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
 use super::postings::{self, BLOCK_ENTRIES, Field, Matcher, blocks, filter_terms};
 use super::{AuditIndex, IndexError, Log};
 
-/// The sequence number of the oldest entry in the log.
-const FIRST_SEQUENCE: u64 = 1;
 /// The number of blocks after which a page ends even if it is not full, so that a search of a very
 /// long log does not delay other searches. They contain about 17 million entries.
 const PAGE_BLOCKS_MAX: usize = 4096;
@@ -143,8 +141,9 @@ fn read_permitted(log: &impl Log, sequence: u64, filter: &Filter) -> Result<Entr
 /// binary search of the log finds them.
 fn time_range(database: &Database, log: &impl Log, filter: &Filter) -> Result<Range<u64>, IndexError> {
     let end = database.head.sequence.saturating_add(1);
+    let first = log.first()?.min(end);
     let first_at_or_after = |time: Timestamp| {
-        let (mut low, mut high) = (FIRST_SEQUENCE, end);
+        let (mut low, mut high) = (first, end);
         while low < high {
             let middle = low.midpoint(high);
             match log.entry(middle)? {
@@ -154,7 +153,7 @@ fn time_range(database: &Database, log: &impl Log, filter: &Filter) -> Result<Ra
         }
         Ok::<_, IndexError>(low)
     };
-    let start = filter.since.map_or(Ok(FIRST_SEQUENCE), first_at_or_after)?;
+    let start = filter.since.map_or(Ok(first), first_at_or_after)?;
     Ok(start..filter.until.map_or(Ok(end), first_at_or_after)?)
 }
 

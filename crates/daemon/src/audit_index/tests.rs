@@ -339,6 +339,56 @@ fn index_waits_for_entries_that_a_snapshot_skipped() {
     assert_eq!(index.take_rebuilds(), 0);
 }
 
+/// A log whose entries before the given one have been pruned.
+struct PrunedLog(SampleLog, u64);
+
+impl Log for PrunedLog {
+    fn head(&self) -> Result<Option<(String, u64)>, StoreError> {
+        self.0.head()
+    }
+
+    fn first(&self) -> Result<u64, StoreError> {
+        Ok(self.1)
+    }
+
+    fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
+        Ok(self.entries(sequence, 1)?.pop())
+    }
+
+    fn entries(&self, from: u64, max: usize) -> Result<Vec<Entry>, StoreError> {
+        match from < self.1 {
+            true => Err(StoreError::Pruned(from)),
+            false => self.0.entries(from, max),
+        }
+    }
+}
+
+#[test]
+fn index_drops_pruned_entries() {
+    let row_counts = |index: &AuditIndex| {
+        let database = index.database.lock();
+        let connection = &database.as_ref().unwrap().connection;
+        ["postings", "sessions", "calls"].map(|table| {
+            let sql = format!("SELECT count(*) FROM {table}");
+            connection
+                .query_row(&sql, [], |row| row.get::<_, i64>(0))
+                .unwrap()
+        })
+    };
+    let (existing, new) = (AuditIndex::new(None), AuditIndex::new(None));
+    catch_up(&existing, &log(20_000));
+    let before = row_counts(&existing);
+    let pruned = PrunedLog(log(20_000), 19_900);
+    for index in [&existing, &new] {
+        catch_up(index, &pruned);
+        let found = search(index, &pruned, AuditSearchRequest::default());
+        assert_eq!(found, Vec::from_iter((19_900..=20_000).rev()));
+    }
+    for (before, after) in before.into_iter().zip(row_counts(&existing)) {
+        assert!(after < before / 2, "{after} of {before} rows remain");
+    }
+}
+
 #[test]
 fn statements_scan_no_tables() {
     let database = Database::open(None).unwrap();

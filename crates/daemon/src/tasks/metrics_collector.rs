@@ -107,7 +107,24 @@ pub fn refresh_gauges(state: &ServerState) {
     metrics.calls_in_flight.set(gauge(in_flight));
     if let Ok(Some(chain)) = node.reader().chain() {
         metrics.audit_sealed_sequence.set(gauge(chain.sealed_to));
+        let retention = chain.retention.unwrap_or_default();
+        metrics.audit_pruned_sequence.set(gauge(retention.pruned_to));
+        let pending = node
+            .audit_log()
+            .count_unarchived(retention.discarded_to + 1, chain.sealed_to);
+        metrics.audit_archive_pending_entries.set(gauge(pending));
     }
+    let (log, archive) = (node.audit_log(), node.archive_health());
+    metrics.audit_history_bytes.set(gauge(log.history_bytes()));
+    metrics.audit_legal_hold.set(node.has_legal_hold().into());
+    metrics.audit_archive_bytes.set(gauge(log.archive_bytes()));
+    metrics.audit_archive_failing.set(archive.is_failing().into());
+    let free_mib = archive
+        .free_bytes()
+        .map(|bytes| u32::try_from(bytes >> 20).unwrap_or(u32::MAX));
+    metrics
+        .audit_archive_free_bytes
+        .set(free_mib.map_or(f64::NAN, |mib| f64::from(mib) * 1_048_576.0));
 }
 
 /// Reads the resource usage of this process from `/proc` (see proc(5)).

@@ -141,6 +141,15 @@ families! {
     audit_sealed_sequence: IntGauge "haltgate_audit_sealed_sequence" "Sequence number of the newest audit entry that is covered by a seal.";
     audit_missing_entries: IntGauge "haltgate_audit_missing_entries"
         "Number of older audit entries that this node has yet to fetch from its peers.";
+    audit_pruned_sequence: IntGauge "haltgate_audit_pruned_sequence" "Sequence number of the newest audit entry that any node has pruned.";
+    audit_history_bytes: IntGauge "haltgate_audit_history_bytes" "Size of the compressed audit entries on this node.";
+    audit_legal_hold: IntGauge "haltgate_audit_legal_hold" "1 if a member has placed a legal hold, which stops pruning.";
+    audit_archive_bytes: IntGauge "haltgate_audit_archive_bytes" "Size of this cluster's segments in this node's archive.";
+    audit_archive_pending_entries: IntGauge "haltgate_audit_archive_pending_entries"
+        "Number of sealed audit entries that are not in this node's archive.";
+    audit_archive_failing: IntGauge "haltgate_audit_archive_failing" "1 if the last attempt to archive or prune audit entries failed.";
+    audit_archive_free_bytes: Gauge "haltgate_audit_archive_free_bytes"
+        "Free space of the archive, or NaN unless it is a directory on a separate volume.";
     audit_index_lag_entries: IntGauge "haltgate_audit_index_lag_entries"
         "Number of audit entries that this node has yet to add to its search index.";
     audit_index_lag_seconds: Gauge "haltgate_audit_index_lag_seconds"

@@ -4,7 +4,9 @@
 use audit::{Entry, KeyChange, KeyRing, Kind, Seal, canonical_encoding};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
-use crate::command::{AdvanceChannelCursor, RecordAuthFailure, RegisterKey, RetireKey};
+use crate::command::{
+    AdvanceChannelCursor, RecordAuthFailure, RecordRetention, RegisterKey, RetentionEvent, RetireKey,
+};
 use crate::refusal::{AccessError, ConflictError, InvalidError, PreconditionError};
 use crate::row::reply::Reply;
 use crate::row::{ChannelCursor, Read as _, Record, Requester};
@@ -75,6 +77,43 @@ pub(crate) fn seal(ctx: &mut ApplyContext<'_>, seal: &Seal) -> ApplyResult {
     ctx.chain.sealed_to = seal.to;
     ctx.save(Record::new(seal.to, seal.clone()));
     Ok(Reply::Done(ctx.position(0)))
+}
+
+/// Records pruning or a legal hold. All nodes prune the same entries, so only the first report of a
+/// range is written to the audit log.
+pub(crate) fn record_retention(ctx: &mut ApplyContext<'_>, record: &RecordRetention) -> ApplyResult {
+    let mut retention = ctx.chain.retention.clone().unwrap_or_default();
+    let entry = match record.event {
+        RetentionEvent::Pruned { to, .. } if to > ctx.chain.sealed_to => {
+            return Err(InvalidError::UnsealedPruning(to).into());
+        }
+        RetentionEvent::Pruned { to, discarded } => {
+            let (reason, recorded_to) = match discarded {
+                true => ("discarded", &mut retention.discarded_to),
+                false => ("archived", &mut retention.pruned_to),
+            };
+            let from = recorded_to.saturating_add(1);
+            *recorded_to = to.max(*recorded_to);
+            retention.pruned_to = to.max(retention.pruned_to);
+            (from <= to).then(|| Entry {
+                reason: reason.to_owned(),
+                detail: format!("entries {from} to {to}"),
+                ..ctx.entry(Kind::AuditPruned)
+            })
+        }
+        RetentionEvent::LegalHold(true) => {
+            let is_new = retention.legal_holds.insert(record.node.clone());
+            is_new.then(|| ctx.entry(Kind::LegalHoldPlaced))
+        }
+        RetentionEvent::LegalHold(false) => {
+            let existed = retention.legal_holds.remove(&record.node);
+            existed.then(|| ctx.entry(Kind::LegalHoldReleased))
+        }
+    };
+    ctx.chain.retention = Some(retention);
+    let operator_id = format!("node/{}", record.node);
+    let sequence = entry.map_or(0, |entry| ctx.record(Entry { operator_id, ..entry }));
+    Ok(Reply::Done(ctx.position(sequence)))
 }
 
 /// Records an authorization failure of the API layer in the audit log. This always returns a

@@ -5,6 +5,8 @@
 //! revocation blocks an identity or certificate. A restore creates a new cluster from a backup and
 //! starts a new chain.
 
+use std::collections::BTreeSet;
+
 use audit::{ChainHead, Frontier};
 use decision::{Digest, Timestamp};
 use siphasher::sip128::SipHasher13;
@@ -73,6 +75,20 @@ decision::stored! {
         /// A running digest of all row changes, in batch and key order. Nodes that applied the same
         /// log have the same digest, so comparing it detects divergence without reading all rows.
         3 state: Digest,
+        /// The state of pruning, or `None` until the first pruning or legal hold.
+        4 retention: Option<Retention>,
+    }
+
+    /// What the nodes have reported about pruning the audit log. Each node decides for itself what
+    /// it deletes, so no command can make a node delete entries.
+    #[derive(Default)]
+    pub struct Retention {
+        /// The last entry that any node has pruned, or 0.
+        0 pruned_to: u64,
+        /// The last entry that any node has pruned without archiving it, or 0.
+        1 discarded_to: u64,
+        /// The names of the nodes that have placed a legal hold.
+        2 legal_holds: BTreeSet<String>,
     }
 }
 
@@ -101,6 +117,7 @@ impl Chain {
             frontier: Frontier::default(),
             sealed_to: 0,
             state: Digest::sha256(&[]),
+            retention: None,
         }
     }
 }

@@ -1,13 +1,17 @@
-//! Reads the audit log across the state, which has the recent entries, and the archive.
+//! Reads the audit log across the state, which has the recent entries, and the history.
 //!
 //! Entries are numbered from 1. A seal contains the signatures for a range of entries. A node that
 //! has installed a snapshot may lack some old entries until it has fetched (backfilled) them from a
 //! peer. A read that starts in such a gap fails with `NotBackfilled`, and a read that runs into one
-//! returns the part before it.
+//! returns the part before it. A read of an entry that has been pruned fails with `Pruned`.
+
+use std::sync::Arc;
 
 use audit::{Entry, Seal};
-use machine::row::{Fault, Key, Row, Rows as _};
+use machine::row::{Chain, Fault, Key, Read as _, Retention, Row, Rows as _};
+use parking_lot::Mutex;
 
+use crate::audit::block::Block;
 use crate::db_keys;
 use crate::error::StoreError;
 use crate::kv::{Keyspace, Read, read_range};
@@ -15,54 +19,100 @@ use crate::raft::codec;
 use crate::state::rows::DbRows;
 
 /// The two parts of the audit log. `recent` must be a point-in-time view of the state, so that
-/// entries that are archived during a read remain visible.
+/// entries that are moved to the history during a read remain visible.
 pub(crate) struct ChainView<'v> {
     pub recent: &'v dyn Read,
-    pub archive: &'v dyn Read,
+    pub history: &'v dyn Read,
+    pub cache: &'v BlockCache,
+}
+
+/// The most recently decoded block. Consecutive reads usually need the same one.
+#[derive(Debug, Default)]
+pub(crate) struct BlockCache(Mutex<([u8; 32], Arc<Vec<Entry>>)>);
+
+impl BlockCache {
+    fn decode(&self, block: &Block) -> Result<Arc<Vec<Entry>>, StoreError> {
+        let (last_hash, cached) = self.0.lock().clone();
+        let has_same_start = cached
+            .first()
+            .is_some_and(|first| first.previous_hash == block.previous.hash);
+        if has_same_start && last_hash == block.last_hash {
+            return Ok(cached);
+        }
+        let entries = Arc::new(block.entries().map_err(|error| {
+            StoreError::Corrupt(format!(
+                "the audit block after entry {}: {error}",
+                block.previous.sequence
+            ))
+        })?);
+        *self.0.lock() = (block.last_hash, Arc::clone(&entries));
+        Ok(entries)
+    }
 }
 
 impl ChainView<'_> {
     /// Returns an entry, or `None` if it does not exist yet.
     pub fn entry(&self, sequence: u64) -> Result<Option<Entry>, StoreError> {
-        let key = db_keys::number(sequence);
-        let found = match self.recent.get(Keyspace::Audit, &key)? {
-            None => self.archive.get(Keyspace::Audit, &key)?,
-            found => found,
-        };
-        match found {
+        match self.recent.get(Keyspace::Audit, &db_keys::number(sequence))? {
             Some(bytes) => decode(sequence, &bytes).map(Some),
-            // The entry is older than those in the state, so it exists, but not on this node.
-            None if sequence > 0 && first_sequence(self.recent)?.is_some_and(|first| sequence < first) => {
-                Err(StoreError::NotBackfilled(sequence))
-            }
-            None => Ok(None),
+            None if sequence == 0 => Ok(None),
+            None => Ok(self.entries(sequence, 1)?.pop()),
         }
     }
 
     /// Returns up to `max` consecutive entries, starting at `from` and stopping at the first gap.
     pub fn entries(&self, from: u64, max: usize) -> Result<Vec<Entry>, StoreError> {
-        let from = from.max(1);
-        let mut recent = entries(self.recent, from, None, max)?;
-        let recent_start = recent.first().map(|entry| entry.sequence);
-        // The archive is needed only if the state starts after `from`.
-        let Some(recent_start) = recent_start.filter(|recent_start| *recent_start > from) else {
-            return Ok(recent);
-        };
-        let mut archived = entries(self.archive, from, Some(recent_start), max)?;
-        let consecutive = archived.iter().zip(from..);
-        let consecutive = consecutive.take_while(|(entry, expected)| entry.sequence == *expected);
-        archived.truncate(consecutive.count());
-        match archived.last() {
-            None => return Err(StoreError::NotBackfilled(from)),
-            // The archived entries reach the ones in the state, so the two parts can be joined.
-            Some(last) if last.sequence.saturating_add(1) == recent_start => {
-                recent.truncate(max.saturating_sub(archived.len()));
-                archived.append(&mut recent);
+        let (mut found, mut next) = (Vec::new(), from.max(1));
+        while found.len() < max {
+            let remaining = max - found.len();
+            let key = db_keys::number(next);
+            if self.recent.get(Keyspace::Audit, &key)?.is_some() {
+                found.append(&mut entries(self.recent, next, remaining)?);
+                break;
             }
-            // A gap or the limit `max` ended the read within the archive.
-            Some(_) => {}
+            // After a crash, the history can be ahead of the state.
+            if next > audit_head(self.recent)?.map_or(0, |chain| chain.head.sequence) {
+                break;
+            }
+            // The key of a block is the sequence number of its last entry.
+            let decode =
+                |_: &[u8], bytes: &[u8]| codec::decode_exact::<Block>(bytes).map_err(StoreError::corrupt);
+            let block = read_range(self.history, Keyspace::Audit, &key, None, 1, decode)?.pop();
+            let before = found.len();
+            if let Some(block) = block.filter(|block| block.previous.sequence < next) {
+                let entries = self.cache.decode(&block)?;
+                let wanted = entries.iter().skip_while(|entry| entry.sequence < next);
+                found.extend(wanted.take(remaining).cloned());
+            }
+            match found.last() {
+                None => return Err(self.absent(next)),
+                Some(_) if found.len() == before => break,
+                Some(last) => next = last.sequence.saturating_add(1),
+            }
         }
-        Ok(archived)
+        Ok(found)
+    }
+
+    /// Returns the seal that covers `sequence` and all of its entries, or `None` if there is no such
+    /// seal yet.
+    pub fn sealed_range(&self, sequence: u64) -> Result<Option<(Seal, Vec<Entry>)>, StoreError> {
+        let Some(seal) = self.seals_from(sequence, 1)?.pop() else {
+            return Ok(None);
+        };
+        let entries = self.entries(seal.from, seal.entry_count())?;
+        match entries.len() == seal.entry_count() {
+            true => Ok(Some((seal, entries))),
+            false => Err(self.absent(sequence)),
+        }
+    }
+
+    /// Returns the error for an entry that exists, but not on this node.
+    fn absent(&self, sequence: u64) -> StoreError {
+        match retention(self.recent) {
+            Ok(retention) if sequence <= retention.pruned_to => StoreError::Pruned(sequence),
+            Ok(_) => StoreError::NotBackfilled(sequence),
+            Err(error) => error,
+        }
     }
 
     /// Returns up to `max` consecutive seals, starting with the one that covers `sequence`.
@@ -73,28 +123,28 @@ impl ChainView<'_> {
         if recent_start.is_some_and(|recent_start| recent_start <= sequence) {
             return Ok(recent);
         }
-        let mut archived = seals(self.archive, sequence, recent_start.unwrap_or(u64::MAX), max)?;
-        // Keep only the archived seals that follow each other without a gap.
+        let mut older = seals(self.history, sequence, recent_start.unwrap_or(u64::MAX), max)?;
+        // Keep only the older seals that follow each other without a gap.
         let mut next = sequence;
-        let consecutive = archived.iter().take_while(|seal| {
+        let consecutive = older.iter().take_while(|seal| {
             let is_consecutive = seal.from <= next;
             next = seal.to.saturating_add(1);
             is_consecutive
         });
-        let (archived_count, consecutive) = (archived.len(), consecutive.count());
-        archived.truncate(consecutive);
-        match archived.last() {
+        let consecutive = consecutive.count();
+        older.truncate(consecutive);
+        match older.last() {
             // Neither this entry nor any later one has been sealed yet.
-            None if recent.is_empty() && archived_count == 0 => {}
-            None => return Err(StoreError::NotBackfilled(sequence)),
+            None if max == 0 || sequence > audit_head(self.recent)?.map_or(0, |chain| chain.sealed_to) => {}
+            None => return Err(self.absent(sequence)),
             Some(last) if Some(last.to.saturating_add(1)) == recent_start => {
-                recent.truncate(max.saturating_sub(archived.len()));
-                archived.append(&mut recent);
+                recent.truncate(max.saturating_sub(older.len()));
+                older.append(&mut recent);
             }
-            // A gap, the limit `max` or the newest seal ended the read within the archive.
+            // A gap, the limit `max` or the newest seal ended the read within the history.
             Some(_) => {}
         }
-        Ok(archived)
+        Ok(older)
     }
 }
 
@@ -104,17 +154,32 @@ pub(crate) fn first_sequence(db: &dyn Read) -> Result<Option<u64>, StoreError> {
     Ok(read_range(db, Keyspace::Audit, &[], None, 1, sequence)?.pop())
 }
 
-/// Returns up to `max` entries whose sequence numbers are in `from..until`.
-fn entries(db: &dyn Read, from: u64, until: Option<u64>, max: usize) -> Result<Vec<Entry>, StoreError> {
-    let (from, until) = (db_keys::number(from), until.map(db_keys::number));
-    let until = until.as_ref().map(<[u8; 8]>::as_slice);
-    read_range(db, Keyspace::Audit, &from, until, max, |key, bytes| {
-        decode(db_keys::read_number(key).map_err(StoreError::corrupt)?, bytes)
-    })
+/// Returns the head of the audit log, or `None` if the cluster is not initialized.
+pub(crate) fn audit_head(state: &dyn Read) -> Result<Option<Chain>, StoreError> {
+    DbRows(state).chain().map_err(StoreError::corrupt)
+}
+
+/// Returns what the nodes have reported about pruning.
+pub(crate) fn retention(state: &dyn Read) -> Result<Retention, StoreError> {
+    Ok(audit_head(state)?
+        .and_then(|chain| chain.retention)
+        .unwrap_or_default())
+}
+
+/// Returns up to `max` entries of the state, starting at `from`.
+pub(crate) fn entries(state: &dyn Read, from: u64, max: usize) -> Result<Vec<Entry>, StoreError> {
+    read_range(
+        state,
+        Keyspace::Audit,
+        &db_keys::number(from),
+        None,
+        max,
+        |key, bytes| decode(db_keys::read_number(key).map_err(StoreError::corrupt)?, bytes),
+    )
 }
 
 /// Returns up to `max` seals whose last entry is in `from..until`.
-fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
+pub(crate) fn seals(db: &dyn Read, from: u64, until: u64, max: usize) -> Result<Vec<Seal>, StoreError> {
     // The key of a seal is the last sequence number that it covers.
     let rows = DbRows(db).scan(&Key::Seal(from), &Key::Seal(until), max);
     let rows = rows.map_err(StoreError::corrupt)?;

@@ -92,11 +92,21 @@ impl Segment {
 
     /// Returns each seal with the entries that it covers.
     pub fn sealed_ranges(&self) -> impl Iterator<Item = (&Seal, &[Entry])> {
+        self.seals.iter().map(|seal| (seal, self.entries_of(seal)))
+    }
+
+    /// Returns the entries that a seal covers.
+    pub fn entries_of(&self, seal: &Seal) -> &[Entry] {
         let position = |sequence| self.entries.partition_point(|entry| entry.sequence <= sequence);
-        self.seals.iter().map(move |seal| {
-            let covered = position(seal.from.saturating_sub(1))..position(seal.to);
-            (seal, self.entries.get(covered).unwrap_or_default())
-        })
+        let covered = position(seal.from.saturating_sub(1))..position(seal.to);
+        self.entries.get(covered).unwrap_or_default()
+    }
+
+    /// Returns whether this segment has all entries and seals of another one.
+    pub fn contains(&self, other: &Self) -> bool {
+        let from = other.range().map_or(0, |range| range.from);
+        let own = self.sealed_ranges().skip_while(|(seal, _)| seal.from < from);
+        own.take(other.seals.len()).eq(other.sealed_ranges())
     }
 
     /// Returns the contents of the segment's file.

@@ -184,6 +184,17 @@ impl DiskMonitor {
         Some((bytes(stats.f_bavail), bytes(stats.f_blocks)))
     }
 
+    /// Returns the free bytes of the file system that contains `path`, or `None` if that is the file
+    /// system of the data directory.
+    pub(crate) fn free_bytes_elsewhere(&self, path: &Path) -> io::Result<Option<u64>> {
+        let device = |path: &Path| rustix::fs::stat(path).map(|stat| stat.st_dev);
+        if self.0.dir.as_deref().map(device).transpose()? == Some(device(path)?) {
+            return Ok(None);
+        }
+        let stats = statvfs(path)?;
+        Ok(Some(stats.f_bavail.saturating_mul(stats.f_frsize)))
+    }
+
     /// Creates the reserve file if it is missing and there is enough free space. This blocks, and
     /// it may have to write the whole file.
     pub fn create_reserve(&self) {

@@ -40,7 +40,7 @@ pub(crate) struct FsDataDir {
 
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshot";
-const ARCHIVE: &str = "archive";
+const HISTORY: &str = "history";
 const PENDING_PARAMS: &str = "held";
 /// A marker that exists until a restore is complete. A partly restored node is unsafe to start,
 /// because its kill switch may not be engaged yet.
@@ -222,10 +222,10 @@ impl DataDir for FsDataDir {
         Ok(())
     }
 
-    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        let archive = self.open_db(ARCHIVE, Kind::Archive, Missing::Create)?;
+    fn history(&self) -> Result<Arc<dyn KvStore>, StoreError> {
+        let history = self.open_db(HISTORY, Kind::History, Missing::Create)?;
         metadata::sync_dir(&self.dir)?;
-        Ok(archive)
+        Ok(history)
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {
@@ -331,7 +331,7 @@ fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Res
         "CURRENT.part",
         LOG,
         SNAPSHOTS,
-        ARCHIVE,
+        HISTORY,
         PENDING_PARAMS,
         RESTORING,
         "state-1",

@@ -25,7 +25,7 @@ struct Disks {
     state: MemoryDisk,
     /// The state that a snapshot is being loaded into, until it is activated.
     new_state: Option<MemoryDisk>,
-    archive: MemoryDisk,
+    history: MemoryDisk,
     snapshot: Option<SnapshotData>,
     pending_params: PendingParams,
 }
@@ -42,7 +42,7 @@ impl MemoryNode {
             log: MemoryDisk::default(),
             state: MemoryDisk::default(),
             new_state: None,
-            archive: MemoryDisk::default(),
+            history: MemoryDisk::default(),
             snapshot: None,
             pending_params: PendingParams::in_memory(),
         })))
@@ -59,7 +59,7 @@ impl MemoryNode {
             CrashSurvival::Nothing | CrashSurvival::Everything => survival,
         };
         disks.state.crash(vary(32));
-        disks.archive.crash(vary(16));
+        disks.history.crash(vary(16));
         disks.new_state = None;
         if survival == CrashSurvival::Nothing {
             disks.pending_params = PendingParams::in_memory();
@@ -75,7 +75,7 @@ impl MemoryNode {
             log: disks.log.copy(),
             state: disks.state.copy(),
             new_state: None,
-            archive: disks.archive.copy(),
+            history: disks.history.copy(),
             snapshot: disks.snapshot.clone(),
             pending_params: PendingParams::in_memory(),
         })))
@@ -125,8 +125,8 @@ impl DataDir for MemoryNode {
         Ok(())
     }
 
-    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        Ok(Arc::new(self.0.lock().archive.attach()))
+    fn history(&self) -> Result<Arc<dyn KvStore>, StoreError> {
+        Ok(Arc::new(self.0.lock().history.attach()))
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {

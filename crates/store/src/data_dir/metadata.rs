@@ -8,7 +8,8 @@
 //!   LAST_BACKUP the time of the last backup; the server writes it for its metrics
 //!   log/        the Raft log database
 //!   state-N/    the state database; installing a snapshot creates state-(N+1)
-//!   archive/    the database of old audit entries
+//!   history/    the database of old audit entries
+//!   archive/    the default location of the audit archive
 //!   search/     the search index of the audit log, which the server manages
 //!   snapshot/   the current snapshot
 //!   held/       the parameters of calls that wait for approval, one file each

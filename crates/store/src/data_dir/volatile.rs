@@ -71,8 +71,8 @@ impl DataDir for VolatileDataDir {
         Err(cannot_install())
     }
 
-    fn archive(&self) -> Result<Arc<dyn KvStore>, StoreError> {
-        self.create_db("archive", Kind::Archive)
+    fn history(&self) -> Result<Arc<dyn KvStore>, StoreError> {
+        self.create_db("history", Kind::History)
     }
 
     fn new_snapshot(&self) -> Result<Box<dyn SnapshotWriter>, StoreError> {

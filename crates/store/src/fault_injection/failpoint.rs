@@ -58,12 +58,18 @@ pub(crate) enum Failpoint {
     SnapshotCommitted,
     /// The new state is active. The old state still exists, and the log still belongs to it.
     StateSwitched,
-    /// Some audit entries have been copied to the archive, which has not been synced.
-    EntriesHalfArchived,
-    /// Audit entries are durable in the archive, and they are still in the state.
-    EntriesArchived,
-    /// The archived audit entries have been deleted from the state.
+    /// Some audit entries have been copied to the history, which has not been synced.
+    EntriesHalfCopied,
+    /// Audit entries are durable in the history, and they are still in the state.
+    EntriesCopied,
+    /// The older audit entries have been deleted from the state.
     EntriesLeftState,
+    /// A segment is in the archive, but the node has not noted that yet.
+    SegmentUploaded,
+    /// The audit log records the pruning of entries that are still in the history.
+    BeforePruning,
+    /// Entries have been deleted from the history, which has not been synced.
+    EntriesPruned,
     /// A restore has loaded the old cluster's rows, but it has not engaged the kill switch.
     BackupLoaded,
     /// A restore has completed one step of converting the rows.

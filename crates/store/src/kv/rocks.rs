@@ -1,6 +1,6 @@
 //! The RocksDB backend.
 //!
-//! The log, the state and the archive are separate RocksDB databases, so that a sync of the log
+//! The log, the state and the history are separate RocksDB databases, so that a sync of the log
 //! does not wait for writes to the other two.
 //!
 //! Haltgate can link either the bundled RocksDB, whose only compression codec is LZ4, or a prebuilt
@@ -37,8 +37,8 @@ pub(crate) struct RocksStore {
 pub(crate) enum Kind {
     Log,
     State,
-    /// The archive has the same keyspaces as the state, but it is rarely read.
-    Archive,
+    /// The history has the same keyspaces as the state, but it is rarely read.
+    History,
 }
 
 impl Kind {
@@ -46,7 +46,7 @@ impl Kind {
     const fn durability(self) -> Durability {
         match self {
             Self::Log => Durability::Synced,
-            Self::State | Self::Archive => Durability::Unsynced,
+            Self::State | Self::History => Durability::Unsynced,
         }
     }
 
@@ -59,7 +59,7 @@ impl Kind {
         match self {
             Self::Log => (64, 32),
             Self::State => (8, 16),
-            Self::Archive => (128, 64),
+            Self::History => (128, 64),
         }
     }
 }
@@ -92,8 +92,8 @@ const CACHE_SHARD_BITS: i32 = 2;
 const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
 /// The limit on open table files. Each one uses a file descriptor, and memory for its index.
 const OPEN_FILES_MAX: i32 = 512;
-/// The archive has a lower limit, because it grows without bound and is rarely read.
-const ARCHIVE_OPEN_FILES_MAX: i32 = 32;
+/// The history has a lower limit, because it is large and rarely read.
+const HISTORY_OPEN_FILES_MAX: i32 = 32;
 
 impl RocksStore {
     /// Checks the database's files and opens it. `cache_bytes` is the memory budget of the whole
@@ -133,14 +133,14 @@ impl RocksStore {
                 options.set_track_and_verify_wals_in_manifest(true);
                 Keyspace::LOG
             }
-            Kind::State | Kind::Archive => {
+            Kind::State | Kind::History => {
                 // These writes are not synced, so power loss may leave any prefix of them. The
-                // state recovers from the Raft log, and the archive from the state or from peers.
+                // state recovers from the Raft log, and the history from the state or from peers.
                 // Atomic flush ensures that all column families have the same prefix.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
-                if kind == Kind::Archive {
-                    options.set_max_open_files(ARCHIVE_OPEN_FILES_MAX);
+                if kind == Kind::History {
+                    options.set_max_open_files(HISTORY_OPEN_FILES_MAX);
                     // Each shard of the table cache holds at least one open file.
                     options.set_table_cache_num_shard_bits(CACHE_SHARD_BITS);
                     options.set_db_write_buffer_size(buffer_bytes);

@@ -34,7 +34,7 @@ use openraft::EntryPayload;
 use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 
-use crate::audit::archive::Archive;
+use crate::audit::history::History;
 use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::StoreError;
@@ -66,7 +66,7 @@ pub struct StateMachine {
     placeholder: Option<SnapshotData>,
     /// Whether the database may contain the ahead-of-log marker (see the module documentation).
     may_have_marker: bool,
-    archive: Archive,
+    history: History,
     /// The stage at which tests abort a snapshot installation.
     #[cfg(feature = "testing")]
     stop_install_at: Option<snapshot::InstallStage>,
@@ -88,7 +88,7 @@ impl StateMachine {
     /// Fails if the state cannot be read, or if this binary does not support its version.
     pub(crate) fn open(
         ctx: StoreContext,
-        archive: Archive,
+        history: History,
         last_purged: Option<LogId>,
         row_cache_capacity: usize,
     ) -> Result<Self, StoreError> {
@@ -108,7 +108,7 @@ impl StateMachine {
             membership,
             last_reported_snapshot: placeholder.as_ref().map_or(snapshot_log_id, |_| applied),
             placeholder,
-            archive,
+            history,
             #[cfg(feature = "testing")]
             stop_install_at: None,
             // The marker may exist, so the next write must update or delete it.
@@ -254,14 +254,14 @@ impl StateMachine {
 
     /// Replaces the state with the contents of a snapshot.
     async fn install(&mut self, data: SnapshotData) -> Result<(), StoreError> {
-        let (data_dir, archive) = (Arc::clone(&self.ctx.data_dir), self.archive.clone());
+        let (data_dir, history) = (Arc::clone(&self.ctx.data_dir), self.history.clone());
         let info = data.info().clone();
         #[cfg(feature = "testing")]
         let stop_at = self.stop_install_at;
         let install = move || {
             snapshot::install(
                 data_dir.as_ref(),
-                &archive,
+                &history,
                 &data,
                 #[cfg(feature = "testing")]
                 stop_at,
@@ -280,7 +280,7 @@ impl StateMachine {
         self.ctx.current.replace(state, info.applied, progress);
         // The new state may leave a gap in the audit log. This call updates the count of missing
         // entries, and its result is not needed.
-        self.archive.newest_gap().map(drop)
+        self.history.newest_gap().map(drop)
     }
 }
 

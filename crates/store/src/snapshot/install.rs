@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::audit::archive::Archive;
+use crate::audit::history::History;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
@@ -47,7 +47,7 @@ impl InstallStage {
 /// Fails if the snapshot is corrupt or belongs to another cluster. The old state then stays active.
 pub(crate) fn install(
     data_dir: &dyn DataDir,
-    archive: &Archive,
+    history: &History,
     data: &SnapshotData,
     #[cfg(feature = "testing")] stop_at: Option<InstallStage>,
 ) -> Result<Arc<dyn KvStore>, StoreError> {
@@ -63,8 +63,8 @@ pub(crate) fn install(
     #[cfg(feature = "testing")]
     InstallStage::Loaded.reached(stop_at)?;
     // The old state may have the last copy of some audit entries.
-    if let Err(error) = archive.archive_before(db.view().as_ref()) {
-        tracing::warn!(%error, "could not archive this node's audit entries while installing a snapshot; they will be fetched from peers");
+    if let Err(error) = history.copy_before(db.view().as_ref()) {
+        tracing::warn!(%error, "could not move this node's audit entries while installing a snapshot; they will be fetched from peers");
     }
     if !identity.cluster_id.is_empty() {
         data_dir.set_cluster_id(&identity.cluster_id)?;

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use audit::{Entry, KeyRing, Seal};
 use decision::{Digest, Timestamp};
 use machine::Event;
-use machine::row::{Chain, Fault, Key, LeaderTerm, Read as _, Row, Rows, Table};
+use machine::row::{Chain, Fault, Key, LeaderTerm, Read as _, Retention, Row, Rows, Table};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 
-use crate::audit::reader::ChainView;
+use crate::audit::reader::{self, BlockCache, ChainView};
 use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::StoreError;
@@ -33,15 +33,17 @@ use crate::state::rows::DbRows;
 #[derive(Debug, Clone)]
 pub struct StateReader {
     // Fields are dropped in order, so the databases are closed before the directory is unlocked.
-    pub(crate) archive: Arc<dyn KvStore>,
+    pub(crate) history: Arc<dyn KvStore>,
     pub(crate) log: Arc<dyn KvStore>,
     pub(crate) ctx: StoreContext,
+    pub(crate) block_cache: Arc<BlockCache>,
 }
 
 /// A consistent view of the state at one applied index. Rows are read through the [`Rows`] trait.
 pub struct StateView<'v> {
     view: &'v dyn Read,
-    archive: &'v dyn Read,
+    history: &'v dyn Read,
+    block_cache: &'v BlockCache,
     applied: Option<LogId>,
     membership: StoredMembership,
     /// A lower bound for the log time (the cluster's monotonic clock) that this view reports.
@@ -52,7 +54,7 @@ pub struct StateView<'v> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {
     /// The SHA-256 hash of all length-prefixed keys and values, in key order. Seals are excluded,
-    /// because each node archives them at different times.
+    /// because each node moves them to its history at different times.
     pub hash: Digest,
     /// The index of the last applied log entry.
     pub applied_index: u64,
@@ -87,7 +89,8 @@ impl StateReader {
         let (applied, membership) = read_meta(view.as_ref())?;
         Ok(read(&StateView {
             view: view.as_ref(),
-            archive: self.archive.as_ref(),
+            history: self.history.as_ref(),
+            block_cache: &self.block_cache,
             applied,
             membership,
             now,
@@ -148,6 +151,17 @@ impl StateReader {
         self.at(|view| view.seals_from(sequence, max))?
     }
 
+    /// Reads the seal that covers an entry, and all entries of that seal. Returns `None` if the
+    /// entry is not sealed yet, and fails if this node does not have it.
+    pub fn sealed_range(&self, sequence: u64) -> Result<Option<(Seal, Vec<Entry>)>, StoreError> {
+        self.at(|view| view.chain_view().sealed_range(sequence))?
+    }
+
+    /// Reads what the nodes have reported about pruning the audit log.
+    pub fn retention(&self) -> Result<Retention, StoreError> {
+        reader::retention(self.ctx.current.state().db.as_ref())
+    }
+
     /// Reads the public keys of the audit log.
     pub fn keys(&self) -> Result<KeyRing, StoreError> {
         let keys = self.at(|view| view.keys())?.map_err(StoreError::corrupt)?;
@@ -182,7 +196,7 @@ impl StateReader {
         [
             ("log", self.log.backlog()),
             ("state", self.ctx.current.state().db.backlog()),
-            ("archive", self.archive.backlog()),
+            ("history", self.history.backlog()),
         ]
     }
 
@@ -240,7 +254,8 @@ impl StateView<'_> {
     fn chain_view(&self) -> ChainView<'_> {
         ChainView {
             recent: self.view,
-            archive: self.archive,
+            history: self.history,
+            cache: self.block_cache,
         }
     }
 

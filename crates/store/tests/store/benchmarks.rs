@@ -23,8 +23,8 @@ use openraft::storage::RaftLogStorageExt;
 use store::{Entry, Store};
 use tempfile::TempDir;
 
-use crate::archive::seal_all;
 use crate::fixture::{Backend, Rng, apply, calls, day_of_calls, entries, register_agents};
+use crate::history::seal_all;
 use crate::snapshots::build;
 
 const ENTRIES: u32 = 20_000;
@@ -236,9 +236,9 @@ async fn measure_many_sessions() {
             audit_entries.last()
         );
 
-        // Sign and archive the audit entries, and then time a snapshot of the remaining state.
+        // Sign and history the audit entries, and then time a snapshot of the remaining state.
         index = seal_all(&mut store, index, 4_096).await;
-        store.archive.archive_sealed().await.unwrap();
+        store.history.move_sealed().await.unwrap();
         let start = Instant::now();
         let snapshot = build(&mut store).await.info().bytes >> 20;
         let elapsed = start.elapsed();

@@ -42,7 +42,7 @@ async fn populated_dir(count: u64) -> TempDir {
 /// Returns a copy of the directory in which one file has been modified.
 fn modified_copy(dir: &TempDir, file: &Path, change: impl FnOnce(&mut Vec<u8>)) -> TempDir {
     let copy = TempDir::new().unwrap();
-    let parts = ["log", "state-1", "archive", "snapshot", "IDENTITY", "CURRENT"];
+    let parts = ["log", "state-1", "history", "snapshot", "IDENTITY", "CURRENT"];
     let mut cp = Command::new("cp");
     cp.arg("-a").args(parts).arg(copy.path()).current_dir(dir.path());
     assert!(cp.status().unwrap().success());

@@ -9,7 +9,6 @@
     reason = "a panic in a test helper fails the test"
 )]
 
-mod archive;
 mod backup;
 mod benchmarks;
 mod corruption;
@@ -18,6 +17,7 @@ mod fixture;
 mod format_compat;
 #[path = "../../../machine/tests/properties/generator.rs"]
 mod generator;
+mod history;
 #[path = "../../../machine/tests/properties/log_batches.rs"]
 mod log_batches;
 mod power_loss;

@@ -266,6 +266,7 @@ fn kind(command: &Command) -> &'static str {
         Command::Release(_) => "Release",
         Command::Session(_) => "Session",
         Command::RegisterKey(_) => "RegisterKey",
+        Command::RecordRetention(_) => "RecordRetention",
         Command::Seal(_) => "Seal",
         Command::RecordMembership(_) => "RecordMembership",
         Command::RecordAuthFailure(_) => "RecordAuthFailure",

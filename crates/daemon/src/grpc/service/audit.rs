@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use audit::{Checkpoint, Entry, Frontier, Seal, canonical_encoding};
+use cluster::AuditLogError;
 use decision::OrganizationId;
 use machine::row::Read as _;
 use tokio::sync::Mutex;
@@ -38,8 +39,10 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of entries that are hashed again to compute an earlier checkpoint. This takes
 /// about one second.
 const MAX_REHASHED_ENTRIES: u64 = 32_768;
-/// The number of seals that are read at once.
-const CHUNK_SEALS: usize = 64;
+/// The number of entries that are hashed again without yielding to other tasks.
+const REHASH_CHUNK_ENTRIES: usize = 128;
+/// The number of seals that are read at once. Each entry of a chunk can have its own seal.
+const CHUNK_SEALS: usize = 256;
 /// How long a finite stream waits for its last seal. The leader creates several seals per second.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval while a seal is missing.
@@ -62,8 +65,12 @@ pub async fn stream(
     };
     // Fail early if this node is still fetching old entries after joining, so that the client tries
     // another node.
-    let first = state.node.reader().at(|view| view.entry(range.from.max(1)));
-    first.and_then(|entry| entry).map_err(RpcError::unavailable)?;
+    state
+        .node
+        .audit_log()
+        .entries(range.from, 1)
+        .await
+        .map_err(unreadable)?;
     let new_stream = |sender| AuditStream {
         state: Arc::clone(state),
         caller: Arc::clone(&ctx.caller),
@@ -88,12 +95,16 @@ pub async fn get_entry(
     message: proto::AuditGetEntryRequest,
 ) -> Result<proto::AuditGetEntryResponse, RpcError> {
     let sequence = message.sequence;
-    let read = state.cluster.read(ctx, |view| {
-        let read = || Ok((view.entry(sequence)?, view.seals_from(sequence, 1)?));
-        Ok(read())
-    });
-    let found: Result<(Option<Entry>, Vec<Seal>), store::StoreError> = read.await?;
-    let (entry, seals) = found.map_err(RpcError::unavailable)?;
+    // Wait until this node has applied every acknowledged entry.
+    state.cluster.read(ctx, |view| view.chain()).await?;
+    let log = state.node.audit_log();
+    let entry = log
+        .entries(sequence, 1)
+        .await
+        .map_err(unreadable)?
+        .pop()
+        .filter(|entry| entry.sequence == sequence);
+    let seals = log.seals_from(sequence, 1).await.map_err(unreadable)?;
     let not_found = || RpcError::new(Code::NotFound, format!("audit entry {sequence} not found"));
     let entry = entry.ok_or_else(not_found)?;
     if !is_visible(&entry, ctx.identity.organization()) {
@@ -167,21 +178,46 @@ async fn earlier_tree(
         );
         return Err(RpcError::new(Code::NotFound, reason));
     }
-    // The blocking task continues even if the client disconnects, so allow only one at a time.
+    // Allow one request at a time, so that auditors cannot take more than one core from the agents.
     static LOCK: Mutex<()> = Mutex::const_new(());
-    let (reader, guard) = (node.reader().clone(), LOCK.lock().await);
-    let read = tokio::task::spawn_blocking(move || {
-        let _guard = guard;
-        // Read one entry at a time to bound the memory, because some contain guard bodies.
-        let hash = |sequence| Some(canonical_encoding::hash(&reader.entry(sequence).ok()??));
-        for sequence in tree.size() + 1..=size {
-            tree.push(&hash(sequence)?);
+    let _guard = LOCK.lock().await;
+    let mut next = size.min(tree.size() + 1);
+    loop {
+        let entries = node
+            .audit_log()
+            .entries(next, REHASH_CHUNK_ENTRIES)
+            .await
+            .map_err(unreadable)?;
+        if entries.is_empty() {
+            return Err(RpcError::unavailable(
+                "this node cannot read the required audit entries; try another node",
+            ));
         }
-        Some((tree, hash(size)?))
-    });
-    let unreadable =
-        || RpcError::unavailable("this node cannot read the required audit entries; try another node");
-    read.await.ok().flatten().ok_or_else(unreadable)
+        for entry in &entries {
+            let hash = canonical_encoding::hash(entry);
+            if entry.sequence > tree.size() {
+                tree.push(&hash);
+            }
+            if entry.sequence == size {
+                return Ok((tree, hash));
+            }
+            next = entry.sequence + 1;
+        }
+    }
+}
+
+/// Converts a failed read. Tenants can see the result, so it does not describe the archive.
+fn unreadable(error: AuditLogError) -> RpcError {
+    match error {
+        AuditLogError::Discarded(_) => RpcError::new(Code::NotFound, error.to_string()),
+        AuditLogError::Archive(error) => {
+            tracing::warn!(%error, "cannot read pruned audit entries");
+            RpcError::unavailable(
+                "this node's audit archive is unreachable or damaged; see the node's log, or query another node",
+            )
+        }
+        AuditLogError::Store(_) | AuditLogError::NotInArchive(_) => RpcError::unavailable(error),
+    }
 }
 
 pub async fn list_keys(
@@ -195,6 +231,11 @@ pub async fn list_keys(
         .await?;
     let keys = keys.unwrap_or_default();
     Ok(proto::AuditListKeysResponse {
+        first_sequence: state
+            .node
+            .audit_log()
+            .first_sequence()
+            .map_err(RpcError::unavailable)?,
         keys: keys.iter().map(wire::audit::key_message).collect(),
         chain_id: cluster.map(|cluster| cluster.chain_id).unwrap_or_default(),
     })
@@ -292,16 +333,14 @@ impl AuditStream {
         let (next, sealed) = (self.next, self.sealed);
         let remaining = self.end.last().saturating_sub(next.saturating_sub(1));
         let max = usize::try_from(remaining.min(CHUNK_ENTRIES)).unwrap_or(usize::MAX);
-        let reader = self.state.node.reader().clone();
-        let read = tokio::task::spawn_blocking(move || {
-            Ok::<_, store::StoreError>((
-                audit::entry::truncate_to_bytes(reader.entries(next, max)?, CHUNK_BYTES),
-                reader.seals_from(sealed.saturating_add(1), CHUNK_SEALS)?,
-            ))
-        });
-        let failed = |reason: String| self.state.cluster.status(RpcError::unavailable(reason));
-        let read = read.await.map_err(|error| failed(error.to_string()))?;
-        let (entries, seals) = read.map_err(|error| failed(error.to_string()))?;
+        let log = self.state.node.audit_log();
+        let failed = |error| self.state.cluster.status(unreadable(error));
+        let seals = log
+            .seals_from(sealed.saturating_add(1), CHUNK_SEALS)
+            .await
+            .map_err(failed)?;
+        let entries =
+            audit::entry::truncate_to_bytes(log.entries(next, max).await.map_err(failed)?, CHUNK_BYTES);
         let mut seals: VecDeque<Seal> = seals.into();
         let mut signatures = BTreeMap::new();
         if self.sign {

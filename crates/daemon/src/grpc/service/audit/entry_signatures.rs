@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use audit::{Entry, EntrySignature, SealedRange, Signer};
-use store::StateReader;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use wire::RpcError;
 
@@ -16,28 +16,28 @@ pub async fn sign(
     // Allow one task at a time, so that auditors cannot take more than one core from the agents.
     static LOCK: Mutex<()> = Mutex::const_new(());
     let guard = LOCK.lock().await;
-    let (reader, signer) = (node.reader().clone(), node.signing_key().signer());
+    let (node, signer) = (node.clone(), node.signing_key().signer());
     let signing = tokio::task::spawn_blocking(move || {
         let _guard = guard;
-        verify_and_sign(&reader, &signer, &entries)
+        verify_and_sign(&node, &signer, &entries)
     });
     signing.await.map_err(RpcError::internal)?
 }
 
 fn verify_and_sign(
-    reader: &StateReader,
+    node: &cluster::Node,
     signer: &Signer,
     entries: &[Entry],
 ) -> Result<BTreeMap<u64, EntrySignature>, RpcError> {
-    let keys = reader.keys().map_err(RpcError::unavailable)?;
+    let keys = node.reader().keys().map_err(RpcError::unavailable)?;
     // The key is registered and not retired if it may sign any future entry.
     keys.signing(signer.key_id(), u64::MAX)
         .map_err(|error| RpcError::unavailable(format!("this node cannot sign audit entries: {error}")))?;
     let mut signatures = BTreeMap::new();
     let mut entries = entries.iter().peekable();
     while let Some(sequence) = entries.peek().map(|entry| entry.sequence) {
-        let seals = reader.seals_from(sequence, 1).map_err(RpcError::unavailable)?;
-        let Some(seal) = seals.first().filter(|seal| seal.covers(sequence)) else {
+        let read = Handle::current().block_on(node.audit_log().sealed_range(sequence));
+        let Some((seal, stored)) = read.map_err(super::unreadable)? else {
             break;
         };
         let mismatch = || {
@@ -51,10 +51,7 @@ fn verify_and_sign(
                 "this node's copy of the audit entries {from} to {to} does not match their signature; try another node"
             ))
         };
-        let stored = reader
-            .entries(seal.from, seal.entry_count())
-            .map_err(RpcError::unavailable)?;
-        let range = SealedRange::verify(seal, &keys, stored).map_err(|_| mismatch())?;
+        let range = SealedRange::verify(&seal, &keys, stored).map_err(|_| mismatch())?;
         while let Some(entry) = entries.next_if(|entry| seal.covers(entry.sequence)) {
             signatures.insert(
                 entry.sequence,

@@ -1,14 +1,14 @@
-//! Tests of the audit archive, to which audit entries move from the replicated state once they are
-//! sealed (signed). The tests cover reads that span the archive and the state, and backfilling the
-//! gap that installing a snapshot leaves in the archive.
+//! Tests of the audit history, to which audit entries move from the replicated state once they are
+//! sealed (signed). The tests cover reads that span the history and the state, and backfilling the
+//! gap that installing a snapshot leaves in the history.
 //!
 //! A seal contains the signatures for a range of audit entries. To backfill is to fetch missing
 //! entries from another node. The workload is the fixed sequence of Raft log entries in `fixture`.
 
 use audit::{Signer, seal};
 use machine::Command;
-use machine::command::RegisterKey;
-use store::{CrashSurvival, Gap, Options, Store, StoreError};
+use machine::command::{RecordRetention, RegisterKey, RetentionEvent};
+use store::{CrashSurvival, EntryRange, Location, ObjectStorage, Options, Segment, Store, StoreError};
 
 use crate::fixture::{Backend, apply, entries, entry_with_commands, reference_hash};
 use crate::snapshots::{build, install, transfer};
@@ -22,6 +22,12 @@ fn options() -> Options {
 
 fn signer() -> Signer {
     Signer::from_seed(&[7; 32])
+}
+
+fn segment(seal: audit::Seal, entries: Vec<audit::Entry>) -> Segment {
+    let mut segment = Segment::default();
+    segment.push(seal, entries);
+    segment
 }
 
 /// Applies and seals a range of the workload. Returns the next log index.
@@ -55,7 +61,7 @@ pub async fn seal_all(store: &mut Store, mut next: u64, per_seal: usize) -> u64 
 }
 
 #[tokio::test]
-async fn archived_entries_leave_the_state_and_stay_readable() {
+async fn old_entries_leave_the_state_and_stay_readable() {
     for backend in Backend::both() {
         let mut store = backend.open_with(options());
         let next = fill(&mut store, 0..60).await;
@@ -73,8 +79,8 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
         );
         // Archiving changes neither what readers see nor the state hash.
         let size = build(&mut store).await.info().bytes;
-        store.archive.archive_sealed().await.unwrap();
-        assert_eq!(store.archive.newest_gap().unwrap(), None);
+        store.history.move_sealed().await.unwrap();
+        assert_eq!(store.history.newest_gap().unwrap(), None);
         assert_eq!(entries_and_seals(&store), before);
         assert_eq!(store.reader.state_hash().await.unwrap(), hash);
         let count = before.0.len();
@@ -94,7 +100,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
                 expected.first().cloned()
             );
         }
-        // The next snapshot no longer contains the archived entries.
+        // The next snapshot no longer contains the older entries.
         apply(&mut store, entries(next..next + 1)).await;
         let smaller = build(&mut store).await.info().bytes;
         let entries: usize = before
@@ -108,7 +114,7 @@ async fn archived_entries_leave_the_state_and_stay_readable() {
             "the snapshot shrank by {saved} bytes, but the entries have {entries}"
         );
 
-        // On RocksDB, the archived entries survive a restart.
+        // On RocksDB, the older entries survive a restart.
         drop(store);
         if let Backend::Memory(node) = &backend {
             node.crash(CrashSurvival::Nothing);
@@ -124,19 +130,19 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
     for backend in Backend::both() {
         let mut source = backend.open_with(options());
         let next = fill(&mut source, 0..60).await;
-        source.archive.archive_sealed().await.unwrap();
+        source.history.move_sealed().await.unwrap();
         let data = build(&mut source).await;
         let other_backend = backend.another();
         let mut target = other_backend.open_with(options());
         let received = transfer(&data, &target).await.unwrap();
         install(&mut target, received).await.unwrap();
 
-        // The snapshot lacks the entries that the source had archived, so they cannot be read.
-        let Gap {
+        // The snapshot lacks the entries that the source had moved to the history, so they cannot be read.
+        let EntryRange {
             from: first,
             to: last,
-        } = target.archive.newest_gap().unwrap().unwrap();
-        assert_eq!((first, target.archive.missing_count()), (1, last));
+        } = target.history.newest_gap().unwrap().unwrap();
+        assert_eq!((first, target.history.missing_count()), (1, last));
         assert!(matches!(
             target.reader.entries(1, 10),
             Err(StoreError::NotBackfilled(1))
@@ -149,42 +155,42 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
             target.reader.seals_from(last, 1),
             Err(StoreError::NotBackfilled(_))
         ));
-        assert_eq!(target.archive.sealed(last).await.unwrap(), None);
+        assert!(target.reader.sealed_range(last).is_err());
         let after = target.reader.entries(last + 1, 10_000).unwrap();
         assert_eq!(after, source.reader.entries(last + 1, 10_000).unwrap());
 
-        // The node continues to archive new entries while it has a gap.
+        // The node continues to move new entries while it has a gap.
         for store in [&mut source, &mut target] {
             fill(store, next..next + 60).await;
-            store.archive.archive_sealed().await.unwrap();
+            store.history.move_sealed().await.unwrap();
         }
         assert_eq!(
-            target.archive.newest_gap().unwrap(),
-            Some(Gap {
+            target.history.newest_gap().unwrap(),
+            Some(EntryRange {
                 from: first,
                 to: last
             })
         );
 
         // Modified entries, incomplete ranges and forged signatures are rejected.
-        let (sealed, mut changed) = source.archive.sealed(last).await.unwrap().unwrap();
+        let (sealed, mut changed) = source.reader.sealed_range(last).unwrap().unwrap();
         let intact = changed.clone();
         changed[0].reason = "another".to_owned();
         for wrong in [changed, intact[1..].to_vec(), Vec::new()] {
-            let result = target.archive.backfill(sealed.clone(), wrong).await;
+            let result = target.history.backfill(segment(sealed.clone(), wrong)).await;
             assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
         }
         let mut forged = sealed;
         forged.chain_signature[0] ^= 1;
         assert!(matches!(
-            target.archive.backfill(forged, intact).await,
+            target.history.backfill(segment(forged, intact)).await,
             Err(StoreError::Backfill(_))
         ));
 
         // The genuine entries close the gap.
-        while let Some(gap) = target.archive.newest_gap().unwrap() {
-            let (seal, entries) = source.archive.sealed(gap.to).await.unwrap().unwrap();
-            target.archive.backfill(seal, entries).await.unwrap();
+        while let Some(gap) = target.history.newest_gap().unwrap() {
+            let (seal, entries) = source.reader.sealed_range(gap.to).unwrap().unwrap();
+            target.history.backfill(segment(seal, entries)).await.unwrap();
         }
         assert_eq!(
             target.reader.entries(1, 10_000).unwrap(),
@@ -201,7 +207,7 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
 }
 
 #[tokio::test]
-async fn snapshot_install_archives_the_entries_of_the_old_state() {
+async fn snapshot_install_keeps_the_entries_of_the_old_state() {
     for backend in Backend::both() {
         let other_backend = backend.another();
         let (mut source, mut target) = (backend.open_with(options()), other_backend.open_with(options()));
@@ -209,13 +215,13 @@ async fn snapshot_install_archives_the_entries_of_the_old_state() {
         fill(&mut target, 0..60).await;
         let stored_to = target.reader.chain().unwrap().unwrap().sealed_to;
         fill(&mut source, next..next + 60).await;
-        source.archive.archive_sealed().await.unwrap();
+        source.history.move_sealed().await.unwrap();
         let data = build(&mut source).await;
         let received = transfer(&data, &target).await.unwrap();
         install(&mut target, received).await.unwrap();
 
         // The gap starts only after the entries that the target already had.
-        let gap = target.archive.newest_gap().unwrap().unwrap();
+        let gap = target.history.newest_gap().unwrap().unwrap();
         assert_eq!(gap.from, stored_to + 1);
         let stored_count = usize::try_from(stored_to).unwrap();
         assert_eq!(
@@ -227,14 +233,14 @@ async fn snapshot_install_archives_the_entries_of_the_old_state() {
         let count = usize::try_from(gap.to - stored_to + 1).unwrap();
         let covered = source.reader.entries(stored_to, count).unwrap();
         let overlaps = audit::seal(&signer(), &covered).unwrap();
-        let result = target.archive.backfill(overlaps, covered).await;
+        let result = target.history.backfill(segment(overlaps, covered)).await;
         assert!(matches!(result, Err(StoreError::Backfill(_))), "{result:?}");
 
-        while let Some(gap) = target.archive.newest_gap().unwrap() {
-            let (seal, entries) = source.archive.sealed(gap.to).await.unwrap().unwrap();
-            target.archive.backfill(seal, entries).await.unwrap();
+        while let Some(gap) = target.history.newest_gap().unwrap() {
+            let (seal, entries) = source.reader.sealed_range(gap.to).unwrap().unwrap();
+            target.history.backfill(segment(seal, entries)).await.unwrap();
         }
-        assert_eq!(target.archive.missing_count(), 0);
+        assert_eq!(target.history.missing_count(), 0);
         assert_eq!(
             target.reader.entries(1, 10_000).unwrap(),
             source.reader.entries(1, 10_000).unwrap()
@@ -243,5 +249,76 @@ async fn snapshot_install_archives_the_entries_of_the_old_state() {
             target.reader.seals_from(1, 1_000).unwrap(),
             source.reader.seals_from(1, 1_000).unwrap()
         );
+    }
+}
+
+#[tokio::test]
+async fn pruned_entries_are_recorded_once_and_are_not_a_gap() {
+    for backend in Backend::both() {
+        let mut store = backend.open_with(options());
+        let next = fill(&mut store, 0..60).await;
+        store.history.move_sealed().await.unwrap();
+        let to = store.history.stored_range().unwrap().unwrap().to;
+        let remaining = store.reader.entries(to + 1, 10_000).unwrap();
+        let commands = [to, to, u64::MAX].map(|to| {
+            let (node, event) = ("a".to_owned(), RetentionEvent::Pruned { to, discarded: false });
+            Command::RecordRetention(RecordRetention { node, event })
+        });
+        apply(&mut store, vec![entry_with_commands(next, commands.into())]).await;
+        assert!(store.history.bytes() > 0);
+        store.history.prune(to).await.unwrap();
+
+        assert_eq!(store.history.bytes(), 0);
+        assert!(matches!(store.reader.entry(to), Err(StoreError::Pruned(_))));
+        assert!(matches!(
+            store.reader.seals_from(1, 1),
+            Err(StoreError::Pruned(1))
+        ));
+        assert_eq!(store.history.newest_gap().unwrap(), None);
+        let mut entries = store.reader.entries(to + 1, 10_000).unwrap();
+        assert_eq!(entries.pop().unwrap().detail, format!("entries 1 to {to}"));
+        assert_eq!(entries, remaining);
+    }
+}
+
+#[tokio::test]
+async fn segment_round_trips_and_rejects_every_changed_byte() {
+    let backend = Backend::both().into_iter().next().unwrap();
+    let mut store = backend.open_with(options());
+    fill(&mut store, 0..60).await;
+    let range = EntryRange { from: 31, to: 90 };
+    let segment = store.history.next_segment(range).await.unwrap();
+    assert_eq!(segment.entries(), store.reader.entries(31, 60).unwrap());
+
+    let dir = tempfile::tempdir().unwrap();
+    let storage = ObjectStorage::create(&Location::Directory(dir.path().join("new"))).unwrap();
+    let stored = storage.put_segment(segment.clone()).await.unwrap();
+    let chain_id = &segment.entries()[0].chain_id;
+    assert_eq!(storage.segments(chain_id).await.unwrap(), [stored]);
+    assert_eq!(storage.get_segment(chain_id, range).await.unwrap(), segment);
+
+    let bytes = segment.encode().unwrap();
+    for position in 0..bytes.len() {
+        let mut changed = bytes.clone();
+        changed[position] ^= 1;
+        assert!(Segment::decode(&changed).is_err(), "byte {position}");
+        assert!(Segment::decode(&bytes[..position]).is_err(), "length {position}");
+    }
+}
+
+#[test]
+fn location_is_a_directory_or_a_bucket() {
+    for text in ["archive", "/var/archive", "s3://bucket", "s3://bucket/a/b"] {
+        assert_eq!(text.parse::<Location>().unwrap().to_string(), text);
+    }
+    for text in [
+        "",
+        "s3://",
+        "s3:/bucket",
+        "gs://bucket",
+        "s3://key@bucket",
+        "s3://bucket/../a",
+    ] {
+        assert!(text.parse::<Location>().is_err(), "{text}");
     }
 }
