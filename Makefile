@@ -217,6 +217,10 @@ bench-inspection: setup-build ## Measure the time to inspect a shell command.
 bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the default of 5 million.
 	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
 
+.PHONY: bench-retention
+bench-retention: build-tests ## Check disk use, memory and archive size; CALLS replaces the default of 3 million.
+	@$(CARGO) test --locked --workspace --test process_tests -- --ignored --nocapture measure_retention
+
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench

@@ -247,6 +247,29 @@ groups:
             Node {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space and
             will soon reject agent calls.
           runbook_url: "{{ $externalURL }}/user/runbooks/disk.md"
+      # The predictions use a whole day, so that a daily peak does not look like a trend.
+      - alert: HaltgateDiskFillsInAWeek
+        expr: predict_linear(haltgate_disk_free_bytes[1d], 7 * 86400) < haltgate_disk_min_free_bytes
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: At the current rate, the data disk of node {{ $labels.instance }} fills within a week.
+          runbook_url: "{{ $externalURL }}/user/runbooks/audit-archive.md"
+      # The metric is NaN while a node starts. `>= 0` removes those samples.
+      - alert: HaltgateAuditArchiveFillsInAWeek
+        expr: predict_linear((haltgate_audit_archive_free_bytes >= 0)[1d:10m], 7 * 86400) < 0
+        for: 6h
+        labels: {severity: ticket}
+        annotations:
+          summary: At the current rate, the audit archive of node {{ $labels.instance }} fills within a week.
+          runbook_url: "{{ $externalURL }}/user/runbooks/audit-archive.md"
+      - alert: HaltgateAuditArchiveFailing
+        expr: haltgate_audit_archive_failing == 1
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Node {{ $labels.instance }} cannot archive the audit log, so it is not pruning it.
+          runbook_url: "{{ $externalURL }}/user/runbooks/audit-archive.md"
       # Both alerts exclude the quota of halted agents, which would not be allowed to run anyway.
       - alert: HaltgateAuditQuotaNearlyUsed
         expr: max by (cluster, quota) (haltgate_audit_quota_used_ratio{quota!="halted_agents"}) > 0.8 < 1

@@ -5,6 +5,8 @@
     reason = "a failure in a test helper should fail the test"
 )]
 
+mod benchmark;
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -173,6 +175,7 @@ async fn nothing_is_pruned_during_an_archive_failure_or_a_legal_hold() {
 
     fs::remove_file(&segment).unwrap();
     wait_until_pruned(&cluster, 1);
+    crate::runbook_helpers::run_runbook(&mut cluster, "docs/runbooks/audit-archive.md", |_, _| {});
     let kinds = verify_whole_chain(&cluster, 1, length);
     assert_eq!(
         kinds,

@@ -23,6 +23,7 @@ pub fn shell(cluster: &Cluster, node: usize, line: &str) -> Output {
             "/var/lib/haltgate",
             &in_cluster_dir(&format!("data-{}", node + 1)),
         )
+        .replace("127.0.0.1:9091", &cluster.http(node))
         .replace("/backups", &in_cluster_dir("backups"))
         .replace("10.0.0.3:9000", &cluster.endpoint(cluster.len() - 1));
     let script = format!(

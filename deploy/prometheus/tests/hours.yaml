@@ -41,6 +41,30 @@ tests:
       - {series: 'haltgate_audit_missing_entries{cluster="good"}', values: 5000x3 0x6}
     promql_expr_test:
       - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditLogIncomplete",alertstate="firing"})', eval_time: 90m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  # After one day, `bad` has space for six more days, and `good` for eight.
+  - name: HaltgateDiskFillsInAWeek
+    interval: 10m
+    input_series:
+      - {series: 'haltgate_disk_free_bytes{cluster="bad"}', values: 1508-1x144}
+      - {series: 'haltgate_disk_free_bytes{cluster="good"}', values: 1796-1x144}
+      - {series: 'haltgate_disk_min_free_bytes{cluster="bad"}', values: 500x144}
+      - {series: 'haltgate_disk_min_free_bytes{cluster="good"}', values: 500x144}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateDiskFillsInAWeek",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateAuditArchiveFillsInAWeek
+    interval: 10m
+    input_series:
+      - {series: 'haltgate_audit_archive_free_bytes{cluster="bad"}', values: NaN 0.1008-0.0001x144}
+      - {series: 'haltgate_audit_archive_free_bytes{cluster="good"}', values: 0.1296-0.0001x144}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditArchiveFillsInAWeek",alertstate="firing"})', eval_time: 1d, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
+  - name: HaltgateAuditArchiveFailing
+    interval: 10m
+    input_series:
+      - {series: 'haltgate_audit_archive_failing{cluster="bad"}', values: 1x4}
+      - {series: 'haltgate_audit_archive_failing{cluster="good"}', values: 1 0 0 1}
+    promql_expr_test:
+      - {expr: 'count by (cluster) (ALERTS{alertname="HaltgateAuditArchiveFailing",alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{cluster="bad"}', value: 1}]}
   # After 30 hours, the backup of `bad` is 27 hours old, and that of `good` is 25 hours old. Node 2
   # of `good` sent the newer backup and has been down since then.
   - name: HaltgateBackupOld

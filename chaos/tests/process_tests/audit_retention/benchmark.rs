@@ -1,0 +1,151 @@
+//! `make bench-retention`: checks that disk use and memory level off under a small retention limit,
+//! that the archive is compact, and that the whole chain verifies.
+
+use std::path::Path;
+
+use audit::verdict_replay::Replayer;
+use audit::{KeyRing, Start, Unsealed, Verifier};
+use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
+use chaos::grpc_requests::{register, search_call};
+use client::{Client, nonce, request_id};
+use wire::proto::haltgate::audit::v1 as proto;
+use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
+use wire::proto::shackle::v1 as sp;
+
+const SESSIONS: u64 = 64;
+const ROUNDS: u64 = 30;
+const ARCHIVE_BYTES_PER_CALL_MAX: u64 = 250;
+/// How much the peak of the last third of the run may exceed the peak of the middle third.
+const GROWTH_PERCENT_MAX: u64 = 20;
+/// The caches and the Raft log are small, so that they reach their limits early.
+const SETTINGS: &str = "
+[audit]
+archive = 'shared'
+retention_mib = 4
+[raft]
+log_mib = 16
+[limits]
+cache_mib = 32
+recorded_arguments_mib = 0
+audit_mib_per_day = 0
+calls_per_second_per_session = 0
+calls_per_second_per_identity = 0
+registers_per_second_per_address = 0
+overload_wait_ms = 0
+";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a measurement that takes an hour or more; set CALLS to change its size"]
+async fn measure_retention() {
+    let calls: u64 = std::env::var("CALLS").map_or(3_000_000, |calls| calls.parse().unwrap());
+    let per_round = calls.div_ceil(SESSIONS * ROUNDS);
+    let cluster = Cluster::launch(3, SETTINGS);
+    cluster.set_budget("org/acme", "1000000.00");
+    let leader = cluster.wait_for_leader();
+    let client = cluster
+        .client_on(leader, "agent")
+        .timeout(WAIT_TIMEOUT)
+        .deadline(WAIT_TIMEOUT);
+    let mut sessions = Vec::new();
+    for _ in 0..SESSIONS {
+        sessions.push(register(&cluster, leader, "agent", "bot-1", None).await);
+    }
+    let data = cluster.dir().join(format!("data-{}", leader + 1));
+    let (mut disk, mut memory) = (Vec::new(), Vec::new());
+    for round in 0..ROUNDS {
+        let run_session = async |session: &String| {
+            for number in 1..=per_round {
+                call(&client, session, round * per_round + number).await;
+            }
+        };
+        futures::future::join_all(sessions.iter().map(run_session)).await;
+        let parts = ["history", "search", "state-1", "log"].map(|name| (name, size(&data.join(name)) >> 20));
+        let (disk_mib, resident_mib) = (size(&data) >> 20, memory_mib(cluster.pid(leader)));
+        let done = (round + 1) * per_round * SESSIONS;
+        println!("{done} calls: memory {resident_mib} MiB, disk {disk_mib} MiB, including {parts:?}");
+        disk.push(disk_mib);
+        memory.push(resident_mib);
+    }
+
+    super::wait_for_metric(&cluster, leader, "pruned_sequence", |sequence| sequence > 0.0);
+    let bytes = size(&cluster.dir().join("shared"));
+    let pending = cluster
+        .metric(leader, "haltgate_audit_archive_pending_entries")
+        .unwrap();
+    let calls = per_round * SESSIONS * ROUNDS;
+    // Each call has two entries: the verdict and the report of its outcome.
+    let per_call = bytes / (calls - pending.to_string().parse::<u64>().unwrap() / 2);
+    println!("the archive takes {per_call} bytes per call");
+    assert_eq!(verify_and_replay(&cluster, leader).await, calls);
+    println!("verified the whole chain and replayed {calls} verdicts");
+    assert!(per_call <= ARCHIVE_BYTES_PER_CALL_MAX);
+    for (name, samples) in [("disk use", disk), ("memory", memory)] {
+        let peak = |third| {
+            *samples
+                .chunks(samples.len() / 3)
+                .nth(third)
+                .unwrap()
+                .iter()
+                .max()
+                .unwrap()
+        };
+        let (middle, last) = (peak(1), peak(2));
+        assert!(
+            last * 100 <= middle * (100 + GROWTH_PERCENT_MAX),
+            "{name} grew from {middle} to {last} MiB"
+        );
+    }
+}
+
+/// Makes one call with unique parameters and a random cost, and reports its outcome.
+async fn call(client: &Client, session: &str, number: u64) {
+    let request = sp::PreExecRequest {
+        request_id: request_id(),
+        params_json: format!("{{\"query\":\"{}\"}}", nonce()).into_bytes(),
+        estimated_cost_nanos: Some(10_000),
+        ..search_call(session, number)
+    };
+    let response = client.pre_exec(request).await.unwrap();
+    assert_eq!(response.verdict(), sp::Verdict::Allow, "{response:?}");
+    let report = sp::PostExecNotification {
+        session_id: session.to_owned(),
+        call_number: number,
+        actual_cost_nanos: Some((nonce() % 10_000).try_into().unwrap()),
+        success: true,
+        ..sp::PostExecNotification::default()
+    };
+    client.post_exec(&report).await.unwrap();
+}
+
+/// Returns the number of verdicts. This reads a stream, because an export would take gigabytes.
+async fn verify_and_replay(cluster: &Cluster, node: usize) -> u64 {
+    let auditor = cluster.pool_on(node, "cluster_auditor");
+    let request = proto::AuditStreamRequest {
+        from_sequence: 1,
+        ..Default::default()
+    };
+    let mut stream = auditor.subscribe(&request, WAIT_TIMEOUT).await.unwrap();
+    let mut verifier = Verifier::new(Start::Genesis, KeyRing::default());
+    let mut replayer = Replayer::default();
+    while let Some(message) = stream.message().await.unwrap() {
+        match message.item.unwrap() {
+            Item::Entry(entry) => {
+                let entry = wire::audit::entry(&entry).unwrap();
+                verifier.push_entry(&entry).unwrap();
+                replayer.push(&entry).unwrap();
+            }
+            Item::Seal(seal) => verifier.push_seal(&wire::audit::seal(&seal).unwrap()).unwrap(),
+        }
+    }
+    verifier.finish(Unsealed::Refuse).unwrap();
+    replayer.finish().unwrap().verdicts
+}
+
+/// Returns the size of a directory tree, without the file that reserves space for admin commands.
+fn size(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(files) => files.flatten().map(|file| size(&file.path())).sum(),
+        Err(_) if path.ends_with("reserve") => 0,
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}
