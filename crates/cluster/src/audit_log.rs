@@ -125,7 +125,8 @@ impl AuditLog {
         self.history.missing_count().saturating_add(unarchived)
     }
 
-    /// Counts the entries in `from..=to` that the archive lacks. Without an archive, this returns 0.
+    /// Counts the entries in `from..=to` that the archive lacks. Without an archive, this returns
+    /// 0.
     pub fn count_unarchived(&self, from: u64, to: u64) -> u64 {
         self.archive_gaps(from, to)
             .into_iter()
@@ -189,7 +190,8 @@ impl AuditLog {
         }
     }
 
-    /// Reads from the local databases, or from the segment that contains `sequence` if it is pruned.
+    /// Reads from the local databases, or from the segment that contains `sequence` if it is
+    /// pruned.
     async fn read<T: Send + 'static>(
         &self,
         sequence: u64,

@@ -238,9 +238,9 @@ section! { "limits" LimitsSection
     /// The Register requests per second for one identity and client address on this node, or 0 for
     /// no limit. The default is that of SP/1.0.
     registers_per_second_per_address: u32 = 10;
-    /// The MiB that the agents of one organization may add to the audit log and the Raft log per UTC
-    /// day, or 0 for no limit. Its users have a separate quota of the same size. The default is a
-    /// tenth of the data disk.
+    /// The MiB that the agents of one organization may add to the audit log and the Raft log per
+    /// UTC day, or 0 for no limit. Its users have a separate quota of the same size. The default is
+    /// a tenth of the data disk.
     audit_mib_per_day: Option<u64> = None;
     /// The quotas of individual organizations, which replace `audit_mib_per_day`.
     audit_mib_per_day_by_organization: BTreeMap<String, u64> = BTreeMap::new();
@@ -286,8 +286,8 @@ section! { "audit" AuditSection
     archive: Option<Location> = None;
     /// The age in days after which entries are pruned from this node, or 0 for no limit.
     retention_days: u32 = 90;
-    /// The size of this node's compressed entries in MiB above which the oldest are pruned, or 0 for
-    /// no limit. The default is a quarter of the data disk.
+    /// The size of this node's compressed entries in MiB above which the oldest are pruned, or 0
+    /// for no limit. The default is a quarter of the data disk.
     retention_mib: Option<u32> = None;
     /// Whether entries are pruned without being archived. They are then lost.
     discard: bool = false;

@@ -4,8 +4,8 @@
 //! describe. Once they have been signed (sealed), `history` moves them to a separate database.
 //! `reader` presents both parts as one log.
 //!
-//! `block` compresses entries for the history, and `segment` defines the files of the archive, which
-//! keeps the entries after they have been pruned from the history.
+//! `block` compresses entries for the history, and `segment` defines the files of the archive,
+//! which keeps the entries after they have been pruned from the history.
 
 pub(crate) mod block;
 pub(crate) mod history;

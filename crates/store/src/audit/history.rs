@@ -207,8 +207,8 @@ impl History {
         .await
     }
 
-    /// Deletes the entries up to `to`, which must be the last entry of a seal. A block that also has
-    /// later entries remains until those are pruned.
+    /// Deletes the entries up to `to`, which must be the last entry of a seal. A block that also
+    /// has later entries remains until those are pruned.
     ///
     /// # Errors
     /// Fails if the database fails.
@@ -458,8 +458,8 @@ impl History {
         }
     }
 
-    /// Writes entries, their seals and the list of gaps, unless the disk is almost full. Returns the
-    /// size of the new records.
+    /// Writes entries, their seals and the list of gaps, unless the disk is almost full. Returns
+    /// the size of the new records.
     fn store(&self, segment: &Segment, gaps: &[EntryRange]) -> Result<usize, StoreError> {
         let fits = self.ctx.data_dir.disk_monitor().check_space_for(0);
         fits.map_err(StoreError::io("updating the audit history"))?;

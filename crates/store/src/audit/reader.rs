@@ -93,8 +93,8 @@ impl ChainView<'_> {
         Ok(found)
     }
 
-    /// Returns the seal that covers `sequence` and all of its entries, or `None` if there is no such
-    /// seal yet.
+    /// Returns the seal that covers `sequence` and all of its entries, or `None` if there is no
+    /// such seal yet.
     pub fn sealed_range(&self, sequence: u64) -> Result<Option<(Seal, Vec<Entry>)>, StoreError> {
         let Some(seal) = self.seals_from(sequence, 1)?.pop() else {
             return Ok(None);

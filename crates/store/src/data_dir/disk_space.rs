@@ -184,8 +184,8 @@ impl DiskMonitor {
         Some((bytes(stats.f_bavail), bytes(stats.f_blocks)))
     }
 
-    /// Returns the free bytes of the file system that contains `path`, or `None` if that is the file
-    /// system of the data directory.
+    /// Returns the free bytes of the file system that contains `path`, or `None` if that is the
+    /// file system of the data directory.
     pub(crate) fn free_bytes_elsewhere(&self, path: &Path) -> io::Result<Option<u64>> {
         let device = |path: &Path| rustix::fs::stat(path).map(|stat| stat.st_dev);
         if self.0.dir.as_deref().map(device).transpose()? == Some(device(path)?) {

@@ -62,7 +62,7 @@ pub(crate) enum Failpoint {
     EntriesHalfCopied,
     /// Audit entries are durable in the history, and they are still in the state.
     EntriesCopied,
-    /// The older audit entries have been deleted from the state.
+    /// The copied audit entries have been deleted from the state.
     EntriesLeftState,
     /// A segment is in the archive, but the node has not noted that yet.
     SegmentUploaded,

@@ -137,7 +137,8 @@ async fn gap_after_snapshot_install_is_backfilled_with_verified_entries() {
         let received = transfer(&data, &target).await.unwrap();
         install(&mut target, received).await.unwrap();
 
-        // The snapshot lacks the entries that the source had moved to the history, so they cannot be read.
+        // The snapshot lacks the entries that the source had moved to the history, so they cannot
+        // be read.
         let EntryRange {
             from: first,
             to: last,
