@@ -10,4 +10,5 @@ pub mod id;
 mod mcp_name;
 pub mod money;
 pub mod time;
+pub mod time_zone;
 pub mod wildcard_pattern;

@@ -306,6 +306,8 @@ decision::stored! {
         3 Models(usize, usize),
         #[error("must have at most {0} different percentages from 1 to 100")]
         4 Alerts(usize),
+        #[error("must be a valid time zone, and cannot be combined with a fixed offset")]
+        5 TimeZone,
     }
 
     /// Something that a command refers to and that does not exist.
@@ -378,7 +380,7 @@ decision::stored! {
         21 InsufficientBudget(AccountId, NanoUsd),
         #[error("cannot return the allocation to {0}: its spending ({1} USD) would be added to that account's, and the sum exceeds the largest amount that can be stored; first reduce the account's recorded spending with `haltgate budget adjust`")]
         22 ReturnOverflow(AccountId, NanoUsd),
-        #[error("a meter's unit, period and UTC offset cannot be changed; create a meter with a new name and remove this one")]
+        #[error("a meter's unit, period and time zone cannot be changed; create a meter with a new name and remove this one")]
         23 MeterChanged,
         #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
         24 ParentChanged(GuardScope),
@@ -453,6 +455,7 @@ impl MeterError {
         match self {
             Self::Amount => "amount",
             Self::Offset => "offset_minutes",
+            Self::TimeZone => "time_zone",
             Self::Tools(..) => "tools",
             Self::Models(..) => "models",
             Self::Alerts(_) => "alerts",

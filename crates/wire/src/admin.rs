@@ -25,6 +25,7 @@ pub mod run;
 pub mod service_token;
 #[cfg(feature = "grpc")]
 pub mod signed_command;
+mod time_zone;
 pub mod usage;
 
 use std::str::FromStr;
@@ -360,6 +361,7 @@ pub fn account(id: &AccountId, account: &Account, open_holds: u64, now: Timestam
         meters: meters.collect(),
         estimated_nanos: account.estimated.map_or(0, NanoUsd::nanos),
         allocated_nanos: account.allocated.map_or(0, NanoUsd::nanos),
+        observed: account.observed.is_some() && account.meters().is_empty(),
         allocated_from: allocation.map_or(String::new(), |allocation| allocation.source.to_string()),
     }
 }

@@ -476,6 +476,10 @@ fn invalid_meter_reports_its_field() {
     assert_rejected("period", |meter| meter.period = 6);
     assert_rejected("offset_minutes", |meter| meter.offset_minutes = 841);
     assert_rejected("offset_minutes", |meter| meter.offset_minutes = i32::MIN);
+    assert_rejected("time_zone", |meter| meter.time_zone = "Europe/Berlin".to_owned());
+    assert_rejected("time_zone", |meter| {
+        (meter.offset_minutes, meter.time_zone) = (0, "Berlin".to_owned())
+    });
     assert_rejected("amount", |meter| meter.amount = 0);
     assert_rejected("amount", |meter| meter.amount = -1);
     assert_rejected("tools", |meter| meter.tools = vec![String::new()]);

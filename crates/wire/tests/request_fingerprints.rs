@@ -931,6 +931,12 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
         &wire::admin::guard_bundle::from_single_put(base),
         request,
         &[
+            ("deletions", Changed, |message| {
+                message.deletions = vec![admin::GuardDeletion {
+                    scope: text("ceiling"),
+                    version: 1,
+                }]
+            }),
             ("guards", Changed, |message| {
                 message.guards.first_mut().unwrap().scope = text("default")
             }),

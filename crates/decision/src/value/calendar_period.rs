@@ -1,9 +1,7 @@
 //! Calendar periods for meters, which limit usage per hour, day, week or month.
-//!
-//! Periods use a fixed offset from UTC instead of a time zone, because time zone databases can
-//! differ between replicas.
 
 use crate::value::time::{DurationNs, Timestamp};
+use crate::value::time_zone::TimeZone;
 
 const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
@@ -31,9 +29,36 @@ impl Period {
         let offset = i64::from(offset_minutes) * 60;
         // A timestamp is less than 2^35 seconds, so the arithmetic below cannot overflow.
         let local = now.since(Timestamp::ZERO).secs().cast_signed() + offset;
+        match self.local_bounds(local) {
+            Some((start, end)) => (timestamp(start - offset), Some(timestamp(end - offset))),
+            None => (Timestamp::ZERO, None),
+        }
+    }
+
+    /// Returns the same bounds as [`Self::bounds`] for a time zone whose offset can change. A day
+    /// can then be shorter or longer than 24 hours, but an hour always has 60 minutes.
+    pub fn bounds_in(self, now: Timestamp, zone: &TimeZone) -> (Timestamp, Option<Timestamp>) {
+        if self == Self::Hour {
+            return self.bounds(now, zone.initial_offset_minutes);
+        }
+        let now = now.since(Timestamp::ZERO).secs().cast_signed();
+        let mut local = zone.local_time(now);
+        while let Some((start, end)) = self.local_bounds(local) {
+            let ends_at = zone.first_time_at(end);
+            if now < ends_at {
+                return (timestamp(zone.first_time_at(start)), Some(timestamp(ends_at)));
+            }
+            // The clocks were set back across midnight, which does not reopen the earlier period.
+            local = end;
+        }
+        (Timestamp::ZERO, None)
+    }
+
+    /// Returns the start and the end of the period that contains a local time, in seconds.
+    fn local_bounds(self, local: i64) -> Option<(i64, i64)> {
         let day = local.div_euclid(DAY);
         let (start, length) = match self {
-            Self::Total => return (Timestamp::ZERO, None),
+            Self::Total => return None,
             Self::Hour => (local - local.rem_euclid(HOUR), HOUR),
             Self::Day => (day * DAY, DAY),
             // Day 0 (January 1, 1970) was a Thursday.
@@ -43,11 +68,12 @@ impl Period {
                 (first * DAY, days * DAY)
             }
         };
-        let utc = |local: i64| {
-            Timestamp::ZERO.plus(DurationNs::from_secs(u64::try_from(local - offset).unwrap_or(0)))
-        };
-        (utc(start), Some(utc(start + length)))
+        Some((start, start + length))
     }
+}
+
+fn timestamp(seconds: i64) -> Timestamp {
+    Timestamp::ZERO.plus(DurationNs::from_secs(u64::try_from(seconds).unwrap_or(0)))
 }
 
 impl Timestamp {

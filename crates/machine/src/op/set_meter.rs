@@ -5,6 +5,7 @@
 //! not. A hold is the amount that is reserved for a call that is still running.
 
 use audit::{Entry, Kind};
+use decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{MeterChange, SetMeter};
@@ -37,7 +38,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                     .meters()
                     .iter()
                     .filter(|state| state.by_cluster_operator == by_cluster_operator && !is_named(state));
-                check_meter(meter, earlier, same_owner.count())?;
+                check_meter(meter, earlier, same_owner.count(), ctx.now())?;
                 format!("{}#{name} {meter}", set.account)
             }
             (MeterChange::Remove(_), Some(state)) => {
@@ -79,14 +80,21 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
 /// Validates a meter. `earlier` is the meter with the same name that it replaces, whose unit,
 /// period and time zone must not change. `others` is the number of other meters that count toward
 /// the same limit.
-fn check_meter(meter: &Meter, earlier: Option<&MeterState>, others: usize) -> Result<(), Refusal> {
+fn check_meter(
+    meter: &Meter,
+    earlier: Option<&MeterState>,
+    others: usize,
+    now: Timestamp,
+) -> Result<(), Refusal> {
     meter.check().map_err(InvalidError::Meter)?;
-    let fixed_settings = |meter: &Meter| (meter.unit, meter.period, meter.offset_minutes);
+    // A newer database can give a zone other transitions. They must not move the current period,
+    // because that could reset its usage.
+    let is_compatible = |earlier: &Meter| {
+        earlier.fixed_settings() == meter.fixed_settings() && earlier.bounds(now) == meter.bounds(now)
+    };
     match earlier {
         _ if others >= METERS_MAX => Err(InvalidError::TooManyMeters(METERS_MAX).into()),
-        Some(earlier) if fixed_settings(&earlier.meter) != fixed_settings(meter) => {
-            Err(PreconditionError::MeterChanged.into())
-        }
+        Some(earlier) if !is_compatible(&earlier.meter) => Err(PreconditionError::MeterChanged.into()),
         Some(_) | None => Ok(()),
     }
 }

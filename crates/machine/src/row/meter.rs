@@ -8,8 +8,9 @@
 
 use std::fmt;
 
-use decision::{MeterName, NanoUsd, Pattern, Period, Timestamp, ToolName};
+use decision::{Digest, MeterName, NanoUsd, Pattern, Period, TimeZone, Timestamp, ToolName};
 
+use crate::encoding::bytes;
 use crate::refusal::MeterError;
 
 /// The maximum number of meters that tenants can set on one account. Cluster operators can set the
@@ -25,6 +26,11 @@ pub const METER_LIST_BYTES_MAX: usize = 512;
 pub const CALL_TOKENS_MAX: i64 = 100_000_000;
 /// The largest offset of any time zone from UTC.
 pub const OFFSET_MINUTES_MAX: u16 = 840;
+/// The most series of transitions in a time zone. Most zones need at most two, but those that
+/// follow a lunar calendar need one for each transition.
+pub const TRANSITION_SERIES_MAX: usize = 256;
+/// The maximum length of a time zone's name, which is about twice that of the longest real one.
+const TIME_ZONE_BYTES_MAX: usize = 64;
 
 decision::string_enum! {
     /// The quantity that a meter counts.
@@ -47,7 +53,7 @@ decision::stored! {
         1 unit: Unit,
         /// The calendar period after which the usage is reset.
         2 period: Period,
-        /// The offset from UTC of the time zone in which periods begin.
+        /// The fixed offset from UTC at which periods begin. It is 0 if `time_zone` is set.
         3 offset_minutes: i16,
         /// The tools whose calls are counted. An empty list counts all tools.
         4 tools: Vec<Pattern>,
@@ -57,6 +63,8 @@ decision::stored! {
         6 amount: i64,
         /// The percentages of the amount at which an alert is recorded, in ascending order.
         7 alerts: Vec<u8>,
+        /// The named time zone in which periods begin.
+        8 time_zone: Option<TimeZone>,
     }
 
     /// A meter and its usage.
@@ -112,6 +120,13 @@ impl Meter {
         if self.offset_minutes.unsigned_abs() > OFFSET_MINUTES_MAX {
             return Err(MeterError::Offset);
         }
+        if self
+            .time_zone
+            .as_ref()
+            .is_some_and(|zone| self.offset_minutes != 0 || !is_well_formed(zone))
+        {
+            return Err(MeterError::TimeZone);
+        }
         let is_too_long = |list: &[Pattern]| {
             let bytes: usize = list.iter().map(|pattern| pattern.as_str().len()).sum();
             list.len() > METER_LIST_MAX || bytes > METER_LIST_BYTES_MAX
@@ -127,6 +142,24 @@ impl Meter {
             return Err(MeterError::Alerts(METER_LIST_MAX));
         }
         Ok(())
+    }
+
+    /// Returns the start of the period that contains `now`, and its end if it has one.
+    pub fn bounds(&self, now: Timestamp) -> (Timestamp, Option<Timestamp>) {
+        match &self.time_zone {
+            Some(zone) => self.period.bounds_in(now, zone),
+            None => self.period.bounds(now, self.offset_minutes),
+        }
+    }
+
+    /// Returns the name of the time zone, or an empty string if the meter has a fixed offset.
+    pub fn time_zone_name(&self) -> &str {
+        self.time_zone.as_ref().map_or("", |zone| &zone.name)
+    }
+
+    /// Returns the settings that cannot be changed, because the recorded usage depends on them.
+    pub fn fixed_settings(&self) -> (Unit, Period, i16, &str) {
+        (self.unit, self.period, self.offset_minutes, self.time_zone_name())
     }
 
     /// Returns whether the meter counts calls to this tool. Model calls are counted only by meters
@@ -145,6 +178,16 @@ impl Meter {
     }
 }
 
+fn is_well_formed(zone: &TimeZone) -> bool {
+    let offsets = zone.transitions.iter().map(|series| series.offset_minutes);
+    (1..=TIME_ZONE_BYTES_MAX).contains(&zone.name.len())
+        && zone.name.bytes().all(|byte| byte.is_ascii_graphic())
+        && zone.transitions.len() <= TRANSITION_SERIES_MAX
+        && offsets
+            .chain([zone.initial_offset_minutes])
+            .all(|offset| offset.unsigned_abs() <= OFFSET_MINUTES_MAX)
+}
+
 fn matches_any(patterns: &[Pattern], name: &str) -> bool {
     patterns.is_empty()
         || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
@@ -157,6 +200,15 @@ impl fmt::Display for Meter {
         write!(f, "{amount} {} period {}", self.unit, self.period)?;
         if self.offset_minutes != 0 {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
+        }
+        if let Some(zone) = &self.time_zone {
+            // The digest keeps a node from substituting other transitions in a signed command.
+            write!(
+                f,
+                " time_zone {} transitions {}",
+                zone.name,
+                Digest::sha256(&bytes(zone))
+            )?;
         }
         for (name, list) in [("tool", &self.tools), ("model", &self.models)] {
             // Patterns are quoted because they may contain spaces.
@@ -174,7 +226,7 @@ impl MeterState {
     /// Returns the usage in the period that contains `now`. It is empty if that period has not been
     /// written yet.
     pub fn at(&self, now: Timestamp) -> PeriodUsage {
-        let (start, _) = self.meter.period.bounds(now, self.meter.offset_minutes);
+        let (start, _) = self.meter.bounds(now);
         match start > self.usage.start {
             true => PeriodUsage {
                 start,
@@ -188,7 +240,7 @@ impl MeterState {
 impl PeriodUsage {
     /// Returns the end of the period, or `None` if it never ends.
     pub fn end(&self, meter: &Meter) -> Option<Timestamp> {
-        meter.period.bounds(self.start, meter.offset_minutes).1
+        meter.bounds(self.start).1
     }
 
     /// Returns the amount that remains. It is negative if the meter is overdrawn.

@@ -115,6 +115,7 @@ fn with_daily_meter(unit: Unit) -> World {
         name: MeterName::parse("daily").unwrap(),
         unit,
         period: Period::Day,
+        time_zone: None,
         offset_minutes: 0,
         tools: Vec::new(),
         models: vec![Pattern::parse("gpt-*").unwrap()],

@@ -316,6 +316,7 @@ pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Comm
         unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][index],
         period: [Period::Hour, Period::Hour, Period::Day, Period::Week][index],
         // With this offset, the first hourly period ends one minute after log time starts.
+        time_zone: None,
         offset_minutes: -1,
         tools: pattern_if_index(2, "*-1"),
         models: pattern_if_index(3, "model-*"),

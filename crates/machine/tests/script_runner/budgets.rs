@@ -75,6 +75,7 @@ fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, ScriptError> {
         name,
         unit,
         period: Period::from_name(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
+        time_zone: None,
         offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
         tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
         models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),

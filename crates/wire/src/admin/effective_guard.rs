@@ -100,6 +100,14 @@ pub fn preview_response(preview: &GuardPreview, log_index: u64) -> proto::Guards
     response
 }
 
+/// Returns whether `path` permits nothing that `other` does not, according to the comparison that a
+/// preview uses. The answer is no if a setting cannot be compared, such as an edited rule.
+pub fn is_at_least_as_strict(scope: &GuardScope, path: &GuardPath, other: &GuardPath) -> bool {
+    changes(scope, other, path)
+        .iter()
+        .all(|change| !change.less_strict)
+}
+
 /// Returns a warning for each setting of the guard of `scope` that does not apply as written,
 /// because of another guard on `path`.
 pub fn ineffective_settings(scope: &GuardScope, path: &GuardPath) -> Vec<String> {

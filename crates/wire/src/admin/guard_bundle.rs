@@ -9,14 +9,27 @@ use machine::{Guard, GuardScope};
 use crate::admin::{REASON_BYTES_MAX, parse_scope, scoped_guard};
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
-use crate::validate::{ValidationError, bounded, reject};
+use crate::validate::{ValidationError, bounded, max_items, reject};
 
 /// Parses a `Guards.PutBundle` request. The state machine verifies the signature.
 pub fn put_bundle(
     message: &proto::GuardsPutBundleRequest,
     caller: Principal,
 ) -> Result<PutBundle, ValidationError> {
-    let guards = guards(&message.guards)?;
+    let mut guards = match message.guards.is_empty() && !message.deletions.is_empty() {
+        true => Vec::new(),
+        false => guards(&message.guards)?,
+    };
+    max_items(
+        "deletions",
+        message.deletions.len(),
+        BUNDLE_GUARDS_MAX.saturating_sub(guards.len()),
+    )?;
+    for (index, deletion) in message.deletions.iter().enumerate() {
+        let at_index = |error: ValidationError| error.nested_in(&format!("deletions[{index}]"));
+        let scope = parse_scope(&deletion.scope).map_err(at_index)?;
+        add(&mut guards, scope, Guard::deletion(deletion.version)).map_err(at_index)?;
+    }
     bundle(
         guards,
         caller,
@@ -79,15 +92,21 @@ pub fn guards(messages: &[proto::Guard]) -> Result<Vec<(GuardScope, Guard)>, Val
     for (index, message) in messages.iter().enumerate() {
         let at_index = |error: ValidationError| error.nested_in(&format!("guards[{index}]"));
         let (scope, guard) = scoped_guard(&message.scope, message.config.as_ref()).map_err(at_index)?;
-        if guards.iter().any(|(earlier, _)| *earlier == scope) {
-            return Err(at_index(ValidationError::new(
-                "scope",
-                "appears more than once in the bundle",
-            )));
-        }
-        guards.push((scope, guard));
+        add(&mut guards, scope, guard).map_err(at_index)?;
     }
     Ok(guards)
+}
+
+fn add(
+    guards: &mut Vec<(GuardScope, Guard)>,
+    scope: GuardScope,
+    guard: Guard,
+) -> Result<(), ValidationError> {
+    if guards.iter().any(|(earlier, _)| *earlier == scope) {
+        return reject("scope", "appears more than once in the bundle");
+    }
+    guards.push((scope, guard));
+    Ok(())
 }
 
 /// Converts a `Guards.Put` request to a bundle of one guard, which is how a signed request is
@@ -101,5 +120,6 @@ pub fn from_single_put(put: proto::GuardsPutRequest) -> proto::GuardsPutBundleRe
         }],
         justification: put.justification,
         signature: put.signature,
+        deletions: Vec::new(),
     }
 }

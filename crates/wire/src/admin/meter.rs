@@ -3,6 +3,7 @@
 use decision::{MeterName, Pattern, Period, Timestamp};
 use machine::row::meter::{Meter, MeterState, Unit};
 
+use crate::admin::time_zone;
 use crate::agent::nanoseconds;
 use crate::proto::haltgate::admin::v1 as proto;
 use crate::proto::haltgate::admin::v1::{MeterPeriod, MeterUnit};
@@ -29,6 +30,15 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
         unit: *unit.ok_or_else(|| ValidationError::new("unit", "is required"))?,
         period: *period.ok_or_else(|| ValidationError::new("period", "is required"))?,
         offset_minutes: message.offset_minutes.try_into().unwrap_or(i16::MAX),
+        time_zone: match message.time_zone.as_str() {
+            "" => None,
+            name => Some(time_zone::find(name).ok_or_else(|| {
+                ValidationError::new(
+                    "time_zone",
+                    "is not a known time zone; use an IANA name such as Europe/Berlin",
+                )
+            })?),
+        },
         tools: patterns("tools", &message.tools)?,
         models: patterns("models", &message.models)?,
         amount: message.amount,
@@ -65,21 +75,27 @@ pub const fn period(period: Period) -> MeterPeriod {
     }
 }
 
+/// Converts the definition of a meter to a message.
+pub fn message(meter: &Meter) -> proto::Meter {
+    let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
+    proto::Meter {
+        name: meter.name.to_string(),
+        unit: unit(meter.unit).into(),
+        period: period(meter.period).into(),
+        offset_minutes: meter.offset_minutes.into(),
+        time_zone: meter.time_zone_name().to_owned(),
+        tools: texts(&meter.tools),
+        models: texts(&meter.models),
+        amount: meter.amount,
+        alerts: meter.alerts.iter().copied().map(u32::from).collect(),
+    }
+}
+
 /// Converts a meter and its usage in the period that contains `now` to a message.
 pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
     let (meter, usage) = (&state.meter, state.at(now));
-    let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
     proto::MeterState {
-        meter: Some(proto::Meter {
-            name: meter.name.to_string(),
-            unit: unit(meter.unit).into(),
-            period: period(meter.period).into(),
-            offset_minutes: meter.offset_minutes.into(),
-            tools: texts(&meter.tools),
-            models: texts(&meter.models),
-            amount: meter.amount,
-            alerts: meter.alerts.iter().copied().map(u32::from).collect(),
-        }),
+        meter: Some(message(meter)),
         period_start_ns: nanoseconds(usage.start),
         period_end_ns: usage.end(meter).map_or(0, nanoseconds),
         spent: usage.spent,

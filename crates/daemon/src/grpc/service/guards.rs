@@ -63,7 +63,11 @@ pub async fn put_bundle(
     let (versions, position) = state.propose(ctx, bundle).await?;
     state.cluster.wait_applied(ctx, position.log_index).await;
     let (mut stored, mut lint_warnings) = (Vec::new(), Vec::new());
-    for ((scope, guard), version) in guards.into_iter().zip(versions) {
+    for ((scope, guard), version) in guards
+        .into_iter()
+        .zip(versions)
+        .filter(|((_, guard), _)| !guard.deleted)
+    {
         for warning in warnings(state, &scope, &guard)? {
             lint_warnings.push(format!("{scope}: {warning}"));
         }
