@@ -273,9 +273,8 @@ impl Cluster {
             args.push("--state-hash");
         }
         let output = self.cli_on(node, "admin", &args);
-        output
-            .status
-            .success()
+        // Exit status 7 means that the node responded, but is not ready.
+        matches!(output.status.code(), Some(0 | 7))
             .then(|| serde_json::from_slice(&output.stdout).expect("the output should be JSON"))
     }
 

@@ -50,7 +50,8 @@ def run(command: str) -> str:
         result = subprocess.run(["bash", "-euo", "pipefail", "-c", command], text=True, capture_output=True, cwd=workdir)
         if result.returncode != 4:
             break
-    if result.returncode:
+    is_degraded = result.returncode == 7 and command.startswith("haltgate status")
+    if result.returncode and not is_degraded:
         raise SystemExit(f"FAILED ({result.returncode}): {command}\n{result.stdout}{result.stderr}")
     return result.stdout
 

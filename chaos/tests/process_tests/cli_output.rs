@@ -198,7 +198,7 @@ fn operator_commands_report_accurately_and_escape_output() {
         Some(cluster.cli_on(0, "admin", &["status"]))
             .filter(|output| summary(output).contains("node 3 is unreachable"))
     });
-    assert!(degraded.status.success());
+    assert_eq!(degraded.status.code(), Some(7));
     let reason = ["--justification", "its disk died"];
     let removed = cluster.cli("admin", &[&["members", "remove", "3"][..], &reason].concat());
     assert!(removed.status.success(), "{}", combined_output(&removed));

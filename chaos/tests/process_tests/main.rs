@@ -1,6 +1,7 @@
 //! Tests that run real node processes with real disks. They share one test binary to save link
 //! time.
 
+mod apply_configuration;
 mod approvals;
 mod audit_retention;
 mod authorization;
@@ -29,6 +30,7 @@ mod large_commands;
 mod mass_expiry;
 mod membership;
 mod meters;
+mod multiple_clusters;
 mod noisy_neighbor;
 mod notifications;
 mod overload;

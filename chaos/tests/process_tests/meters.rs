@@ -108,7 +108,7 @@ async fn daily_period_closes_once_despite_failover_and_clock_skew() {
     let offset = format!("{sign}{}:{}", offset / 60, offset % 60);
     run_as_admin(
         &cluster,
-        &format!("budget meter set org/acme daily 1.00 --period day --offset {offset}"),
+        &format!("budget meter set org/acme daily 1.00 --period day --time-zone {offset}"),
     );
     let (allowed_before_midnight, denied) = send_concurrently(calls).await;
     assert_eq!(allowed_before_midnight.len(), 10);
@@ -322,7 +322,7 @@ async fn cli_output_names_the_meter_that_denied_a_call() {
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
     let commands = [
         "budget set org/acme unlimited",
-        "budget meter set org/acme daily 10.00 --period day --offset -08:00 --alert 80,100",
+        "budget meter set org/acme daily 10.00 --period day --time-zone -08:00 --alert 80,100",
         "budget meter set org/acme large 5.00 --period day --model large-*",
         "budget meter set org/acme words 2000000 --period week --unit tokens",
         "budget meter set org/acme mails 50 --period hour --unit calls --tool send_*",

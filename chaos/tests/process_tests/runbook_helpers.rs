@@ -82,7 +82,12 @@ pub fn run_runbook(cluster: &mut Cluster, page: &str, mut before_each: impl FnMu
                 }
                 line => {
                     let result = shell(cluster, node, line);
-                    assert!(result.status.success(), "{line}: {result:?}");
+                    // `haltgate status` exits with status 7 until the cluster has been repaired.
+                    assert!(
+                        result.status.success()
+                            || line.starts_with("haltgate status") && result.status.code() == Some(7),
+                        "{line}: {result:?}"
+                    );
                 }
             }
         }

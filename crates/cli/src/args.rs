@@ -26,6 +26,7 @@ mod budget;
 mod call;
 mod cluster;
 mod coding_agents;
+mod configuration;
 mod context;
 mod development;
 mod guards;
@@ -56,6 +57,7 @@ pub use call::*;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use cluster::*;
 pub use coding_agents::*;
+pub use configuration::*;
 pub use context::*;
 pub use development::*;
 pub use guards::*;
@@ -256,6 +258,22 @@ pub enum Command {
     /// Manage the budgets of organizations, agents, guards and sessions.
     #[command(subcommand, after_help = examples!["haltgate budget show", "haltgate budget set org/acme 100.00"])]
     Budget(Budget),
+    /// Make organizations, budgets, meters and guards match a file.
+    ///
+    /// This validates the whole file, prints the differences and applies them. It never resets
+    /// spending, and a second run changes nothing. See docs/how-to/apply-a-configuration.md.
+    #[command(after_help = examples![
+        "haltgate apply -f tenants.toml --dry-run",
+        "haltgate apply -f tenants.toml --prune --justification 'release 42'",
+        "haltgate apply -f tenants.json --check",
+    ])]
+    Apply(Apply),
+    /// Print the organizations, budgets, meters and guards as a file for `apply`.
+    #[command(after_help = examples![
+        "haltgate export-config > tenants.toml",
+        "haltgate export-config --output json > tenants.json",
+    ])]
+    ExportConfig(RemoteArgs),
     /// Show cost, tokens and verdicts by agent, model or tool.
     ///
     /// Amounts are in US dollars, and the most expensive row is first. Hourly totals are kept for
@@ -355,6 +373,10 @@ pub enum Command {
     ///
     /// With a cluster-wide role, this shows the state of a node and its cluster. If you belong to an
     /// organization, it shows that organization's halts, budget, sessions and pending approvals.
+    ///
+    /// With a cluster-wide role, it exits with status 7 if a member is unreachable or not ready, or
+    /// if there is no leader. With `--local`, only the readiness of the queried node counts. Halts
+    /// and warnings do not affect the exit status.
     #[command(after_help = examples!["haltgate status", "haltgate status --local --endpoints 10.0.0.2:9000"])]
     Status(Status),
     /// Check for latent problems and suggest how to fix them.
@@ -460,6 +482,28 @@ pub struct RemoteArgs {
     #[arg(long, value_name = "DURATION", help_heading = CONNECTION_HEADING)]
     #[arg(default_value = "10s", value_parser = parse_duration)]
     pub timeout: Duration,
+}
+
+/// The value of the credential options if [`credentials_optional_with`] has made them optional.
+const NO_CREDENTIAL: &str = "-";
+
+/// Returns a function for `mut_args` that makes the credentials in [`RemoteArgs`] optional if `flag`
+/// is given. The command must not connect with them in that case.
+fn credentials_optional_with(flag: &'static str) -> impl Fn(clap::Arg) -> clap::Arg {
+    move |argument| match argument.get_id().as_str() {
+        "ca" | "cert" | "key" => argument
+            .required(false)
+            .required_unless_present(flag)
+            .default_value_if(flag, "true", NO_CREDENTIAL),
+        _ => argument,
+    }
+}
+
+impl RemoteArgs {
+    /// Returns whether an option, a variable or a context has supplied a client certificate.
+    pub fn has_certificate(&self) -> bool {
+        self.cert.as_os_str() != NO_CREDENTIAL
+    }
 }
 
 // The properties of a call, other than its cost, that meters count.

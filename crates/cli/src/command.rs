@@ -9,6 +9,7 @@ mod audit;
 mod budget;
 mod call;
 mod cluster;
+mod configuration;
 pub mod context;
 pub mod development;
 mod emergency_stop;
@@ -55,6 +56,8 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Check(args) => policy::check_text::run(&args, output),
         Command::Breakers(Breakers::Simulate(args)) => policy::simulate_breakers::simulate(&args, output),
         Command::Budget(command) => budget::run(command, output).await,
+        Command::Apply(args) => Box::pin(configuration::apply(args, output)).await,
+        Command::ExportConfig(remote) => Box::pin(configuration::export(&remote, output)).await,
         Command::Usage(args) => usage::run(args, output).await,
         Command::Prices(command) => prices::run(command, output).await,
         Command::Kill(command) => kill_switch::run(command, output).await,

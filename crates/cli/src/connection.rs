@@ -8,13 +8,15 @@ use decision::NanoUsd;
 use tonic::Streaming;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::shackle::v1::SessionState;
-use wire::rpc::{ServerStreaming, Unary};
+use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::args::RemoteArgs;
 use crate::error::CliError;
 
 /// The number of items to request per page.
 const PAGE_SIZE: u32 = 500;
+/// A guard can have 32 KiB, and a page must fit in a gRPC message of 4 MiB.
+const GUARD_PAGE_SIZE: u32 = 64;
 /// The variables with a second certificate and its key, for the commands that an approver runs.
 pub const APPROVER_CERT_VARIABLE: &str = "HALTGATE_APPROVER_CERT";
 pub const APPROVER_KEY_VARIABLE: &str = "HALTGATE_APPROVER_KEY";
@@ -141,7 +143,8 @@ macro_rules! paginated {
             type Item = $item;
 
             fn page(mut self, page_token: String) -> Self {
-                (self.page_size, self.page_token) = (PAGE_SIZE, page_token);
+                let size = if Self::RPC == Rpc::GuardsList { GUARD_PAGE_SIZE } else { PAGE_SIZE };
+                (self.page_size, self.page_token) = (size, page_token);
                 self
             }
 

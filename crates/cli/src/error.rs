@@ -35,6 +35,8 @@ pub enum ExitStatus {
     NotAuthenticated,
     /// 6: a halt was engaged for a scope that matches no session, account or guard.
     ScopeNotFound,
+    /// 7: a member of the cluster is unreachable or not ready, or there is no leader.
+    Degraded,
 }
 
 impl CliError {
@@ -86,6 +88,7 @@ impl CliError {
             ExitStatus::Unavailable => 4,
             ExitStatus::NotAuthenticated => 5,
             ExitStatus::ScopeNotFound => 6,
+            ExitStatus::Degraded => 7,
         })
     }
 }

@@ -159,10 +159,10 @@ pub struct SetMeter {
     /// `usd`, `tokens` or `calls`.
     #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_name(text).ok_or(FormatError("usd, tokens or calls")))]
     pub unit: Unit,
-    /// UTC offset of the period boundaries, such as `+01:00` or `-08:00`. It does not follow
-    /// daylight saving time.
-    #[arg(long, default_value = "+00:00", allow_hyphen_values = true, value_parser = parse_utc_offset)]
-    pub offset: i32,
+    /// Time zone in which periods start: a name such as `Europe/Berlin`, which follows daylight
+    /// saving time, or a fixed offset such as `-08:00`.
+    #[arg(long, value_name = "ZONE", default_value = "UTC", allow_hyphen_values = true)]
+    pub time_zone: String,
     /// Count only calls to this tool. `*` is a wildcard. Can be repeated.
     #[arg(long)]
     pub tool: Vec<String>,
@@ -173,15 +173,4 @@ pub struct SetMeter {
     /// `80,100`.
     #[arg(long, value_name = "PERCENT", value_delimiter = ',')]
     pub alert: Vec<u32>,
-}
-
-/// Parses a UTC offset such as `+01:00` into minutes.
-fn parse_utc_offset(text: &str) -> Result<i32, FormatError> {
-    let parse = || {
-        let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
-        let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
-        let total = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
-        Some(if text.starts_with('-') { -total } else { total })
-    };
-    parse().ok_or(FormatError("a UTC offset such as +01:00 or -11:30"))
 }

@@ -28,7 +28,15 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Policies and budgets",
         &[
-            "guard", "policy", "check", "breakers", "budget", "usage", "prices",
+            "guard",
+            "policy",
+            "check",
+            "breakers",
+            "budget",
+            "apply",
+            "export-config",
+            "usage",
+            "prices",
         ],
     ),
     ("Emergencies", &["kill", "emergency-stop"]),
@@ -69,7 +77,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
 ];
 
 /// The meaning of each exit status, starting at 0. See [`crate::error::ExitStatus`].
-pub(super) const EXIT_STATUSES: [&str; 7] = [
+pub(super) const EXIT_STATUSES: [&str; 8] = [
     "The command succeeded, or the call was allowed",
     "The command failed or was rejected, or the call was denied",
     "The command line or an input file is invalid",
@@ -77,6 +85,7 @@ pub(super) const EXIT_STATUSES: [&str; 7] = [
     "The cluster or a witness is unavailable",
     "The audit log is consistent, but no trusted key, checkpoint or witness covers all of it",
     "The kill switch was engaged, but the scope matches nothing (check its spelling)",
+    "The cluster is degraded: a member is unreachable or not ready, or there is no leader",
 ];
 
 /// Returns the definition of the command line, including the grouped help page.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{RemoteArgs, parse_duration};
+use super::{RemoteArgs, credentials_optional_with, parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Kill {
@@ -22,6 +22,7 @@ pub enum Kill {
     #[command(after_help = examples![
         "haltgate kill engage org/acme --reason 'runaway spend' --incident INC-7",
         "haltgate kill engage global --mode drain --ttl 10m --reason maintenance",
+        "haltgate kill engage global --all-contexts --reason 'compromised tool'",
     ])]
     Engage(EngageKill),
     /// Release the kill switch for a scope.
@@ -40,6 +41,7 @@ pub enum Kill {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_args(credentials_optional_with("all_contexts")))]
 pub struct EngageKill {
     #[command(flatten)]
     pub remote: RemoteArgs,
@@ -62,6 +64,10 @@ pub struct EngageKill {
     /// Require two different users to release this halt.
     #[arg(long)]
     pub two_person: bool,
+    /// Engage the kill switch in the clusters of all saved contexts at the same time. The command
+    /// fails unless every cluster confirms it.
+    #[arg(long)]
+    pub all_contexts: bool,
 }
 
 #[derive(Debug, Args)]

@@ -8,9 +8,10 @@
 
 use client::request_id;
 use decision::NanoUsd;
-use machine::row::meter::Unit;
+use machine::row::meter::{OFFSET_MINUTES_MAX, Unit};
 use serde_json::{Value, json};
 use tonic::Code;
+use wire::ValidationError;
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::account::Limit as AccountLimit;
 use wire::proto::haltgate::admin::v1::budgets_set_request::Limit;
@@ -230,11 +231,13 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
             "invalid amount {amount:?}: expected a whole number of {unit}"
         ))
     };
+    let (offset_minutes, time_zone) = parse_time_zone(&set.time_zone).map_err(CliError::usage)?;
     Ok(admin::Meter {
         name: set.name.clone(),
         unit: wire::admin::meter::unit(set.unit).into(),
         period: wire::admin::meter::period(set.period).into(),
-        offset_minutes: set.offset,
+        offset_minutes,
+        time_zone,
         tools: set.tool.clone(),
         models: set.model.clone(),
         amount: match set.unit {
@@ -243,6 +246,35 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
         },
         alerts: set.alert.clone(),
     })
+}
+
+/// Converts a name or an offset such as `+01:00` to a meter's `offset_minutes` and `time_zone`.
+pub fn parse_time_zone(text: &str) -> Result<(i32, String), ValidationError> {
+    if text.eq_ignore_ascii_case("UTC") {
+        return Ok((0, String::new()));
+    }
+    if text.starts_with(char::is_alphabetic) {
+        return Ok((0, text.to_owned()));
+    }
+    let parse = || {
+        let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
+        let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
+        let total = i32::from(hours.parse::<u8>().ok()?) * 60 + i32::from(minutes);
+        let offset = if text.starts_with('-') { -total } else { total };
+        (total <= i32::from(OFFSET_MINUTES_MAX)).then_some((offset, String::new()))
+    };
+    let reason = "must be a name such as Europe/Berlin, or an offset from -14:00 to +14:00";
+    parse().ok_or_else(|| ValidationError::new("time_zone", reason))
+}
+
+/// Formats a meter's time zone as [`parse_time_zone`] accepts it.
+pub fn format_time_zone(meter: &machine::row::meter::Meter) -> String {
+    let sign = if meter.offset_minutes < 0 { '-' } else { '+' };
+    match (meter.time_zone_name(), meter.offset_minutes.unsigned_abs()) {
+        ("", 0) => "UTC".to_owned(),
+        ("", minutes) => format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60),
+        (name, _) => name.to_owned(),
+    }
 }
 
 /// Returns one row for each meter of the accounts.
@@ -256,7 +288,7 @@ fn meters(accounts: &[admin::Account]) -> Vec<Value> {
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
                 "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.as_str(),
-                "period": meter.period.as_str(), "offset_minutes": meter.offset_minutes,
+                "period": meter.period.as_str(), "time_zone": format_time_zone(&meter),
                 "period_start_ns": state.period_start_ns, "period_end_ns": state.period_end_ns,
                 "amount": amount, "spent": spent, "held": held, "available": available,
                 "tools": tools, "models": models, "alerts": meter.alerts, "overdrawn": state.available < 0,

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
@@ -19,7 +20,7 @@ use client::{Credentials, Pool};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::args::{self, AddContext, Output, help_page};
+use crate::args::{self, AddContext, Output, RemoteArgs, help_page};
 use crate::atomic_file::AtomicFile;
 use crate::command::access::pki::create_private_dir;
 use crate::command::agent_connection::{enclosing_run, variable};
@@ -75,10 +76,7 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
     // A program that `haltgate run` has started is an agent, and must not act as the user.
     if enclosing_run().is_some() {
         return match flag {
-            Some(_) => Err(
-                CliError::usage("contexts are not available inside `haltgate run`")
-                    .with_hint("run this command in another terminal"),
-            ),
+            Some(_) => Err(inside_run_error()),
             None => Ok(arguments),
         };
     }
@@ -109,6 +107,41 @@ pub fn apply(mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
 /// Returns the name of the context that applies without `--context`, if one is selected.
 pub fn selected() -> Option<String> {
     Contexts::load().ok()?.selected()
+}
+
+/// Returns the name and the connection options of every context.
+pub fn all(timeout: Duration) -> Result<Vec<(String, RemoteArgs)>, CliError> {
+    if enclosing_run().is_some() {
+        return Err(inside_run_error());
+    }
+    let contexts = Contexts::load()?.contexts;
+    if contexts.is_empty() {
+        return Err(CliError::usage("there are no contexts")
+            .with_hint("add one for each cluster with `haltgate context add`"));
+    }
+    Ok(Vec::from_iter(contexts.into_iter().map(|(name, context)| {
+        let Context {
+            endpoints,
+            ca,
+            cert,
+            key,
+        } = context;
+        (
+            name,
+            RemoteArgs {
+                endpoints,
+                ca,
+                cert,
+                key,
+                timeout,
+            },
+        )
+    })))
+}
+
+fn inside_run_error() -> CliError {
+    CliError::usage("contexts are not available inside `haltgate run`")
+        .with_hint("run this command in another terminal")
 }
 
 /// Returns whether flags and variables provide complete credentials. The context is then ignored

@@ -7,6 +7,8 @@
 //! reports that it has applied that epoch, and the output claims success on every node only if all
 //! have confirmed.
 
+mod all_contexts;
+
 use std::time::Duration;
 
 use client::{error_detail, request_id};
@@ -33,6 +35,7 @@ const HINT_SCOPES_MAX: usize = 10;
 
 pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
     match command {
+        Kill::Engage(args) if args.all_contexts => all_contexts::engage(&args, output).await,
         Kill::Engage(args) => engage(args, output).await,
         Kill::Release(args) => release(args, output).await,
         Kill::Drill(remote) => drill(&remote.connect()?, output).await,
@@ -41,32 +44,11 @@ pub async fn run(command: Kill, output: Output) -> Result<(), CliError> {
 }
 
 async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
-    let EngageKill {
-        remote,
-        scope,
-        reason,
-        incident,
-        mode,
-        ttl,
-        two_person,
-    } = args;
-    let remote = remote.connect()?;
-    let scope = lookup::scope(&remote, &scope, Among::Current).await;
+    let remote = args.remote.connect()?;
+    let scope = lookup::scope(&remote, &args.scope, Among::Current).await;
     let scope = scope.map_err(|error| error.context("the kill switch was NOT engaged"))?;
-    let requested = match mode {
-        KillMode::Halt => HaltMode::Halt,
-        KillMode::Pause => HaltMode::Pause,
-        KillMode::Drain => HaltMode::Drain,
-    };
-    let request = admin::HaltsEngageRequest {
-        request_id: request_id(),
-        scope: scope.clone(),
-        mode: requested.into(),
-        reason,
-        incident_id: incident,
-        ttl_seconds: u32::try_from(ttl.unwrap_or_default().as_secs()).unwrap_or(u32::MAX),
-        two_person,
-    };
+    let request = engage_request(&args, &scope);
+    let requested = request.mode();
     let response = remote.pool.call(&request, remote.timeout).await;
     let response = response.map_err(engage_error)?;
     // The active mode can be stricter than the requested one if a halt already existed. An
@@ -103,6 +85,23 @@ async fn engage(args: EngageKill, output: Output) -> Result<(), CliError> {
         note_run_stop_limit();
     }
     Ok(())
+}
+
+fn engage_request(args: &EngageKill, scope: &str) -> admin::HaltsEngageRequest {
+    let mode = match args.mode {
+        KillMode::Halt => HaltMode::Halt,
+        KillMode::Pause => HaltMode::Pause,
+        KillMode::Drain => HaltMode::Drain,
+    };
+    admin::HaltsEngageRequest {
+        request_id: request_id(),
+        scope: scope.to_owned(),
+        mode: mode.into(),
+        reason: args.reason.clone(),
+        incident_id: args.incident.clone(),
+        ttl_seconds: u32::try_from(args.ttl.unwrap_or_default().as_secs()).unwrap_or(u32::MAX),
+        two_person: args.two_person,
+    }
 }
 
 /// Prints a note that a stop of one session or run does not cover the agent's other runs.

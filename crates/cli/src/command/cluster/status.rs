@@ -26,7 +26,7 @@ use crate::args::{Output, RemoteArgs, Status};
 use crate::command::cluster::members;
 use crate::command::session;
 use crate::connection::Remote;
-use crate::error::CliError;
+use crate::error::{CliError, ExitStatus};
 use crate::output::{self, Style, outln};
 
 /// The timeout of the supplementary queries, so that a slow node does not delay the report.
@@ -73,6 +73,9 @@ const FIXES_BY_KEYWORD: [(&str, &str); 6] = [
 pub struct Problem {
     problem: String,
     fix: String,
+    /// Whether the problem is that a node cannot answer calls.
+    #[serde(skip)]
+    is_not_ready: bool,
 }
 
 impl Problem {
@@ -80,6 +83,7 @@ impl Problem {
         Self {
             problem: problem.into(),
             fix: fix.into(),
+            is_not_ready: false,
         }
     }
 
@@ -120,7 +124,7 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     }
     if output == Output::Json {
         outln!("{}", status_json(&status, &problems));
-        return Ok(());
+        return check_health(&status, &problems, args.local);
     }
     let (style, health) = match (problems.is_empty(), status.members.len()) {
         (true, 1) => (Style::Good, "healthy (single node, so data is not replicated)"),
@@ -138,7 +142,26 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
         &members::rows(&status.members, status.leader_id),
         members::COLUMNS,
     );
-    Ok(())
+    check_health(&status, &problems, args.local)
+}
+
+/// Fails if the cluster is degraded. If `is_local` is set, the other members are ignored.
+fn check_health(
+    status: &ClusterStatusResponse,
+    problems: &[Problem],
+    is_local: bool,
+) -> Result<(), CliError> {
+    let reachable = status.members.iter().filter(|member| member.reachable).count();
+    let reason = match problems.iter().find(|problem| problem.is_not_ready) {
+        Some(not_ready) => not_ready.problem.clone(),
+        None if is_local => return Ok(()),
+        None if status.leader_id == 0 => "no leader is known".to_owned(),
+        None if reachable < status.members.len() => {
+            format!("{reachable} of {} members are reachable", status.members.len())
+        }
+        None => return Ok(()),
+    };
+    Err(CliError::new(ExitStatus::Degraded, reason).context("the cluster is degraded"))
 }
 
 /// Returns the problems of all nodes and of the cluster as a whole.
@@ -268,7 +291,10 @@ fn describe_version(status: &ClusterStatusResponse) -> String {
 
 fn not_ready(status: &ClusterStatusResponse) -> Problem {
     let (node, reasons) = (status.node_id, status.not_ready.join(", "));
-    Problem::from_node(format!("node {node} is not ready: {reasons}"))
+    Problem {
+        is_not_ready: true,
+        ..Problem::from_node(format!("node {node} is not ready: {reasons}"))
+    }
 }
 
 /// Reports active halts. They are intentional, but an operator may have forgotten to release one.
@@ -461,8 +487,8 @@ fn status_json(status: &ClusterStatusResponse, problems: &[Problem]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::{
-        ClusterStatusResponse, DISK_FIX, LOG_FIX, Problem, RESTART_FIX, admin, halt_problem, latch_problem,
-        node_problems, status_fields,
+        ClusterStatusResponse, DISK_FIX, LOG_FIX, Problem, RESTART_FIX, admin, check_health, halt_problem,
+        latch_problem, node_problems, status_fields,
     };
 
     /// Returns node 1's status in a cluster of voters with the given reachability.
@@ -486,6 +512,22 @@ mod tests {
 
     fn joined(problems: Vec<Problem>) -> String {
         Vec::from_iter(problems.into_iter().map(|problem| problem.problem)).join("; ")
+    }
+
+    #[test]
+    fn only_a_degraded_cluster_fails_the_health_check() {
+        let mut with_warning = status(true, 1, &[true; 3]);
+        with_warning.warnings.push("low disk space".to_owned());
+        for (status, expected) in [
+            (with_warning, [true, true]),
+            (status(true, 1, &[true, true, true, false, false]), [false, true]),
+            (status(true, 0, &[true; 3]), [false, true]),
+            (status(false, 1, &[true; 3]), [false, false]),
+        ] {
+            let problems = node_problems(&status, &[]);
+            let passes = [false, true].map(|is_local| check_health(&status, &problems, is_local).is_ok());
+            assert_eq!(passes, expected, "{problems:?}");
+        }
     }
 
     #[test]

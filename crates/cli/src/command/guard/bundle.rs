@@ -41,6 +41,7 @@ pub async fn run(command: Bundle, output: Output) -> Result<(), CliError> {
                 guards: read(guards)?,
                 justification,
                 signature: parse_signature(&signature)?,
+                deletions: Vec::new(),
             };
             let response = remote.connect()?.call(request).await?;
             print_lint_warnings(&response.lint_warnings);

@@ -162,3 +162,43 @@ fn decide(
     let result = OfflineSession::new(&guard, "local", "agent").and_then(|mut session| session.decide(call));
     result.map_err(CliError::usage)
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+    use decision::Signal;
+
+    use crate::args::{Cli, Command, help_page};
+
+    /// The commands that a guarded agent may run, at least with some subcommands.
+    const UNRESTRICTED: [&str; 12] = [
+        "bench",
+        "breakers",
+        "check",
+        "completions",
+        "conformance",
+        "demo",
+        "local-cluster",
+        "man",
+        "openapi",
+        "policy",
+        "prices",
+        "probe",
+    ];
+
+    #[test]
+    fn shell_inspector_reports_every_administrative_command() {
+        let Command::Check(check) = Cli::parse_from(["haltgate", "check", "shell", "-"]).command else {
+            panic!("the command should be `check`");
+        };
+        for command in help_page::command().get_subcommands() {
+            let name = command.get_name();
+            let (_, signals) = super::decide(None, &check, "shell", &format!("haltgate {name}")).unwrap();
+            assert!(
+                signals.iter().any(|signal| signal == Signal::HaltgateCommand)
+                    || UNRESTRICTED.contains(&name),
+                "add `{name}` to crates/decision/data/programs/haltgate.toml"
+            );
+        }
+    }
+}

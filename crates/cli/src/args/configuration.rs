@@ -1,0 +1,30 @@
+//! Arguments of `apply`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{RemoteArgs, credentials_optional_with};
+
+#[derive(Debug, Args)]
+#[command(mut_args(credentials_optional_with("check")))]
+pub struct Apply {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Configuration file in TOML or JSON, or `-` for standard input.
+    #[arg(short, long)]
+    pub file: PathBuf,
+    /// Print the differences without changing anything.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Only validate the file. This needs no cluster or certificate.
+    #[arg(long, conflicts_with = "dry_run")]
+    pub check: bool,
+    /// Also remove the guards, meters and limits that the file omits, and suspend the organizations
+    /// that it omits.
+    #[arg(long)]
+    pub prune: bool,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason", default_value = "haltgate apply")]
+    pub justification: String,
+}

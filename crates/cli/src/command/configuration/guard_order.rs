@@ -1,0 +1,309 @@
+//! Finds a safe order for changes to guards.
+//!
+//! A restriction can move from one guard to another, so no fixed order is safe. Changes that fit in
+//! one bundle are written atomically. For a larger change, this module simulates each bundle, and
+//! accepts it only if every affected guard path is then at least as strict as its old or its new
+//! form. A bundle that is not accepted is tried again after the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::{GuardId, OrganizationId};
+use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutGuard};
+use machine::guard::applicable_guards::GUARD_DEPTH_MAX;
+use machine::row::{Key, Read as _, Row, Rows};
+use machine::{Guard, GuardPath, GuardScope, Overlay, query};
+use wire::ValidationError;
+use wire::admin::effective_guard::is_at_least_as_strict;
+use wire::proto::haltgate::admin::v1::GuardsPutRequest;
+
+use super::state::{Settings, State, guard_rows, invalid};
+
+/// Changes to guards that are written atomically.
+pub type Bundle = Vec<PutGuard>;
+/// Sequences of bundles. Each sequence belongs to another organization, so they can run concurrently.
+type Stage = Vec<Vec<Bundle>>;
+type GuardRows = BTreeMap<Key, Row>;
+
+/// Returns the stages that change the guards. Any order is safe for the `suspended` organizations.
+pub fn stages(
+    current: &State,
+    target: &State,
+    suspended: &BTreeSet<OrganizationId>,
+) -> Result<Vec<Stage>, ValidationError> {
+    let old = guard_rows(current);
+    let mut pending = changes(current, target)?;
+    let mut new = Overlay::over(&old);
+    write(&mut new, &pending)?;
+    pending
+        .iter()
+        .try_for_each(|put| check_needs_no_policy_key(&old, &put.scope))?;
+    let mut scopes = BTreeMap::<_, BTreeSet<_>>::new();
+    for scope in target.keys() {
+        if let Some(id) = scope.organization().filter(|id| !suspended.contains(*id)) {
+            let scopes = scopes.entry(id.clone()).or_default();
+            scopes.insert(GuardScope::Organization(id.clone()));
+            if [current, target]
+                .iter()
+                .any(|state| guard_of(state, scope).is_some())
+            {
+                scopes.insert(scope.clone());
+            }
+        }
+    }
+    let mut simulation = Simulation {
+        old: &old,
+        new,
+        now: Overlay::over(&old),
+        scopes,
+    };
+    let mut stages = Vec::new();
+    while pending.len() > BUNDLE_GUARDS_MAX {
+        let count = pending.len();
+        stages.extend(simulation.round(&mut pending)?);
+        if let Some(first) = pending.first().filter(|_| pending.len() == count) {
+            let reason = format!(
+                "{count} guards must change together to keep every agent restricted, but at most \
+                 {BUNDLE_GUARDS_MAX} can; apply the change to this guard separately, or first apply \
+                 a file that only adds the new restrictions"
+            );
+            return Err(invalid(&first.scope, "guard", reason));
+        }
+    }
+    if !pending.is_empty() {
+        stages.push(vec![vec![pending]]);
+    }
+    Ok(stages)
+}
+
+/// Returns the writes with parents first, followed by the deletions with parents last.
+fn changes(current: &State, target: &State) -> Result<Vec<PutGuard>, ValidationError> {
+    let (mut writes, mut deletions) = (Vec::new(), Vec::new());
+    for (scope, new) in target {
+        if current.get(scope).and_then(Settings::guard_config) == new.guard_config() {
+            continue;
+        }
+        // The version makes the command fail if another user has changed the guard in the meantime.
+        let version = guard_of(current, scope).map_or(0, |old| old.version);
+        match new.guard.clone() {
+            Some(guard) => writes.push(command(scope, Guard { version, ..guard })?),
+            None => deletions.push(command(scope, Guard::deletion(version))?),
+        }
+    }
+    writes.sort_by_cached_key(|put| depth(target, &put.scope));
+    deletions.sort_by_cached_key(|put| depth(current, &put.scope));
+    writes.extend(deletions.into_iter().rev());
+    Ok(writes)
+}
+
+/// Returns a number that is higher for a guard than for its possible parents.
+fn depth(state: &State, scope: &GuardScope) -> usize {
+    match scope {
+        GuardScope::Named(organization, _) => {
+            let parent = |scope: &GuardScope| {
+                Some(GuardScope::Named(
+                    organization.clone(),
+                    guard_of(state, scope)?.parent.clone()?,
+                ))
+            };
+            std::iter::successors(Some(scope.clone()), parent)
+                .take(GUARD_DEPTH_MAX)
+                .count()
+        }
+        GuardScope::Default | GuardScope::Ceiling => 0,
+        _ => usize::MAX,
+    }
+}
+
+fn guard_of<'a>(state: &'a State, scope: &GuardScope) -> Option<&'a Guard> {
+    state.get(scope)?.guard.as_ref()
+}
+
+fn check_needs_no_policy_key(rows: &GuardRows, scope: &GuardScope) -> Result<(), ValidationError> {
+    let path = path(rows, scope, None)?;
+    let mut above = path
+        .guards()
+        .iter()
+        .filter(|(other, _)| *scope != GuardScope::Ceiling || other == scope);
+    match above.find(|(_, guard)| guard.policy_keys.is_some()) {
+        Some((signer, _)) => {
+            let reason = format!(
+                "a policy key of {signer} must sign this change; make it with `haltgate guard bundle` first"
+            );
+            Err(invalid(scope, "guard", reason))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The guards before and after the whole change, and after the bundles that are already scheduled.
+struct Simulation<'a> {
+    old: &'a GuardRows,
+    new: Overlay<'a, GuardRows>,
+    now: Overlay<'a, GuardRows>,
+    /// The scopes whose paths must stay strict, by organization.
+    scopes: BTreeMap<OrganizationId, BTreeSet<GuardScope>>,
+}
+
+impl Simulation<'_> {
+    /// Schedules the pending changes that are safe now, and leaves the others in `pending`. Returns
+    /// a stage for the default guard and the ceiling, and one for the organizations.
+    fn round(&mut self, pending: &mut Vec<PutGuard>) -> Result<[Stage; 2], ValidationError> {
+        let mut groups = BTreeMap::<_, Bundle>::new();
+        for put in pending.drain(..) {
+            groups
+                .entry(put.scope.organization().cloned())
+                .or_default()
+                .push(put);
+        }
+        let (mut cluster_wide, mut organizations) = (Stage::new(), Stage::new());
+        for (organization, group) in groups {
+            let mut sequence = Vec::new();
+            if group.len() <= BUNDLE_GUARDS_MAX && self.try_write(organization.as_ref(), &group)? {
+                sequence.push(group);
+            } else if organization.is_none() || group.len() == 1 {
+                // The default guard and the ceiling stay together, because they also apply to
+                // organizations that the configuration does not mention.
+                pending.extend(group);
+            } else {
+                for put in group {
+                    match self.try_write(organization.as_ref(), std::slice::from_ref(&put))? {
+                        true => sequence.push(vec![put]),
+                        false => pending.push(put),
+                    }
+                }
+            }
+            match organization {
+                Some(_) => organizations.push(sequence),
+                None => cluster_wide.push(sequence),
+            }
+        }
+        Ok([cluster_wide, organizations])
+    }
+
+    /// Writes a bundle if it is valid and safe, and returns whether it was.
+    fn try_write(
+        &mut self,
+        organization: Option<&OrganizationId>,
+        bundle: &[PutGuard],
+    ) -> Result<bool, ValidationError> {
+        let mut candidate = Overlay::over(&self.now);
+        // A guard is invalid until its parent has been written.
+        if write(&mut candidate, bundle).is_err() {
+            return Ok(false);
+        }
+        let affected = match organization {
+            Some(id) => Vec::from_iter(self.scopes.get(id)),
+            None => Vec::from_iter(self.scopes.values()),
+        };
+        for scopes in affected {
+            if !self.is_organization_safe(&candidate, scopes, bundle)? {
+                return Ok(false);
+            }
+        }
+        write(&mut self.now, bundle)?;
+        Ok(true)
+    }
+
+    /// Checks the path of each agent, both alone and with each named guard that it could select.
+    fn is_organization_safe(
+        &self,
+        candidate: &impl Rows,
+        scopes: &BTreeSet<GuardScope>,
+        bundle: &[PutGuard],
+    ) -> Result<bool, ValidationError> {
+        let is_agent = |scope: &GuardScope| matches!(scope, GuardScope::Agent(..));
+        for scope in scopes.iter().filter(|scope| scope.named().is_none()) {
+            if bundle
+                .iter()
+                .all(|put| is_agent(&put.scope) && put.scope != *scope)
+            {
+                continue;
+            }
+            for named in scopes
+                .iter()
+                .filter_map(GuardScope::named)
+                .map(Some)
+                .chain([None])
+            {
+                if !self.is_path_safe(candidate, scope, named)? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn is_path_safe(
+        &self,
+        candidate: &impl Rows,
+        scope: &GuardScope,
+        named: Option<&GuardId>,
+    ) -> Result<bool, ValidationError> {
+        let Some(interim) = selectable_path(candidate, scope, named)? else {
+            return Ok(true);
+        };
+        let ends = [
+            selectable_path(self.old, scope, named)?,
+            selectable_path(&self.new, scope, named)?,
+        ];
+        let previous = selectable_path(&self.now, scope, named)?;
+        // Comparing digests is much faster than comparing settings, and is usually sufficient.
+        Ok(ends
+            .iter()
+            .flatten()
+            .chain(&previous)
+            .any(|safe| safe.digest() == interim.digest())
+            || ends
+                .iter()
+                .flatten()
+                .any(|end| is_at_least_as_strict(scope, &interim, end)))
+    }
+}
+
+/// Returns a guard path, or `None` if no session can have it because the named guard does not exist.
+fn selectable_path(
+    rows: &impl Rows,
+    scope: &GuardScope,
+    named: Option<&GuardId>,
+) -> Result<Option<GuardPath>, ValidationError> {
+    if let (Some(organization), Some(named)) = (scope.organization(), named) {
+        let guard = rows.guard(&GuardScope::Named(organization.clone(), named.clone()));
+        if matches!(guard, Ok(None)) {
+            return Ok(None);
+        }
+    }
+    path(rows, scope, named).map(Some)
+}
+
+/// Returns the guards that apply to a scope if a session selects the guard `named`.
+pub fn path(
+    rows: &impl Rows,
+    scope: &GuardScope,
+    named: Option<&GuardId>,
+) -> Result<GuardPath, ValidationError> {
+    GuardPath::for_scope(rows, scope, named).map_err(|fault| invalid(scope, "guard", fault))
+}
+
+/// Returns the command that writes a guard. Its caller and request ID are used only in simulations.
+pub fn command(scope: &GuardScope, guard: Guard) -> Result<PutGuard, ValidationError> {
+    let request = GuardsPutRequest {
+        request_id: "simulation".to_owned(),
+        scope: scope.to_string(),
+        config: Some(Default::default()),
+        ..Default::default()
+    };
+    let put = wire::admin::put_guard(&request, Principal::cluster_wide(String::new()));
+    Ok(PutGuard {
+        guard,
+        ..put.map_err(|error| invalid(scope, "", error.reason))?
+    })
+}
+
+/// Validates guards as the state machine does, and writes them to an overlay.
+pub fn write(overlay: &mut Overlay<'_, impl Rows>, puts: &[PutGuard]) -> Result<(), ValidationError> {
+    puts.iter().try_for_each(|put| {
+        query::overlay_guards(overlay, std::slice::from_ref(put))
+            .map_err(|fault| invalid(&put.scope, "guard", fault))?
+            .map_err(|refusal| invalid(&put.scope, "guard", refusal))
+    })
+}

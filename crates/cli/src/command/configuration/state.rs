@@ -1,0 +1,107 @@
+//! The validated form of a configuration, which comes from a file or from a cluster.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use decision::{Limit, NanoUsd};
+use machine::row::meter::Meter;
+use machine::row::{Key, Row};
+use machine::{Guard, GuardScope};
+use wire::ValidationError;
+use wire::admin::{meter, parse_scope};
+use wire::guard_config::{self, guard_config};
+use wire::proto::haltgate::admin::v1::{self as admin, account};
+use wire::proto::shackle::v1::GuardConfig;
+
+/// The settings of every scope. An account has the same name as the guard of its owner.
+pub type State = BTreeMap<GuardScope, Settings>;
+
+/// The budget, the meters and the guard of one scope.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    pub limit: Option<Limit>,
+    /// Whether the account is an allocation. It then has no `limit`, because that cannot be set.
+    pub is_allocation: bool,
+    pub meters: BTreeMap<String, Meter>,
+    pub guard: Option<Guard>,
+}
+
+impl Settings {
+    /// Returns the guard without its version, for comparison and display.
+    pub fn guard_config(&self) -> Option<GuardConfig> {
+        self.guard.as_ref().map(|guard| GuardConfig {
+            version: 0,
+            ..guard_config(guard)
+        })
+    }
+}
+
+/// Converts the lists that a cluster returned. Accounts that are only observed are left out, because
+/// they limit nothing until a limit is set.
+pub fn from_messages(accounts: &[admin::Account], guards: &[admin::Guard]) -> Result<State, ValidationError> {
+    let mut state = State::new();
+    for account in accounts {
+        if account.observed || account.scope.starts_with("session/") {
+            continue;
+        }
+        let settings = state.entry(parse_scope(&account.scope)?).or_default();
+        settings.is_allocation = !account.allocated_from.is_empty();
+        settings.limit = (!settings.is_allocation).then_some(match account.limit {
+            Some(account::Limit::AmountNanos(nanos)) => Limit::Amount(NanoUsd::new(nanos)),
+            Some(account::Limit::Unlimited(())) => Limit::Unlimited,
+            Some(account::Limit::Suspended(())) | None => Limit::Suspended,
+        });
+        for message in account.meters.iter().flat_map(|state| &state.meter) {
+            let meter = meter::read(message).map_err(|error| error.nested_in(&account.scope))?;
+            settings.meters.insert(message.name.clone(), meter);
+        }
+    }
+    for message in guards {
+        let guard = message.config.as_ref().map(guard_config::guard).transpose();
+        state.entry(parse_scope(&message.scope)?).or_default().guard =
+            guard.map_err(|error| error.nested_in(&message.scope))?;
+    }
+    Ok(state)
+}
+
+/// Returns the guards as rows, so that the state machine's own code can validate and combine them.
+pub fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
+    let row = |scope: &GuardScope, guard: &Guard| {
+        (Key::Guard(scope.clone()), Row::SharedGuard(guard.clone().into()))
+    };
+    let mut rows = BTreeMap::from([row(&GuardScope::Default, &Guard::default())]);
+    rows.extend(
+        state
+            .iter()
+            .filter_map(|(scope, settings)| Some(row(scope, settings.guard.as_ref()?))),
+    );
+    rows
+}
+
+/// Returns the path in the file of a key of a scope, or of the scope itself if `key` is empty.
+pub fn field_path(scope: &GuardScope, key: &str) -> String {
+    let table = match scope {
+        GuardScope::Organization(organization) => format!("organizations.{organization}"),
+        GuardScope::Agent(organization, agent) => format!("organizations.{organization}.agents.{agent}"),
+        GuardScope::Named(organization, guard) => format!("organizations.{organization}.guards.{guard}"),
+        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) => return scope.to_string(),
+    };
+    if key.is_empty() {
+        table
+    } else {
+        format!("{table}.{key}")
+    }
+}
+
+/// Returns an error about a key of a scope.
+pub fn invalid(scope: &GuardScope, key: &str, reason: impl Display) -> ValidationError {
+    invalid_at(field_path(scope, key), reason)
+}
+
+/// Returns an error about the field with this path.
+pub fn invalid_at(path: String, reason: impl Display) -> ValidationError {
+    ValidationError {
+        field: path.into(),
+        reason: reason.to_string(),
+    }
+}

@@ -1,0 +1,114 @@
+//! `haltgate kill engage --all-contexts`: engages the kill switch in several clusters concurrently.
+
+use futures::future::join_all;
+use machine::Scope;
+use serde_json::{Value, json};
+use wire::admin::halt_text::{mode_name, not_confirmed};
+use wire::proto::haltgate::admin::v1::HaltsEngageResponse;
+
+use super::{engage_request, note_run_stop_limit};
+use crate::args::{EngageKill, Output, RemoteArgs};
+use crate::command::context;
+use crate::error::{CliError, ExitStatus};
+use crate::output;
+
+const NOT_ENGAGED: &str = "the kill switch was NOT engaged";
+
+/// The result of the request for one context.
+struct Outcome {
+    name: String,
+    remote: RemoteArgs,
+    result: Result<HaltsEngageResponse, CliError>,
+}
+
+pub async fn engage(args: &EngageKill, output: Output) -> Result<(), CliError> {
+    if args.scope.starts_with("session/") {
+        return Err(CliError::usage("a session exists in only one cluster")
+            .context(NOT_ENGAGED)
+            .with_hint("replace --all-contexts with --context NAME"));
+    }
+    let scope = args
+        .scope
+        .parse::<Scope>()
+        .map_err(|error| CliError::usage(error).context(NOT_ENGAGED))?;
+    let contexts = context::all(args.remote.timeout).map_err(|error| error.context(NOT_ENGAGED))?;
+    let outcomes = join_all(
+        contexts
+            .into_iter()
+            .map(|(name, remote)| send(args, name, remote)),
+    )
+    .await;
+    // The table is printed last, because writing to a closed pipe ends the process.
+    output.list(
+        &Vec::from_iter(outcomes.iter().map(row)),
+        "context engaged mode scope_found not_confirmed_by",
+    );
+    if args.remote.has_certificate()
+        && outcomes
+            .iter()
+            .all(|outcome| outcome.remote.endpoints != args.remote.endpoints)
+    {
+        let endpoints = args.remote.endpoints.join(",");
+        output::warning(&format!(
+            "the connection options for {endpoints} were ignored, because they are not a saved context"
+        ));
+    }
+    if matches!(scope, Scope::Run(_)) {
+        note_run_stop_limit();
+    }
+    check(&outcomes, &scope)
+}
+
+async fn send(args: &EngageKill, name: String, remote: RemoteArgs) -> Outcome {
+    let result = match remote.connect() {
+        Ok(connection) => connection.call(engage_request(args, &args.scope)).await,
+        Err(error) => Err(error),
+    };
+    match &result {
+        Ok(_) => output::note(&format!("{name}: the halt was recorded")),
+        Err(error) => output::warning(&format!("{name}: {error}")),
+    }
+    Outcome { name, remote, result }
+}
+
+fn row(outcome: &Outcome) -> Value {
+    match &outcome.result {
+        Ok(response) => json!({
+            "context": outcome.name, "engaged": true, "scope_found": !response.scope_not_found,
+            "mode": response.halt.as_ref().map(|halt| mode_name(halt.mode())),
+            "not_confirmed_by": not_confirmed(&response.nodes, response.halt_epoch),
+            "log_index": response.log_index, "halt_epoch": response.halt_epoch,
+        }),
+        Err(error) => json!({ "context": outcome.name, "engaged": false, "error": error.to_string() }),
+    }
+}
+
+/// Fails unless every cluster has recorded the halt and the scope exists in at least one of them.
+fn check(outcomes: &[Outcome], scope: &Scope) -> Result<(), CliError> {
+    // A user can have several contexts for one cluster, and not every role may engage a halt.
+    let is_engaged = |remote: &RemoteArgs| {
+        outcomes.iter().any(|other| {
+            other.result.is_ok() && other.remote.endpoints == remote.endpoints && other.remote.ca == remote.ca
+        })
+    };
+    let failed = Vec::from_iter(outcomes.iter().filter(|outcome| !is_engaged(&outcome.remote)));
+    if let Some(error) = failed.iter().find_map(|outcome| outcome.result.as_ref().err()) {
+        let names = Vec::from_iter(failed.iter().map(|outcome| outcome.name.as_str())).join(", ");
+        return Err(CliError::new(
+            error.status(),
+            format!("{NOT_ENGAGED} in these contexts: {names}"),
+        )
+        .with_hint("their agents may still be running; correct the problem and repeat this command"));
+    }
+    if outcomes
+        .iter()
+        .flat_map(|outcome| &outcome.result)
+        .all(|response| response.scope_not_found)
+    {
+        let message = format!("the halt was recorded, but {scope} matches nothing in any cluster");
+        return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint(
+            "check the spelling; if it is wrong, the agents that you meant to stop are still running",
+        ));
+    }
+    Ok(())
+}
