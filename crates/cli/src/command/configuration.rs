@@ -91,7 +91,19 @@ pub async fn export(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
     if own_organization(args).is_some() {
         state.retain(|scope, _| scope.organization().is_some());
     }
-    output::outln!("{}", file::format(&state, output)?.trim_end());
+    let text = file::format(&state, output)?;
+    // Printing escapes invisible characters, which would change the value of a TOML literal string.
+    if output == Output::Table
+        && text
+            .split(['\n', '\t'])
+            .any(|part| output::one_line(part) != part)
+    {
+        return Err(
+            CliError::failure("the configuration contains invisible characters")
+                .with_hint("export it with --output json"),
+        );
+    }
+    output::outln!("{}", text.trim_end());
     Ok(())
 }
 
@@ -187,11 +199,7 @@ async fn send<M: Unary>(remote: &Remote, request: &M) -> Result<M::Reply, CliErr
             Err(status) if status.code() == Code::ResourceExhausted => status,
             result => return Ok(result?),
         };
-        let wait = Duration::from_millis(
-            error_detail(&status)
-                .map_or(0, |error| error.retry_after_ms)
-                .into(),
-        );
+        let wait = Duration::from_millis(error_detail(&status).map_or(0, |error| error.retry_after_ms));
         if wait.is_zero() || started.elapsed() + wait > RATE_LIMIT_WAIT_MAX {
             return Err(status.into());
         }
