@@ -71,17 +71,24 @@ fn spent_and_held(cluster: &Cluster) -> [Value; 2] {
     ["spent_nanos", "held_nanos"].map(|name| account[name].clone())
 }
 
+fn run_json(cluster: &Cluster, line: &str) -> Value {
+    serde_json::from_str(&run_expecting(cluster, &format!("{line} --output json"), 0)).unwrap()
+}
+
 /// Returns the new audit chain, after checking that it is identical on all nodes and refers to the
 /// head of the old chain.
 fn new_chain(cluster: &Cluster) -> Vec<AuditEntry> {
     let chains = cluster.converged_chains();
     audit_checks::assert_chains_equal(&chains);
-    let backup: Value = serde_json::from_str(&run_expecting(
+    // The runbook ends with a backup of the new cluster, so the restored backup is the older one.
+    let backups = run_json(cluster, "haltgate restore /backups/haltgate --list");
+    let backup = run_json(
         cluster,
-        "haltgate restore /backups/last --check --output json",
-        0,
-    ))
-    .unwrap();
+        &format!(
+            "haltgate restore /backups/haltgate --check --backup {}",
+            backups[0]["name"]
+        ),
+    );
     let text = |name: &str| backup[name].as_str().unwrap().to_owned();
     let [old, head, digest] = ["chain_id", "head_hash", "digest"].map(text);
     let first = &chains[0][0];
@@ -106,18 +113,12 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
             .unwrap()
     };
     assert!((0..3).map(time).all(|time| time < 1.0));
-    run_expecting(&cluster, "haltgate backup /backups/last", 0);
+    run_expecting(&cluster, "haltgate backup /backups/haltgate", 0);
     cluster.wait_for("the time of the backup in the metrics", || {
         (0..3).map(time).find(|time| *time > 0.0)
     });
-    assert!(
-        run_expecting(&cluster, "haltgate backup /backups/last", 2).contains("already contains a backup")
-    );
-    let restore = "haltgate restore /backups/last --config /etc/haltgate/node.toml --justification why";
+    let restore = "haltgate restore /backups/haltgate --config /etc/haltgate/node.toml --justification why";
     assert!(run_expecting(&cluster, restore, 1).contains("stop every node"));
-    assert!(
-        run_expecting(&cluster, &format!("{restore} --digest 00"), 1).contains("does not match --digest")
-    );
 
     // These changes happen after the backup.
     call(&cluster).await;
@@ -253,7 +254,7 @@ async fn cluster_is_restored_from_last_surviving_node() {
     assert_eq!(quorum_backup.status.code(), Some(4), "{quorum_backup:?}");
 
     run_runbook(&mut cluster, "docs/runbooks/quorum-lost.md", |_, _| ());
-    run_expecting(&cluster, "mv /backups/survivor /backups/last", 0);
+    run_expecting(&cluster, "mv /backups/survivor /backups/haltgate", 0);
     run_runbook(&mut cluster, "docs/runbooks/restore.md", |_, _| ());
     let chain = new_chain(&cluster);
     assert!(
@@ -269,4 +270,82 @@ async fn cluster_is_restored_from_last_surviving_node() {
     );
     assert!(run_expecting(&cluster, "haltgate kill list", 0).contains("org/acme/agent/bot-2"));
     assert_eq!(call(&cluster).await.1.verdict(), sp::Verdict::Allow);
+}
+
+#[test]
+fn backups_are_incremental_and_every_file_is_verified() {
+    let mut cluster = Cluster::launch(1, "");
+    let mut copied = 0;
+    for budget in ["1.00", "2.00", "3.00"] {
+        cluster.set_budget("org/acme", budget);
+        cluster.wait_idle();
+        let backup = run_json(&cluster, "haltgate backup saved --keep 2");
+        copied += backup["new_entries"].as_u64().unwrap();
+        assert_eq!(backup["head_sequence"], copied);
+    }
+    assert_eq!(
+        run_json(&cluster, "haltgate restore saved --list")
+            .as_array()
+            .unwrap()
+            .len(),
+        2
+    );
+
+    let files = run_expecting(&cluster, "ls saved/audit/*/*; ls saved/b*/* | tail -n 2", 0);
+    assert_eq!(files.lines().count(), 5, "{files}");
+    for file in files.lines() {
+        let path = cluster.dir().join(file);
+        let intact = fs::read(&path).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        for damaged in [&flipped[..], &intact[..intact.len() - 1], &[]] {
+            fs::write(&path, damaged).unwrap();
+            run_expecting(&cluster, "haltgate restore saved --check", 1);
+        }
+        fs::remove_file(&path).unwrap();
+        assert!(run_expecting(&cluster, "haltgate restore saved --check", 1).contains("missing"));
+        fs::write(&path, intact).unwrap();
+    }
+
+    // The next backup replaces a lost segment.
+    fs::remove_file(cluster.dir().join(files.lines().nth(1).unwrap())).unwrap();
+    run_expecting(&cluster, "haltgate restore saved --check --state-only", 0);
+    run_expecting(
+        &cluster,
+        "haltgate backup saved && haltgate restore saved --check",
+        0,
+    );
+    cluster.set_budget("org/acme", "4.00");
+    run_expecting(
+        &cluster,
+        &format!("haltgate audit export --from {copied} --to live.jsonl"),
+        0,
+    );
+    run_expecting(
+        &cluster,
+        "haltgate audit verify live.jsonl --archive saved --replay --self-signed-ok",
+        0,
+    );
+
+    // An unrelated cluster cannot add a backup that a restore would select.
+    let other = Cluster::launch(1, "");
+    let line = format!("haltgate backup {}/saved", cluster.dir().display());
+    assert!(run_expecting(&other, &line, 2).contains("its own directory"));
+
+    // A restore with invalid input writes nothing.
+    cluster.wipe(0);
+    let restore = "haltgate restore --config /etc/haltgate/node.toml --justification why";
+    let wrong_digest = format!("saved --digest {}", "0".repeat(64));
+    for (arguments, status, expected) in [
+        ("saved --revoke eve", 1, "cannot revoke"),
+        ("saved --backup ../other", 1, "no backup named"),
+        ("saved --digest 00", 2, "64 hexadecimal digits"),
+        (wrong_digest.as_str(), 1, "does not match --digest"),
+        ("saved/audit", 1, "contains no backups"),
+        ("gs://bucket", 2, "not a valid location"),
+    ] {
+        let output = run_expecting(&cluster, &format!("{restore} {arguments}"), status);
+        assert!(output.contains(expected), "{output}");
+        assert!(!cluster.dir().join("data-1").exists(), "{arguments}");
+    }
 }

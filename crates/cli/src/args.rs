@@ -407,14 +407,18 @@ pub enum Command {
     /// This cannot be undone.
     #[command(after_help = examples!["haltgate activate-version"])]
     ActivateVersion(ActivateVersion),
-    /// Back up the cluster's state and audit log to a directory.
-    #[command(after_help = examples!["haltgate backup /var/backups/haltgate/monday"])]
+    /// Back up the cluster's state and audit log to a directory or bucket.
+    ///
+    /// Use the same location every time. Each backup adds the current state and the audit entries
+    /// that the location does not have yet.
+    #[command(after_help = examples!["haltgate backup /var/backups/haltgate", "haltgate backup s3://acme-backups/haltgate --keep 30"])]
     Backup(Backup),
     /// Create a new cluster on this machine from a backup.
     ///
     /// The new cluster starts with a global halt, so it denies all calls until you release the
     /// halt. See docs/runbooks/restore.md.
     #[command(after_help = examples![
+        "haltgate restore s3://acme-backups/haltgate --list",
         "haltgate restore ./backup --check",
         "haltgate restore ./backup --config /etc/haltgate/node.toml --justification 'all disks lost'",
     ])]

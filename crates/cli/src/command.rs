@@ -81,7 +81,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::TransferLeader(args) => cluster::transfer_leader(args, output).await,
         Command::ActivateVersion(args) => cluster::activate_version(args, output).await,
         Command::Backup(args) => Box::pin(cluster::backup::create(args, output)).await,
-        Command::Restore(args) => cluster::backup::restore(args, output).await,
+        Command::Restore(args) => Box::pin(cluster::backup::restore(args, output)).await,
         Command::LocalCluster(args) => development::local_cluster::run(&args, output),
         Command::PrivateNode(args) => Box::pin(development::private_node::run(args)).await,
         Command::Bench(args) => until_signal(Box::pin(development::bench::run(args, output))).await,

@@ -130,6 +130,20 @@ impl From<audit::Error> for CliError {
     }
 }
 
+impl From<store::StorageError> for CliError {
+    fn from(error: store::StorageError) -> Self {
+        let hint = match error {
+            store::StorageError::Damaged { .. } => {
+                "replace the segment with a copy from another node's archive or from a backup"
+            }
+            _ => {
+                "check the location, its permissions and its free space, and for a bucket the AWS_* variables"
+            }
+        };
+        Self::failure(error).with_hint(hint)
+    }
+}
+
 impl From<daemon::ConfigError> for CliError {
     fn from(error: daemon::ConfigError) -> Self {
         Self::usage(error).with_hint("docs/reference/configuration.md describes every setting")

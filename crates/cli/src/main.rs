@@ -6,6 +6,7 @@
 
 mod args;
 mod atomic_file;
+mod backup_catalog;
 mod command;
 mod connection;
 mod discovery;

@@ -44,7 +44,7 @@ pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;
 pub use pipeline::{OfflineSession, prices};
-pub use restore::restore;
+pub use restore::{check_restore, restore};
 pub use server::private_node::{PrivateNode, PrivateOptions};
 #[cfg(feature = "testing")]
 pub use server::{Addresses, Running};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use audit::Signer;
 use cluster::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
-use machine::command::{Principal, RegisterKey};
+use machine::command::{Principal, RegisterKey, SetRevocation};
 use machine::restore::Restore;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -35,19 +35,7 @@ pub async fn restore(
     revoked: &[String],
     on_progress: impl Fn(u64, u64),
 ) -> Result<String, RunError> {
-    let restore_error = |reason: &dyn std::fmt::Display| StoreError::Restore(reason.to_string());
-    admin::justification(&justification).map_err(|invalid| restore_error(&invalid))?;
-    // Prevent split brain: two clusters would each spend the same budgets and have separate kill
-    // switches.
-    for member in config.members() {
-        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&member.peer)).await {
-            let reason = format!(
-                "node {member} is still running; stop every node of the old cluster before restoring. If only one node \
-                 lost its data, do not restore: start that node with an empty data directory"
-            );
-            return Err(restore_error(&reason).into());
-        }
-    }
+    check_restore(config, &justification, revoked).await?;
     let authorities = command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
     // Make the files that the restore creates private to this user.
     umask(Mode::RWXG | Mode::RWXO);
@@ -60,23 +48,11 @@ pub async fn restore(
     SystemEntropy.fill(&mut random);
     let chain_id = audit::crypto::signer::chain_id(&random, &public);
     let member = config.member();
-    // The audit log attributes the restore to this name, which no certificate can have. The name
-    // belongs to no organization, so organization admins cannot undo these revocations.
-    let by = Principal::cluster_wide(format!("cluster/restore/node-{}", member.name));
-    let revocations = revoked.iter().enumerate().map(|(number, key)| {
-        let request = proto::IdentitiesRevokeRequest {
-            request_id: format!("{chain_id}-{number}"),
-            identity: key.clone(),
-            reason: justification.clone(),
-            two_person: false,
-        };
-        admin::revoke(&request, by.clone()).map_err(|invalid| restore_error(&invalid))
-    });
     let restore = Restore {
-        revocations: revocations.collect::<Result<_, _>>()?,
+        revocations: revocations(config, &chain_id, &justification, revoked)?,
         authorities: Some(authorities),
         chain_id,
-        by,
+        by: principal(config),
         justification,
         node: RegisterKey {
             node: member.name.clone(),
@@ -87,4 +63,59 @@ pub async fn restore(
     };
     restoring.finish(backup, &restore, member, on_progress)?;
     Ok(restore.chain_id)
+}
+
+/// Checks the arguments of [`restore`] other than the backup, without writing anything.
+///
+/// # Errors
+/// Fails if an argument or a file that the configuration names is invalid, if a member is still
+/// running, or if the data directory is not empty.
+pub async fn check_restore(config: &Config, justification: &str, revoked: &[String]) -> Result<(), RunError> {
+    admin::justification(justification).map_err(|invalid| restore_error(&invalid))?;
+    revocations(config, "check", justification, revoked)?;
+    command_signing_cas::initial(config).map_err(|reason| restore_error(&reason))?;
+    if let Some(supplied) = config.audit.signing_key.as_ref().filter(|path| path.exists()) {
+        audit_signing_key::load_or_create(supplied)?;
+    }
+    // Prevent split brain: two clusters would each spend the same budgets and have separate kill
+    // switches.
+    for member in config.members() {
+        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(&member.peer)).await {
+            let reason = format!(
+                "node {member} is still running; stop every node of the old cluster before restoring. If only one node \
+                 lost its data, do not restore: start that node with an empty data directory"
+            );
+            return Err(restore_error(&reason).into());
+        }
+    }
+    Ok(RestoreTarget::check(&config.node.data_dir)?)
+}
+
+fn revocations(
+    config: &Config,
+    request_id_prefix: &str,
+    justification: &str,
+    revoked: &[String],
+) -> Result<Vec<SetRevocation>, StoreError> {
+    let revocations = revoked.iter().enumerate().map(|(number, key)| {
+        let request = proto::IdentitiesRevokeRequest {
+            request_id: format!("{request_id_prefix}-{number}"),
+            identity: key.clone(),
+            reason: justification.to_owned(),
+            two_person: false,
+        };
+        admin::revoke(&request, principal(config))
+            .map_err(|invalid| restore_error(&format!("cannot revoke {key:?}: {invalid}")))
+    });
+    revocations.collect()
+}
+
+/// Returns the name to which the audit log attributes the restore, which no certificate can have. It
+/// belongs to no organization, so organization admins cannot undo the restore's revocations.
+fn principal(config: &Config) -> Principal {
+    Principal::cluster_wide(format!("cluster/restore/node-{}", config.member().name))
+}
+
+fn restore_error(reason: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Restore(reason.to_string())
 }

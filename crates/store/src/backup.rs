@@ -9,10 +9,10 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use audit::ChainHead;
+use audit::{ChainHead, KeyRing};
 use decision::{Digest, Timestamp};
 use machine::restore::Restore;
-use machine::row::Row;
+use machine::row::{Key, Row};
 use machine::{Overlay, Position};
 use sha2::{Digest as _, Sha256};
 
@@ -39,6 +39,14 @@ pub struct Backup {
     data: SnapshotData,
     /// The head of the audit log when the backup was taken.
     pub head: ChainHead,
+    /// The first audit entry that the cluster had not discarded.
+    pub first_sequence: u64,
+    /// The last audit entry that had been sealed.
+    pub sealed_to: u64,
+    /// The public keys of the audit log.
+    pub keys: KeyRing,
+    /// Whether the cluster was itself created by a restore.
+    pub is_restored_cluster: bool,
     /// The cluster's clock (log time) at the last command that the backup includes.
     pub time: Timestamp,
     /// The state machine version that was active.
@@ -87,6 +95,13 @@ impl Backup {
         };
         machine::version::check(cluster.version).map_err(|fault| reject(BackupError::Version(fault)))?;
         Ok(Self {
+            keys: read_keys(&data)?,
+            first_sequence: chain
+                .retention
+                .as_ref()
+                .map_or(1, |retention| retention.discarded_to.saturating_add(1)),
+            sealed_to: chain.sealed_to,
+            is_restored_cluster: cluster.entries_before.is_some(),
             data,
             head: chain.head,
             time: cluster.now,
@@ -98,6 +113,25 @@ impl Backup {
     pub fn digest(&self) -> Digest {
         Digest::new(self.data.info().sha256)
     }
+}
+
+/// Finds the public keys of the audit log among the records of a snapshot.
+fn read_keys(data: &SnapshotData) -> Result<KeyRing, StoreError> {
+    let (wanted, mut unread) = (db_keys::encode(&Key::Keys), Vec::new());
+    for number in 0..data.info().chunks {
+        unread.extend_from_slice(&data.chunk(number)?.bytes);
+        let (records, consumed) = snapshot::records(&unread)?;
+        unread.drain(..consumed.min(unread.len()));
+        for record in records {
+            if let Op::Put(Keyspace::Rows, key, row) = record
+                && key == wanted
+                && let Row::KeyRing(keys) = codec::decode_exact(&row).map_err(StoreError::corrupt)?
+            {
+                return Ok(keys);
+            }
+        }
+    }
+    Ok(KeyRing::default())
 }
 
 /// Determines why a file has no valid snapshot footer.
@@ -129,6 +163,14 @@ fn diagnose_footer(file: &Path) -> BackupError {
 pub struct RestoreTarget(FsDataDir);
 
 impl RestoreTarget {
+    /// Checks the directory without changing it.
+    ///
+    /// # Errors
+    /// Fails if the directory contains anything but an unfinished restore.
+    pub fn check(dir: &Path) -> Result<(), StoreError> {
+        FsDataDir::check_restorable(dir)
+    }
+
     /// Locks the directory and marks it as being restored.
     ///
     /// # Errors

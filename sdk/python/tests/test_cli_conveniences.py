@@ -205,9 +205,9 @@ def test_progress_is_shown_only_on_a_terminal(user: User) -> None:
 
     backup = user.home / "backup"
     shown = terminal_output("backup", str(backup))
-    assert "Downloading the state" in shown and "Exporting the audit log" in shown
+    assert "Downloading the state" in shown and "Copying the audit log" in shown
     assert "Checking the backup" in terminal_output("restore", str(backup), "--check")
-    verify = ["audit", "verify", str(backup / "audit.jsonl"), "--self-signed-ok"]
+    verify = ["audit", "verify", "--archive", str(backup), "--self-signed-ok"]
     assert "Verifying the audit log" in terminal_output(*verify)
     assert user.run("backup", str(user.home / "second")).stderr == ""
 

@@ -41,8 +41,11 @@ pub enum Audit {
         /// Output file. An existing file is replaced atomically.
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
+        /// First entry to export. The default is the oldest entry that has not been discarded.
+        #[arg(long, value_name = "SEQUENCE", value_parser = clap::value_parser!(u64).range(1..))]
+        from: Option<u64>,
     },
-    /// Verify the hashes, links and signatures of an exported audit log.
+    /// Verify the hashes, links and signatures of an exported or archived audit log.
     ///
     /// If verification fails, this reports the first invalid entry and exits with status 1.
     ///
@@ -52,8 +55,9 @@ pub enum Audit {
     #[command(after_help = examples![
         "haltgate audit verify audit.jsonl --keys keys.json",
         "haltgate audit verify audit.jsonl --keys keys.json --checkpoint checkpoint.txt --replay",
+        "haltgate audit verify recent.jsonl --archive s3://acme-audit/haltgate --keys keys.json",
     ])]
-    Verify(VerifyAudit),
+    Verify(Box<VerifyAudit>),
     /// Print a signed checkpoint of the audit log.
     ///
     /// Store the checkpoint outside the cluster. `haltgate audit verify --checkpoint` can then
@@ -229,7 +233,17 @@ pub struct TakeCheckpoint {
 #[derive(Debug, Args)]
 pub struct VerifyAudit {
     /// File created by `haltgate audit export`.
-    pub file: PathBuf,
+    #[arg(required_unless_present = "archive")]
+    pub file: Option<PathBuf>,
+    /// Directory or `s3://BUCKET/PREFIX` of an audit archive or of backups. If you also pass a file,
+    /// it must overlap or continue the archive, and both are verified as one chain.
+    #[arg(long, value_name = "LOCATION")]
+    pub archive: Option<store::Location>,
+    /// Expect the log to start at this entry, because the earlier ones were discarded or not
+    /// exported. Signed admin commands are then not verified.
+    #[arg(long, value_name = "SEQUENCE", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(requires = "keys", conflicts_with_all = ["replay", "genesis"])]
+    pub from: Option<u64>,
     /// Trusted public keys: the stored output of `haltgate audit key list --output json`.
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,

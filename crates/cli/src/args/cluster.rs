@@ -143,8 +143,11 @@ pub struct ActivateVersion {
 pub struct Backup {
     #[command(flatten)]
     pub remote: RemoteArgs,
-    /// Destination directory. It is created if necessary. An existing backup is never overwritten.
-    pub dir: PathBuf,
+    /// A directory, which is created if necessary, or `s3://BUCKET/PREFIX`.
+    pub location: store::Location,
+    /// Number of this cluster's backups to keep, or 0 to keep all. Audit entries are never deleted.
+    #[arg(long, value_name = "N", default_value_t = 14)]
+    pub keep: usize,
     /// Back up the local data of the single node in `--endpoints`. Use this if quorum is lost.
     #[arg(long)]
     pub local: bool,
@@ -155,24 +158,38 @@ pub struct Backup {
 
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// Directory created by `haltgate backup`.
-    pub dir: PathBuf,
+    /// The directory or `s3://BUCKET/PREFIX` that was passed to `haltgate backup`.
+    pub location: store::Location,
+    /// Name of the backup, as shown by `--list`. The default is the newest backup.
+    #[arg(long, value_name = "NAME")]
+    pub backup: Option<String>,
+    /// List the backups without verifying or restoring one.
+    #[arg(long, conflicts_with_all = ["backup", "check", "state_only", "justification", "revoke", "digest"])]
+    pub list: bool,
     /// Verify and describe the backup without restoring it.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["justification", "revoke"])]
     pub check: bool,
+    /// Do not verify the backup's audit log. Use this if the log is damaged or takes too long to
+    /// read. The new cluster does not need it.
+    #[arg(long)]
+    pub state_only: bool,
     /// Configuration file of the new cluster's first node. Its data directory must be empty.
     #[arg(long, env = "HALTGATE_CONFIG", value_name = "FILE")]
-    #[arg(required_unless_present = "check")]
+    #[arg(required_unless_present_any = ["check", "list"])]
     pub config: Option<PathBuf>,
     /// Your name and the reason for the restore, recorded in the first entry of the new audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
-    #[arg(required_unless_present = "check")]
+    #[arg(required_unless_present_any = ["check", "list"])]
     pub justification: Option<String>,
     /// Identity, certificate serial number (`serial/HEX`) or public key hash (`spki/HEX`) that was
     /// revoked after the backup was taken and must stay revoked. Can be repeated.
     #[arg(long, value_name = "IDENTITY")]
     pub revoke: Vec<String>,
     /// Fail unless the backup has this digest, as printed by `haltgate backup`.
-    #[arg(long, value_name = "HEX")]
-    pub digest: Option<String>,
+    #[arg(long, value_name = "HEX", value_parser = parse_digest)]
+    pub digest: Option<decision::Digest>,
+}
+
+fn parse_digest(text: &str) -> Result<decision::Digest, super::FormatError> {
+    decision::Digest::from_hex(&text.to_ascii_lowercase()).ok_or(super::FormatError("64 hexadecimal digits"))
 }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::io::Write as _;
 use std::path::Path;
 
-use audit::{Entry, KeyRing};
+use audit::{Entry, PublicKey};
 use machine::Scope;
 use serde_json::json;
 use tokio::time::Instant;
@@ -25,6 +25,7 @@ use crate::lookup::{self, Among};
 use crate::{output, progress};
 use wire::audit_export::{EntryLine, KeyLine, Line, SealLine};
 
+pub mod archive;
 mod checkpoint;
 pub mod explain;
 mod inclusion_proof;
@@ -43,9 +44,23 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
     match command {
         Audit::Search(args) => search::run(*args, output).await,
         Audit::Tail(args) => tail(args, output).await,
-        Audit::Verify(args) => verify::run(&args, output),
-        Audit::Export { remote, to } => {
-            let entries = export(&remote.connect()?, &to).await?;
+        Audit::Verify(args) => Box::pin(verify::run(&args, output)).await,
+        Audit::Export { remote, to, from } => {
+            let remote = remote.connect()?;
+            let first = match from {
+                Some(from) => from,
+                None => remote
+                    .call(proto::AuditListKeysRequest {})
+                    .await?
+                    .first_sequence
+                    .max(1),
+            };
+            let entries = export(&remote, &to, first).await?;
+            if first > 1 {
+                output::note(&format!(
+                    "the export starts at entry {first}, so verify it with --archive or with --from {first}"
+                ));
+            }
             let message = format!("exported {entries} signed entries to {}", to.display());
             output.summary(json!({ "file": to, "entries": entries }), message);
             Ok(())
@@ -145,7 +160,7 @@ async fn tail(args: TailAudit, output: Output) -> Result<(), CliError> {
 
 /// Decodes a streamed entry, and checks that it directly follows the first `entries` entries. A gap
 /// means that the node has omitted the entries of other organizations.
-fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
+pub fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     let entry = wire::audit::entry(message).map_err(CliError::failure)?;
     if entry.sequence != entries.saturating_add(1) {
         let error = CliError::failure("this certificate can read only its own organization's audit entries");
@@ -154,17 +169,28 @@ fn next_entry(message: &AuditEntry, entries: u64) -> Result<Entry, CliError> {
     Ok(entry)
 }
 
-/// Exports the current audit log with its keys, and returns the number of entries. If the nodes
-/// have stopped signing, this writes the signed entries and then fails.
-pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
+/// Exports the audit log from the entry `first`, with its keys, and returns the number of entries.
+/// If the nodes have stopped signing, this writes the signed entries and then fails.
+pub async fn export(remote: &Remote, path: &Path, first: u64) -> Result<u64, CliError> {
     let size = match checkpoint::fetch(remote, 0).await {
         Ok(checkpoint) => checkpoint.size,
         Err(error) => unsigned_size(remote).await.ok_or(error)?,
     };
-    let mut export = Export::create(path)?;
+    if first > size {
+        return Err(CliError::usage(format!(
+            "cannot export from entry {first}, because the audit log ends at entry {size}"
+        )));
+    }
+    let skipped = first.saturating_sub(1);
+    let mut export = Export::create(path, skipped)?;
+    let request = proto::AuditStreamRequest {
+        from_sequence: first,
+        follow: true,
+        ..Default::default()
+    };
     // Follow the log until the first `size` entries are sealed. Give up if no seal arrives within
     // the timeout.
-    let mut items = remote.subscribe(stream_from_start(true)).await?;
+    let mut items = remote.subscribe(request).await?;
     let mut seal_deadline = Instant::now() + remote.timeout;
     let bar = progress::entries(EXPORT_LABEL, size);
     while export.sealed < size {
@@ -182,66 +208,49 @@ pub async fn export(remote: &Remote, path: &Path) -> Result<u64, CliError> {
         bar.set_position(export.entries.min(size));
     }
     let sealed = export.sealed;
-    if sealed == 0 {
-        return Err(not_sealed(size, "no file was written"));
+    if sealed == skipped {
+        return Err(not_sealed(size.saturating_sub(skipped), "no file was written"));
     }
-    export.finish()?;
+    export.finish(&signing_keys::keys(remote).await?)?;
     if sealed < size {
         let written = format!("{} ends with entry {sealed}", path.display());
         return Err(not_sealed(size.saturating_sub(sealed), &written));
     }
-    Ok(sealed)
+    Ok(sealed.saturating_sub(skipped))
 }
 
-/// Exports one node's entries, including unsigned ones, which cannot be signed without a quorum.
-/// Returns the number of entries. `expected` is an estimate of that number for the progress bar.
-pub async fn export_local(remote: &Remote, path: &Path, expected: u64) -> Result<u64, CliError> {
-    let mut export = Export::create(path)?;
-    let mut items = remote.subscribe(stream_from_start(false)).await?;
-    let bar = progress::entries(EXPORT_LABEL, expected);
-    while let Some(item) = items.message().await? {
-        export.push(item)?;
-        bar.set_position(export.entries.min(expected));
-    }
-    while let Some(entry) = export.unsealed.pop_front() {
-        export.write(&entry_line(&entry))?;
-    }
-    let entries = export.entries;
-    export.finish().map(|()| entries)
-}
-
-fn stream_from_start(follow: bool) -> proto::AuditStreamRequest {
-    proto::AuditStreamRequest {
-        from_sequence: 1,
-        follow,
-        to_sequence: 0,
-        sign: false,
-    }
+/// Returns the key lines of an export that ends with the entry `last`.
+fn key_lines<'k>(keys: impl Iterator<Item = &'k PublicKey>, last: u64) -> Vec<KeyLine> {
+    let line = |key: &PublicKey| KeyLine {
+        retired_sequence: key.retired_at.filter(|retired_at| *retired_at <= last),
+        ..KeyLine::from(key)
+    };
+    keys.filter(|key| (1..=last).contains(&key.registered_at))
+        .map(line)
+        .collect()
 }
 
 /// An export file that is being written.
 struct Export<'p> {
     path: &'p Path,
     file: AtomicFile,
-    /// The signing keys that the written entries register. They are listed at the end of the file.
-    keys: KeyRing,
     /// Entries that are buffered until their seal (the signature that covers them) arrives.
     unsealed: VecDeque<Entry>,
-    /// The number of entries that have been received.
+    /// The last entry that has been received.
     entries: u64,
-    /// The number of entries that a seal covers.
+    /// The last entry that a seal covers.
     sealed: u64,
 }
 
 impl<'p> Export<'p> {
-    fn create(path: &'p Path) -> Result<Self, CliError> {
+    /// Starts an export that omits the first `skipped` entries.
+    fn create(path: &'p Path, skipped: u64) -> Result<Self, CliError> {
         Ok(Self {
             path,
             file: AtomicFile::create(path).map_err(file_error(path))?,
-            keys: KeyRing::default(),
             unsealed: VecDeque::new(),
-            entries: 0,
-            sealed: 0,
+            entries: skipped,
+            sealed: skipped,
         })
     }
 
@@ -256,7 +265,6 @@ impl<'p> Export<'p> {
             Some(Item::Seal(message)) => {
                 let seal = wire::audit::seal(&message).map_err(CliError::failure)?;
                 while let Some(entry) = self.unsealed.pop_front_if(|entry| entry.sequence <= seal.to) {
-                    self.keys.learn(&entry)?;
                     self.write(&entry_line(&entry))?;
                 }
                 self.sealed = self.sealed.max(seal.to);
@@ -271,9 +279,11 @@ impl<'p> Export<'p> {
         writeln!(self.file.out, "{}", json!(line)).map_err(file_error(self.path))
     }
 
-    fn finish(mut self) -> Result<(), CliError> {
-        for key in std::mem::take(&mut self.keys).iter() {
-            self.write(&Line::Key(KeyLine::from(key)))?;
+    fn finish(mut self, keys: &[PublicKey]) -> Result<(), CliError> {
+        let mut lines = key_lines(keys.iter(), self.sealed);
+        lines.sort_by(|a, b| a.key_id.cmp(&b.key_id));
+        for key in lines {
+            self.write(&Line::Key(key))?;
         }
         self.file.finish().map_err(file_error(self.path))
     }

@@ -70,18 +70,11 @@ impl FsDataDir {
     /// deleted.
     pub fn begin_restore(dir: &Path, cache_bytes: usize) -> Result<Self, StoreError> {
         let lock = lock(dir)?;
-        let is_retry = dir.join(RESTORING).exists();
+        Self::check_restorable(dir)?;
         for name in list_dir(dir)? {
             let path = dir.join(&name);
             match name.as_str() {
                 "LOCK" | RESTORING => {}
-                _ if !is_retry => {
-                    let reason = format!(
-                        "{} is not empty; move it aside instead of deleting it, because it may contain data that is not in any backup",
-                        dir.display()
-                    );
-                    return Err(StoreError::Restore(reason));
-                }
                 _ if path.is_dir() => remove_dir(&path)?,
                 _ => remove_file(&path)?,
             }
@@ -89,6 +82,17 @@ impl FsDataDir {
         File::create(dir.join(RESTORING)).map_err(StoreError::io("creating the restore marker"))?;
         metadata::sync_dir(dir)?;
         Self::open_locked(dir, lock, cache_bytes, None)
+    }
+
+    /// Checks that the directory is missing, is empty or contains an unfinished restore.
+    pub fn check_restorable(dir: &Path) -> Result<(), StoreError> {
+        if !dir.exists() || dir.join(RESTORING).exists() || list_dir(dir)?.iter().all(|name| name == "LOCK") {
+            return Ok(());
+        }
+        Err(StoreError::Restore(format!(
+            "{} is not empty; move it aside instead of deleting it, because it may contain data that is not in any backup",
+            dir.display()
+        )))
     }
 
     /// Durably removes the restore marker.
@@ -371,12 +375,15 @@ fn state_name(number: u64) -> String {
     format!("state-{number}")
 }
 
+/// Lists a directory without `lost+found`, which belongs to the file system if the directory is the
+/// root of a volume.
 fn list_dir(dir: &Path) -> Result<Vec<String>, StoreError> {
     let list = || {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
+        names.retain(|name| name != "lost+found");
         names.sort();
         Ok(names)
     };

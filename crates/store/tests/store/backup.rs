@@ -68,7 +68,11 @@ async fn restore_creates_a_halted_cluster_with_terminated_sessions() {
     )
     .unwrap();
     let new = dir.path().join("new");
+    // The first attempt is interrupted. Neither attempt may reject or delete `lost+found`.
+    fs::create_dir_all(new.join("lost+found")).unwrap();
+    drop(RestoreTarget::begin(&new).unwrap());
     restore(&backup, &new).unwrap();
+    assert!(new.join("lost+found").exists());
     // A restore must not overwrite an existing data directory.
     for occupied in [&new, &dir.path().join("old")] {
         let rejection = restore(&backup, occupied).unwrap_err().to_string();

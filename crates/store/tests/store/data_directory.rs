@@ -158,3 +158,11 @@ async fn unfinished_files_are_removed_at_startup() {
     assert_eq!(store.reader.state_hash().await.unwrap(), hash);
     assert!(!leftovers[0].exists() && !leftovers[1].exists());
 }
+
+#[tokio::test]
+async fn new_volume_with_lost_and_found_counts_as_empty() {
+    let dir = TempDir::new().unwrap();
+    fs::create_dir(dir.path().join("lost+found")).unwrap();
+    open(&dir).unwrap();
+    assert!(dir.path().join("lost+found").exists());
+}

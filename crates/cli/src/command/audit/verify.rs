@@ -1,4 +1,4 @@
-//! `haltgate audit verify`: verifies an audit export offline.
+//! `haltgate audit verify`: verifies an export or an archive without contacting the cluster.
 //!
 //! An export has one JSON object per line. Each range of entries is followed by its seal, which
 //! contains the signature of those entries. The file ends with one line for each signing key.
@@ -21,14 +21,19 @@ use decision::hex;
 use machine::signed_command::SignedCommandVerifier;
 use serde_json::{Value, json};
 
+use self::restore_link::Restores;
 use crate::args::{Output, VerifyAudit};
+use crate::command::audit::archive::Record;
+use crate::command::audit::key_lines;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::trust_anchors::{self, Cosignature};
 use crate::{output, progress};
 use wire::audit_export::{KeyLine, Line, unhex_array};
 
 mod restore_link;
+mod with_archive;
 
+const VERIFY_LABEL: &str = "Verifying the audit log";
 /// The maximum length of a line in bytes. The longest line is an entry that contains a guard.
 const LINE_MAX: u64 = 4 << 20;
 
@@ -39,6 +44,8 @@ type TrustedKey = ([u8; 32], Option<u64>);
 #[derive(Debug, Default)]
 pub struct TrustedInputs {
     keys: Vec<TrustedKey>,
+    /// The expected first entry, if the log does not start with entry 1.
+    from: Option<u64>,
     /// The expected genesis hash, which identifies the start of the log.
     genesis: Option<[u8; 32]>,
     /// The expected chain ID of the log.
@@ -56,22 +63,35 @@ pub struct TrustedInputs {
 /// The result of a successful integrity check.
 struct Report {
     verified: Verified,
-    /// The counts of signed and unsigned admin commands.
-    commands: SignedCommandVerifier,
+    /// The counts of signed and unsigned admin commands, or `None` for a partial log.
+    commands: Option<SignedCommandVerifier>,
+    restores: Restores,
+    /// The last entry in the archive, or `None` without `--archive`.
+    archived_to: Option<u64>,
     /// The result of recomputing the verdicts, or `None` without `--replay`.
     replayed: Option<Replayed>,
 }
 
-pub fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
+pub async fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     let trusted = TrustedInputs::read(args)?;
     let unsealed = if args.allow_unsealed {
         Unsealed::Allow
     } else {
         Unsealed::Refuse
     };
-    let checker = ExportChecker::new(&trusted, args.replay)?;
-    let report = verify_file(&args.file, checker, unsealed)?;
-    let restores = restore_link::Restores::load(&args.file, args.restored_as.as_deref())?;
+    let mut checker = ExportChecker::new(&trusted, args.replay)?;
+    checker.restores = Restores::new(args.restored_as.as_deref())?;
+    let report = match (&args.archive, args.file.as_deref()) {
+        (Some(archive), file) => with_archive::verify(archive, file, &trusted, checker, unsealed).await?,
+        (None, Some(file)) => verify_file(file, checker, unsealed)?,
+        (None, None) => return Err(CliError::usage("pass an export, --archive or both")),
+    };
+    // The verifier checks the chain ID at entry 1, which a partial log lacks.
+    let found = report.verified.head.chain_id.clone();
+    if trusted.chain.as_ref().is_some_and(|expected| *expected != found) {
+        return Err(audit::Error::OtherChain { found }.into());
+    }
+    let restores = &report.restores;
     let mut value = report_json(&report, &trusted);
     output::add_fields(&mut value, restores.to_json());
     let lines = [describe(&report, &trusted), restores.describe()].concat();
@@ -105,6 +125,7 @@ impl TrustedInputs {
         };
         let mut trusted = Self {
             chain: args.chain.clone(),
+            from: args.from.filter(|from| *from > 1),
             keys_source: "the command line".to_owned(),
             ..Self::default()
         };
@@ -137,6 +158,10 @@ impl TrustedInputs {
         }
     }
 
+    fn first(&self) -> u64 {
+        self.from.unwrap_or(1)
+    }
+
     /// Creates a verifier that checks the log from its first entry against these trust anchors.
     fn verifier(&self) -> Result<Verifier, CliError> {
         let mut ring = KeyRing::default();
@@ -149,7 +174,10 @@ impl TrustedInputs {
                     .map_err(CliError::usage)?;
             }
         }
-        let mut verifier = Verifier::new(Start::Genesis, ring);
+        let start = self
+            .from
+            .map_or(Start::Genesis, |sequence| Start::At { sequence });
+        let mut verifier = Verifier::new(start, ring);
         if let Some(genesis) = self.genesis {
             verifier = verifier.pinned(genesis);
         }
@@ -169,12 +197,11 @@ pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Resul
 }
 
 fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, CliError> {
-    const LABEL: &str = "Verifying the audit log";
     let file = std::fs::File::open(path).map_err(file_error(path))?;
     let bar = match file.metadata() {
-        Ok(metadata) if metadata.is_file() => progress::bytes(LABEL, metadata.len()),
+        Ok(metadata) if metadata.is_file() => progress::bytes(VERIFY_LABEL, metadata.len()),
         // The size of a pipe is unknown.
-        Ok(_) | Err(_) => progress::transfer(LABEL),
+        Ok(_) | Err(_) => progress::transfer(VERIFY_LABEL),
     };
     let lines = BufReader::new(bar.wrap_read(file));
     let report = checker.read_all(lines, unsealed);
@@ -187,8 +214,10 @@ struct ExportChecker {
     verifier: Verifier,
     replayer: Option<Replayer>,
     /// The verifier of signed commands, or its first error. That error is reported last, because an
-    /// altered entry also fails other checks.
-    commands: Result<SignedCommandVerifier, String>,
+    /// altered entry also fails other checks. A partial log has no verifier, because it lacks the
+    /// entries that define the command-signing CAs.
+    commands: Result<Option<SignedCommandVerifier>, String>,
+    restores: Restores,
     /// The number of lines that have been read.
     line_number: u64,
     /// The sequence number of the last entry that has been read.
@@ -199,6 +228,8 @@ struct ExportChecker {
     /// The key lines, which must all be at the end of the file. They repeat the keys that the log
     /// registers, for the convenience of other tools.
     keys: Vec<KeyLine>,
+    /// The last entry that the key lines describe. An archive can have later entries than the file.
+    keys_as_of: u64,
 }
 
 impl ExportChecker {
@@ -207,7 +238,9 @@ impl ExportChecker {
         Ok(Self {
             verifier: trusted.verifier()?,
             replayer: replay.then(Replayer::default),
-            commands: Ok(SignedCommandVerifier::default()),
+            commands: Ok(trusted.from.is_none().then(SignedCommandVerifier::default)),
+            restores: Restores::default(),
+            keys_as_of: u64::MAX,
             line_number: 0,
             last_sequence: 0,
             misplaced_seal: None,
@@ -216,54 +249,77 @@ impl ExportChecker {
     }
 
     /// Verifies all lines of an export. An error identifies the line or entry that is invalid.
-    fn read_all(mut self, mut lines: impl BufRead, unsealed: Unsealed) -> Result<Report, CliError> {
+    fn read_all(mut self, lines: impl BufRead, unsealed: Unsealed) -> Result<Report, CliError> {
+        self.check_lines(lines)?;
+        self.finish(unsealed)
+    }
+
+    fn check_lines(&mut self, mut lines: impl BufRead) -> Result<(), CliError> {
+        while let Some(record) = self.read_record(&mut lines)? {
+            self.push(&record)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the next entry or seal of an export, and collects the key lines at its end.
+    fn read_record(&mut self, lines: &mut impl BufRead) -> Result<Option<Record>, CliError> {
         loop {
             let mut line = String::new();
             let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
             if length.map_err(CliError::failure)? == 0 {
-                return self.finish(unsealed);
+                return Ok(None);
             }
-            self.check_line(&line)?;
+            self.line_number = self.line_number.saturating_add(1);
+            let number = self.line_number;
+            let invalid =
+                |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
+            match serde_json::from_str(&line).map_err(|error| invalid(&error))? {
+                Line::Key(key) => self.keys.push(key),
+                _ if !self.keys.is_empty() => {
+                    return Err(invalid(&"unexpected line after the keys at the end of the file"));
+                }
+                Line::Entry(entry) => {
+                    let sequence = entry.sequence;
+                    let entry = audit::Entry::try_from(*entry)
+                        .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
+                    return Ok(Some(Record::Entry(Box::new(entry))));
+                }
+                Line::Seal(seal) => {
+                    let seal = audit::Seal::try_from(seal).map_err(|error| invalid(&error))?;
+                    return Ok(Some(Record::Seal(seal)));
+                }
+            }
         }
     }
 
-    fn check_line(&mut self, line: &str) -> Result<(), CliError> {
-        self.line_number = self.line_number.saturating_add(1);
-        let number = self.line_number;
-        let invalid = |error: &dyn std::fmt::Display| CliError::failure(format!("line {number}: {error}"));
-        let parsed: Line = serde_json::from_str(line).map_err(|error| invalid(&error))?;
-        if !matches!(parsed, Line::Key(_)) && !self.keys.is_empty() {
-            return Err(invalid(&"unexpected line after the keys at the end of the file"));
-        }
-        match parsed {
-            Line::Key(key) => self.keys.push(key),
-            Line::Entry(entry) => {
+    fn push(&mut self, record: &Record) -> Result<(), CliError> {
+        match record {
+            Record::Entry(entry) => {
                 self.last_sequence = entry.sequence;
-                let sequence = entry.sequence;
-                let entry = audit::Entry::try_from(*entry)
-                    .map_err(|error| CliError::failure(format!("entry {sequence}: {error}")))?;
-                self.verifier.push_entry(&entry).map_err(CliError::failure)?;
+                self.verifier.push_entry(entry).map_err(CliError::failure)?;
+                self.restores.push(entry);
                 // `commands` is `Err` after its first error, and later entries are then skipped.
-                if let Ok(Err(error)) = self.commands.as_mut().map(|commands| commands.push(&entry)) {
-                    self.commands = Err(format!("entry {sequence}: {error}"));
+                if let Ok(Some(commands)) = &mut self.commands
+                    && let Err(error) = commands.push(entry)
+                {
+                    self.commands = Err(format!("entry {}: {error}", entry.sequence));
                 }
                 if let Some(replayer) = &mut self.replayer {
-                    replayer.push(&entry).map_err(CliError::failure)?;
+                    replayer.push(entry).map_err(CliError::failure)?;
                 }
             }
-            Line::Seal(seal) => {
+            Record::Seal(seal) => {
                 if seal.to != self.last_sequence {
-                    self.misplaced_seal.get_or_insert(number);
+                    self.misplaced_seal.get_or_insert(self.line_number);
                 }
-                let seal = seal.try_into().map_err(|error| invalid(&error))?;
-                self.verifier.push_seal(&seal).map_err(CliError::failure)?;
+                self.verifier.push_seal(seal).map_err(CliError::failure)?;
             }
         }
         Ok(())
     }
 
     /// Runs the checks that need the whole file, and returns the report.
-    fn finish(self, unsealed: Unsealed) -> Result<Report, CliError> {
+    fn finish(mut self, unsealed: Unsealed) -> Result<Report, CliError> {
         let verified = self.verifier.finish(unsealed).map_err(CliError::failure)?;
         // If the file has no key lines, `check_key_lines` reports that instead.
         if let Some(seal) = self.misplaced_seal.filter(|_| !self.keys.is_empty()) {
@@ -272,10 +328,16 @@ impl ExportChecker {
             );
             return Err(CliError::failure(message));
         }
-        check_key_lines(&verified.ring, &self.keys)?;
+        // A partial log cannot confirm the registrations that precede it.
+        self.keys
+            .retain(|key| !(1..verified.first).contains(&key.registered_sequence));
+        check_key_lines(&key_lines(verified.ring.iter(), self.keys_as_of), &self.keys)?;
+        self.restores.check_link()?;
         let replayed = self.replayer.map(Replayer::finish).transpose();
         Ok(Report {
             verified,
+            restores: self.restores,
+            archived_to: None,
             commands: self.commands.map_err(CliError::failure)?,
             replayed: replayed.map_err(CliError::failure)?,
         })
@@ -283,11 +345,7 @@ impl ExportChecker {
 }
 
 /// Checks that the key lines list exactly the keys that the log registers, in the same order.
-fn check_key_lines(ring: &KeyRing, key_lines: &[KeyLine]) -> Result<(), CliError> {
-    // The ring also contains the keys that the user supplied. Their `registered_at` is 0 unless the
-    // log registers them too.
-    let registered = ring.iter().filter(|key| key.registered_at > 0);
-    let registered: Vec<KeyLine> = registered.map(KeyLine::from).collect();
+fn check_key_lines(registered: &[KeyLine], key_lines: &[KeyLine]) -> Result<(), CliError> {
     if registered == key_lines {
         return Ok(());
     }
@@ -330,22 +388,25 @@ fn not_witnessed(verified: &Verified, trusted: &TrustedInputs) -> Option<String>
 fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
     let (keys, checkpoint) = (&trusted.keys_source, &trusted.checkpoint_source);
     let verified = &report.verified;
-    let (last, unsealed) = (verified.last, verified.unsealed);
+    let (first, last, unsealed) = (verified.first, verified.last, verified.unsealed);
     let mut lines = vec![format!(
         "integrity: verified the hashes, links and signatures of {} entries of chain {}",
         verified.entries, verified.head.chain_id
     )];
+    if let Some(to) = report.archived_to {
+        lines.push(format!("archive: contains entries {first} to {to}"));
+    }
     if unsealed > 0 {
         lines.push(format!("unsigned: the last {unsealed} entries"));
     }
     for (anchor, to) in &verified.anchored.anchors {
         lines.push(match anchor {
             TrustAnchor::Checkpoint(size) => {
-                format!("authenticity: the checkpoint from {checkpoint} covers entries 1 to {size} of {last}")
+                format!("authenticity: the checkpoint from {checkpoint} covers entries {first} to {size} of {last}")
             }
-            TrustAnchor::Key(id) => format!("authenticity: key {id} from {keys} covers entries 1 to {to}"),
+            TrustAnchor::Key(id) => format!("authenticity: key {id} from {keys} covers entries {first} to {to}"),
             TrustAnchor::Genesis => {
-                format!("authenticity: the given chain ID or genesis hash covers entries 1 to {to}")
+                format!("authenticity: the given chain ID or genesis hash covers entries {first} to {to}")
             }
             TrustAnchor::Head => format!("authenticity: the export continues from trusted entry {to}"),
         });
@@ -364,10 +425,12 @@ fn describe(report: &Report, trusted: &TrustedInputs) -> Vec<String> {
     if let Some(genesis) = &verified.genesis {
         lines.push(format!("genesis hash: {}", hex(genesis)));
     }
-    let SignedCommandVerifier { signed, unsigned, .. } = &report.commands;
-    lines.push(format!(
-        "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
-    ));
+    lines.push(match &report.commands {
+        Some(SignedCommandVerifier { signed, unsigned, .. }) => format!(
+            "admin commands (other than stops): {signed} signed by their issuer, {unsigned} authenticated only by a node"
+        ),
+        None => format!("not verified: the entries before {first}, and the signatures of admin commands"),
+    });
     if let Some(Replayed { verdicts }) = report.replayed {
         lines.push(format!(
             "replay: recomputed {verdicts} verdicts from their facts, 0 differences"
@@ -385,6 +448,7 @@ fn report_json(report: &Report, trusted: &TrustedInputs) -> Value {
         TrustAnchor::Genesis => json!({ "kind": "genesis", "to": to }),
         TrustAnchor::Head => json!({ "kind": "head", "to": to }),
     });
+    let commands = report.commands.as_ref();
     json!({
         "verified": true,
         "entries": verified.entries,
@@ -399,11 +463,14 @@ fn report_json(report: &Report, trusted: &TrustedInputs) -> Value {
         "not_authenticated": not_authenticated(verified),
         "witnesses": trusted.witnesses,
         "not_witnessed": not_witnessed(verified, trusted),
-        "admin_commands": { "signed": report.commands.signed, "unsigned": report.commands.unsigned },
+        "admin_commands": commands.map(|commands| json!({ "signed": commands.signed, "unsigned": commands.unsigned })),
+        "archived_to": report.archived_to,
         "replayed": report.replayed.map(|replayed| json!({ "verdicts": replayed.verdicts })),
     })
 }
 
+#[cfg(test)]
+mod archive_tests;
 #[cfg(test)]
 mod replay_tests;
 #[cfg(test)]

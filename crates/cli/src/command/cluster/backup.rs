@@ -1,82 +1,126 @@
 //! `haltgate backup` and `haltgate restore`.
 //!
-//! A backup is a directory with a snapshot of the state and, optionally, an export of the audit
-//! log.
+//! A backup is a snapshot of the state and, optionally, the audit log. The log is stored in the same
+//! segments as an audit archive, so a backup copies only the entries that its location lacks.
 //!
 //! The snapshot records the head of the audit log, which identifies its last entry. A restore
 //! creates a new cluster whose audit log continues from that head. The new cluster starts with a
 //! global halt, which means that the kill switch denies all calls until an admin releases it.
 
-use std::fs::{self, File, OpenOptions};
+mod audit_log;
+
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::time::SystemTime;
 
 use daemon::Config;
 use decision::hex;
+use rustix::fs::Mode;
+use rustix::process::umask;
 use serde_json::json;
-use store::Backup;
+use store::{Backup, ObjectStorage};
+use tempfile::NamedTempFile;
+use wire::audit_export::EntryLine;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, Output};
-use crate::command::access::pki::create_private_dir;
-use crate::command::audit::{export, export_local};
+use crate::backup_catalog::{Catalog, Manifest};
 use crate::connection::Remote;
-use crate::error::{CliError, file_error};
+use crate::error::CliError;
 use crate::{output, progress};
 
-/// The name of the snapshot file. The snapshot gets this name only at the end, so a directory that
-/// contains this file is a complete backup.
-const STATE_FILE: &str = "state";
-const AUDIT_FILE: &str = "audit.jsonl";
+/// The action that a command performed on a backup's audit log.
+#[derive(Clone, Copy)]
+enum LogAction {
+    Copied { new_entries: u64 },
+    Verified,
+    Skipped,
+}
 
 pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> {
     if args.local && args.remote.endpoints.len() != 1 {
         let error = CliError::usage("--local requires exactly one node");
         return Err(error.with_hint("select it with --endpoints"));
     }
-    let (dir, remote) = (&args.dir, args.remote.connect()?);
-    let (state, audit_log) = (dir.join(STATE_FILE), dir.join(AUDIT_FILE));
-    let partial = state.with_extension("part");
-    // A state file marks a complete backup. An audit log may be overwritten only if a partial
-    // snapshot next to it shows that it is left over from a failed attempt.
-    if state.exists() || audit_log.exists() && !partial.exists() {
-        let error = CliError::usage(format!("{} already contains a backup", dir.display()));
-        return Err(error.with_hint("choose another directory"));
+    let remote = args.remote.connect()?;
+    // Make the files private even if the directory already exists and is not.
+    umask(Mode::RWXG | Mode::RWXO);
+    let catalog = Catalog::open(ObjectStorage::create(&args.location)?).await?;
+    let earlier = catalog.manifests().await;
+    let name = new_name(&earlier)?;
+    let mut state = catalog.temp_file()?;
+    download_snapshot(&remote, args.local, &mut state).await?;
+    let backup = open(state.path())?;
+    let chain_id = &backup.head.chain_id;
+    let (own, other): (Vec<_>, Vec<_>) = earlier.iter().partition(|earlier| earlier.chain_id == *chain_id);
+    // A cluster that was created empty by mistake must not provide the backup that a restore selects.
+    if let Some(other) = other
+        .last()
+        .filter(|_| own.is_empty() && !backup.is_restored_cluster)
+    {
+        let message = format!(
+            "{} contains the backups of the cluster {}, but this is the cluster {chain_id}",
+            args.location, other.chain_id
+        );
+        return Err(CliError::usage(message).with_hint("give each cluster its own directory or prefix"));
     }
-    create_private_dir(dir)?;
-    download_snapshot(&remote, args.local, &partial).await?;
-    let backup = open(&partial)?;
-    // Export the audit log after the state, so that it includes the entry that a restore continues
-    // from.
-    let entries = match (args.state_only, args.local) {
-        (true, _) => None,
-        (false, true) => Some(export_local(&remote, &audit_log, backup.head.sequence).await?),
-        (false, false) => Some(export(&remote, &audit_log).await?),
+    let mut manifest = Manifest {
+        name,
+        chain_id: chain_id.clone(),
+        head_sequence: backup.head.sequence,
+        digest: backup.digest().to_string(),
+        first_sequence: None,
+        unsealed: Vec::new(),
     };
-    if let Some(entries) = entries.filter(|entries| *entries < backup.head.sequence) {
-        let message =
-            format!("the exported audit log ends at entry {entries}, which is older than the state");
-        return Err(CliError::failure(message).with_hint("run the backup again"));
+    let mut action = LogAction::Skipped;
+    if !args.state_only {
+        let copied = audit_log::copy(&remote, &catalog.storage, &backup).await?;
+        manifest.first_sequence = Some(copied.first);
+        manifest.unsealed = copied.unsealed.iter().map(EntryLine::from).collect();
+        // Read back only the end of the log, so that a backup's duration does not grow with the log.
+        let from = manifest.sealed_to().max(copied.first);
+        audit_log::verify(&catalog.storage, &backup, &manifest, from).await?;
+        action = LogAction::Copied {
+            new_entries: copied.new_entries,
+        };
     }
-    let renamed = fs::rename(&partial, &state).and_then(|()| File::open(dir)?.sync_all());
-    renamed.map_err(file_error(&state))?;
-    report(output, &backup, None);
+    catalog.add(&manifest, state.path()).await?;
+    // The new backup counts as one of those to keep.
+    for expired in own
+        .iter()
+        .rev()
+        .skip(args.keep.checked_sub(1).unwrap_or(own.len()))
+    {
+        if let Err(error) = catalog.delete(&expired.name).await {
+            output::warning(&format!("cannot delete the old backup {}: {error}", expired.name));
+        }
+    }
+    report(output, &backup, &manifest, action, None);
     Ok(())
 }
 
-async fn download_snapshot(remote: &Remote, local: bool, path: &Path) -> Result<(), CliError> {
-    let mut chunks = remote.subscribe(admin::ClusterBackupRequest { local }).await?;
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(path).map_err(file_error(path))?;
-    let bar = progress::transfer("Downloading the state");
-    while let Some(chunk) = chunks.message().await? {
-        bar.wrap_write(&mut file)
-            .write_all(&chunk.data)
-            .map_err(file_error(path))?;
+/// Returns the name for a backup that starts now, which must sort after all earlier names.
+fn new_name(earlier: &[Manifest]) -> Result<String, CliError> {
+    let name = humantime::format_rfc3339_millis(SystemTime::now())
+        .to_string()
+        .replace(':', "");
+    match earlier.last() {
+        Some(newest) if newest.name >= name => Err(CliError::failure(format!(
+            "the backup {} is dated in the future, so a restore would prefer it to a new backup",
+            newest.name
+        ))
+        .with_hint("correct this machine's clock, or move that backup's two files elsewhere")),
+        Some(_) | None => Ok(name),
     }
-    file.sync_all().map_err(file_error(path))
+}
+
+async fn download_snapshot(remote: &Remote, local: bool, file: &mut NamedTempFile) -> Result<(), CliError> {
+    let mut chunks = remote.subscribe(admin::ClusterBackupRequest { local }).await?;
+    let mut writer = progress::transfer("Downloading the state").wrap_write(file);
+    while let Some(chunk) = chunks.message().await? {
+        writer.write_all(&chunk.data).map_err(CliError::failure)?;
+    }
+    Ok(())
 }
 
 /// Opens and verifies the state file of a backup.
@@ -87,18 +131,44 @@ fn open(path: &Path) -> Result<Backup, CliError> {
 }
 
 pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError> {
-    let backup = open(&args.dir.join(STATE_FILE))?;
-    let digest = backup.digest().to_string();
-    if args.digest.is_some_and(|expected| expected != digest) {
-        let message = format!("the backup's digest is {digest}, which does not match --digest");
-        return Err(CliError::failure(message));
+    // Clap requires both arguments for a restore, and rejects a justification otherwise. They are
+    // checked first, because reading the backup can take minutes.
+    let mut target = None;
+    if let (Some(config), Some(justification)) = (&args.config, &args.justification) {
+        let config = Config::load(config)?;
+        daemon::check_restore(&config, justification, &args.revoke)
+            .await
+            .map_err(CliError::failure)?;
+        target = Some((config, justification.clone()));
     }
-    // With `--check`, only describe the backup. Otherwise, clap requires the other two arguments.
-    let (false, Some(config), Some(justification)) = (args.check, args.config, args.justification) else {
-        report(output, &backup, None);
+    let catalog = Catalog::open(ObjectStorage::open(&args.location)?).await?;
+    if args.list {
+        let row = |backup: &Manifest| {
+            json!({
+                "name": backup.name, "chain_id": backup.chain_id,
+                "head_sequence": backup.head_sequence, "digest": backup.digest,
+            })
+        };
+        output.list(
+            &Vec::from_iter(catalog.manifests().await.iter().map(row)),
+            "name chain_id head_sequence digest",
+        );
+        return Ok(());
+    }
+    let manifest = catalog.select(args.backup.as_deref()).await?;
+    let state = catalog.state_file(&manifest.name).await?;
+    let backup = open((*state).as_ref());
+    let backup = backup.map_err(|error| {
+        error.with_hint(format!(
+            "select a backup other than {} with --backup",
+            manifest.name
+        ))
+    })?;
+    let action = verify(&args, &catalog.storage, &backup, &manifest).await?;
+    let Some((config, justification)) = target else {
+        report(output, &backup, &manifest, action, None);
         return Ok(());
     };
-    let config = Config::load(&config)?;
     let bar = progress::percentage("Loading the backup");
     let on_progress = |done, total| {
         progress::update(&bar, done, total);
@@ -109,23 +179,77 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     let restored = daemon::restore(&config, &backup, justification, &args.revoke, on_progress).await;
     bar.finish_and_clear();
     let cluster_id = restored.map_err(CliError::failure)?;
-    report(output, &backup, Some(&cluster_id));
+    report(output, &backup, &manifest, action, Some(&cluster_id));
     Ok(())
 }
 
+/// Checks that an intact state matches `--digest`, its manifest and the stored audit log.
+async fn verify(
+    args: &args::Restore,
+    storage: &ObjectStorage,
+    backup: &Backup,
+    manifest: &Manifest,
+) -> Result<LogAction, CliError> {
+    let (name, digest, head) = (&manifest.name, backup.digest(), &backup.head);
+    if args.digest.is_some_and(|expected| expected != digest) {
+        return Err(CliError::failure(format!(
+            "the digest of the backup {name} is {digest}, which does not match --digest"
+        )));
+    }
+    if manifest.digest != digest.to_string()
+        || manifest.chain_id != head.chain_id
+        || manifest.head_sequence != head.sequence
+    {
+        return Err(CliError::failure(format!(
+            "the state of the backup {name} does not match its manifest"
+        ))
+        .with_hint("select another backup with --backup"));
+    }
+    let Some(first) = manifest.first_sequence.filter(|_| !args.state_only) else {
+        return Ok(LogAction::Skipped);
+    };
+    let verified = audit_log::verify(storage, backup, manifest, first).await;
+    verified.map(|()| LogAction::Verified).map_err(|error| {
+        error
+            .context(format!("cannot verify the audit log of the backup {name}"))
+            .with_hint("the state is intact, so you can restore it with --state-only")
+    })
+}
+
 /// Describes a backup and, after a restore, the new cluster.
-fn report(output: Output, backup: &Backup, restored_as: Option<&str>) {
-    let (head, time, digest) = (&backup.head, backup.time.utc(), backup.digest().to_string());
-    let mut message = format!(
-        "backup is complete\ncluster ID        {}\nlast audit entry  {} ({time})\ndigest            {digest}",
-        head.chain_id, head.sequence
-    );
+fn report(
+    output: Output,
+    backup: &Backup,
+    manifest: &Manifest,
+    action: LogAction,
+    restored_as: Option<&str>,
+) {
+    let (head, time, digest) = (&backup.head, backup.time.utc(), &manifest.digest);
+    let (log, new_entries) = match (manifest.first_sequence, action) {
+        (None, _) => ("not included".to_owned(), None),
+        (Some(_), LogAction::Skipped) => ("not verified".to_owned(), None),
+        (Some(first), LogAction::Verified) => (format!("verified from entry {first}"), None),
+        (Some(first), LogAction::Copied { new_entries }) => (
+            format!("stored from entry {first} ({new_entries} new)"),
+            Some(new_entries),
+        ),
+    };
+    let mut message = [
+        format!("backup            {}", manifest.name),
+        format!("cluster ID        {}", head.chain_id),
+        format!("last audit entry  {} ({time})", head.sequence),
+        format!("audit log         {log}"),
+        format!("digest            {digest}"),
+    ]
+    .join("\n");
     if let Some(cluster_id) = restored_as {
         message += &format!("\nrestored as       {cluster_id} (with a global halt)");
     }
     let value = json!({
         "chain_id": head.chain_id, "head_sequence": head.sequence, "head_hash": hex(&head.hash), "time": time,
-        "version": backup.version, "digest": digest, "restored_as": restored_as,
+        "version": backup.version, "digest": digest, "restored_as": restored_as, "name": manifest.name,
+        "first_sequence": manifest.first_sequence, "new_entries": new_entries,
+        "audit_log_verified": matches!(action, LogAction::Verified),
     });
     output.summary(value, message);
     if restored_as.is_some() {

@@ -241,7 +241,7 @@ impl Demo {
     async fn verify_audit_log(&self) -> Result<(), CliError> {
         section("Verifying the audit log");
         let file = self.cluster.dir.path().join("audit.jsonl");
-        let entries = export(&self.operator, &file).await?;
+        let entries = export(&self.operator, &file, 1).await?;
         // A real auditor would have stored these keys earlier. The keys inside the export prove
         // nothing.
         let keys = keys(&self.operator).await?;

@@ -19,32 +19,65 @@ use crate::error::{CliError, file_error};
 use wire::audit_export::Line;
 
 /// The log that an export was restored from, and the log that was restored from it, if any.
+#[derive(Clone, Default)]
 pub struct Restores {
     from: Option<ChainHead>,
     into: Option<RestoredLog>,
 }
 
 /// The audit log of a cluster that was restored from the verified log.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct RestoredLog {
     chain_id: String,
     /// The last entry of the old log that the restore included.
     sequence: u64,
     /// The number of later entries of each kind.
     lost: BTreeMap<&'static str, u64>,
+    /// The head of the old log, according to the restored log.
+    #[serde(skip)]
+    head: ChainHead,
+    /// Whether the old log contains that head.
+    #[serde(skip)]
+    is_linked: bool,
 }
 
 impl Restores {
-    /// Reads the links of a verified export. `restored_as` is an export that claims to continue it.
-    pub fn load(export: &Path, restored_as: Option<&Path>) -> Result<Self, CliError> {
-        // A pipe cannot be read a second time.
-        let first = export.is_file().then(|| entries(export)).transpose()?;
-        let first = first.and_then(|mut entries| entries.next()).transpose()?;
-        let into = restored_as.map(|newer| RestoredLog::load(export, newer));
+    /// `restored_as` is an export that claims to continue the log that will be pushed.
+    pub fn new(restored_as: Option<&Path>) -> Result<Self, CliError> {
         Ok(Self {
-            from: first.as_ref().and_then(restored_from),
-            into: into.transpose()?,
+            from: None,
+            into: restored_as.map(RestoredLog::load).transpose()?,
         })
+    }
+
+    /// Returns the ID of the chain that the restored log refers to.
+    pub fn expected_chain(&self) -> Option<&str> {
+        self.into.as_ref().map(|log| log.head.chain_id.as_str())
+    }
+
+    /// Records the next entry of the log that is being verified.
+    pub fn push(&mut self, entry: &Entry) {
+        if entry.sequence == 1 {
+            self.from = restored_from(entry);
+        }
+        match &mut self.into {
+            Some(log) if entry.sequence == log.sequence => log.is_linked = ChainHead::at(entry) == log.head,
+            Some(log) if entry.sequence > log.sequence => {
+                *log.lost.entry(entry.kind.as_str()).or_default() += 1
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Checks that the restored log, if any, continues from one of the pushed entries.
+    pub fn check_link(&self) -> Result<(), CliError> {
+        match &self.into {
+            Some(log) if !log.is_linked => Err(CliError::failure(format!(
+                "the cluster {} was restored from a backup ending at entry {} of the audit log {}, but the verified log does not contain that entry",
+                log.chain_id, log.sequence, log.head.chain_id
+            ))),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Returns the lines to add to the text report.
@@ -75,34 +108,18 @@ impl Restores {
 }
 
 impl RestoredLog {
-    /// Checks that the export `newer` continues from an entry of `export`, and counts the entries
-    /// of `export` after that one.
-    fn load(export: &Path, newer: &Path) -> Result<Self, CliError> {
-        let first = entries(newer)?.next().transpose()?;
+    fn load(newer: &Path) -> Result<Self, CliError> {
+        let first = first_entry(newer)?;
         let (Some(head), Some(first)) = (first.as_ref().and_then(restored_from), first) else {
             let message = format!("{} is not the audit log of a restored cluster", newer.display());
             return Err(CliError::failure(message));
         };
-        let (mut is_linked, mut lost) = (false, BTreeMap::new());
-        for entry in entries(export)? {
-            let entry = entry?;
-            if entry.sequence == head.sequence {
-                is_linked = ChainHead::at(&entry) == head;
-            } else if entry.sequence > head.sequence {
-                *lost.entry(entry.kind.as_str()).or_default() += 1;
-            }
-        }
-        if !is_linked {
-            let (newer, export, chain, sequence) =
-                (newer.display(), export.display(), head.chain_id, head.sequence);
-            return Err(CliError::failure(format!(
-                "{newer} comes from a cluster that was restored from a backup ending at entry {sequence} of the audit log {chain}, but {export} does not contain that entry"
-            )));
-        }
         Ok(Self {
             chain_id: first.chain_id,
             sequence: head.sequence,
-            lost,
+            lost: BTreeMap::new(),
+            head,
+            is_linked: false,
         })
     }
 }
@@ -115,18 +132,15 @@ fn restored_from(first: &Entry) -> Option<ChainHead> {
     }
 }
 
-/// Iterates over the entries of an export file, skipping its signatures and keys.
-fn entries(export: &Path) -> Result<impl Iterator<Item = Result<Entry, CliError>>, CliError> {
-    let mut lines = BufReader::new(File::open(export).map_err(file_error(export))?);
-    let mut next = move || loop {
-        let mut line = String::new();
-        let length = lines.by_ref().take(LINE_MAX).read_line(&mut line);
-        if length.map_err(file_error(export))? == 0 {
-            return Ok(None);
-        }
-        if let Line::Entry(entry) = serde_json::from_str(&line).map_err(CliError::failure)? {
-            return Entry::try_from(*entry).map(Some).map_err(CliError::failure);
-        }
-    };
-    Ok(std::iter::from_fn(move || next().transpose()))
+/// Returns the entry on the first line of an export.
+fn first_entry(export: &Path) -> Result<Option<Entry>, CliError> {
+    let file = File::open(export).map_err(file_error(export))?;
+    let mut line = String::new();
+    BufReader::new(file.take(LINE_MAX))
+        .read_line(&mut line)
+        .map_err(file_error(export))?;
+    match serde_json::from_str(&line) {
+        Ok(Line::Entry(entry)) => Ok(Entry::try_from(*entry).ok()),
+        Ok(_) | Err(_) => Ok(None),
+    }
 }

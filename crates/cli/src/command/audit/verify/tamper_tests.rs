@@ -15,7 +15,7 @@ const ENTRIES: u64 = 300;
 /// The number of entries per seal.
 const SEAL_ENTRIES: u64 = 10;
 
-fn signer(number: u8) -> Signer {
+pub(super) fn signer(number: u8) -> Signer {
     Signer::from_seed(&[number; 32])
 }
 
@@ -61,7 +61,7 @@ fn entry(sequence: u64, keys: &[Signer; 3]) -> Entry {
 
 /// Returns the lines and the checkpoint of an export whose seals are signed by the keys in
 /// rotation.
-fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
+pub(super) fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
     let (mut head, mut tree, mut ring) = (
         ChainHead::empty("chain-1"),
         Frontier::default(),
@@ -92,7 +92,7 @@ fn export(keys: &[Signer; 3]) -> (Vec<Value>, Checkpoint) {
     (lines, checkpoint)
 }
 
-fn text(lines: &[Value]) -> Vec<String> {
+pub(super) fn text(lines: &[Value]) -> Vec<String> {
     lines.iter().map(Value::to_string).collect()
 }
 
@@ -162,7 +162,7 @@ fn every_tampered_field_line_and_key_is_detected() {
         let mut states = vec![ExportChecker::new(&trusted, false).unwrap()];
         for line in &lines {
             let mut checker = states.last().unwrap().clone();
-            checker.check_line(line).unwrap();
+            checker.check_lines(line.as_bytes()).unwrap();
             states.push(checker);
         }
         let report = states.last().unwrap().clone().finish(Unsealed::Refuse).unwrap();
@@ -173,7 +173,9 @@ fn every_tampered_field_line_and_key_is_detected() {
         // Asserts that verification fails if the lines from `index` onward are replaced by `rest`.
         let mut assert_detected = |index: usize, description: &str, rest: Vec<&str>| {
             let mut checker = states[index].clone();
-            let read = rest.into_iter().try_for_each(|line| checker.check_line(line));
+            let read = rest
+                .into_iter()
+                .try_for_each(|line| checker.check_lines(line.as_bytes()));
             let outcome = read.and_then(|()| checker.finish(Unsealed::Refuse));
             assert!(outcome.is_err(), "line {}: {description}", index + 1);
             count += 1;

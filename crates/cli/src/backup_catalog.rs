@@ -1,0 +1,214 @@
+//! The backups in a directory or bucket.
+//!
+//! A backup consists of `backups/NAME.state`, `backups/NAME.json` and the segments of the audit log,
+//! which all backups share. The JSON file is the manifest. It is written last and deleted first, so
+//! a backup that has a manifest is complete.
+
+use std::collections::BTreeSet;
+
+use audit::Entry;
+use futures::TryStreamExt as _;
+use object_store::ObjectStoreExt as _;
+use object_store::buffered::BufWriter;
+use object_store::path::Path;
+use serde::{Deserialize, Serialize};
+use store::{Location, ObjectStorage};
+use tempfile::NamedTempFile;
+use tokio::io::AsyncWriteExt as _;
+use wire::audit_export::EntryLine;
+
+use crate::error::{CliError, file_error};
+use crate::{output, progress};
+
+const PREFIX: &str = "backups";
+const MANIFEST: &str = ".json";
+const STATE: &str = ".state";
+/// The size limit of a manifest, which allows for about 200,000 unsealed entries.
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// The number of 10 MiB parts of a state that are uploaded at once, which bounds the memory.
+const CONCURRENT_PARTS: usize = 2;
+
+/// The description of one backup.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// The UTC time at which the backup started. Names sort in chronological order.
+    pub name: String,
+    pub chain_id: String,
+    /// The last audit entry that the state includes.
+    pub head_sequence: u64,
+    /// The digest of the state.
+    pub digest: String,
+    /// The first audit entry in the backup, or `None` if the audit log was omitted. The attribute
+    /// makes the field required, so that its removal is detected.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub first_sequence: Option<u64>,
+    /// The entries up to `head_sequence` that had no seal, and therefore are not in a segment.
+    pub unsealed: Vec<EntryLine>,
+}
+
+impl Manifest {
+    /// Returns the last entry that the backup needs from the segments.
+    pub fn sealed_to(&self) -> u64 {
+        let first_unsealed = self.unsealed.first();
+        first_unsealed.map_or(self.head_sequence, |entry| entry.sequence.saturating_sub(1))
+    }
+
+    pub fn unsealed_entries(&self) -> Result<Vec<Entry>, CliError> {
+        let entries: Result<_, _> = self.unsealed.iter().cloned().map(Entry::try_from).collect();
+        entries.map_err(|error| {
+            CliError::failure(format!(
+                "the manifest of backup {} is damaged: {error}",
+                self.name
+            ))
+        })
+    }
+}
+
+/// The backups that a location contained when it was opened.
+pub struct Catalog {
+    pub storage: ObjectStorage,
+    files: BTreeSet<String>,
+}
+
+impl Catalog {
+    pub async fn open(storage: ObjectStorage) -> Result<Self, CliError> {
+        let listing = storage.objects().list_with_delimiter(Some(&PREFIX.into())).await;
+        let listing = listing.map_err(|error| storage.location().access_error(error))?;
+        let names = listing
+            .objects
+            .iter()
+            .filter_map(|object| object.location.filename());
+        let files = names.map(str::to_owned).collect();
+        Ok(Self { storage, files })
+    }
+
+    /// Returns all manifests, oldest first. It warns about those that cannot be read.
+    pub async fn manifests(&self) -> Vec<Manifest> {
+        let mut manifests = Vec::new();
+        for name in self.names(MANIFEST) {
+            match self.manifest(name).await {
+                Ok(manifest) => manifests.push(manifest),
+                Err(error) => output::warning(&error.to_string()),
+            }
+        }
+        manifests
+    }
+
+    /// Returns the named backup, or else the newest one. This never falls back to an older backup,
+    /// which could lack a halt or a revocation.
+    pub async fn select(&self, name: Option<&str>) -> Result<Manifest, CliError> {
+        let location = self.storage.location();
+        let newest = self.names(MANIFEST).pop().max(self.names(STATE).pop());
+        let Some(name) = name.or(newest) else {
+            return Err(CliError::failure(format!("{location} contains no backups"))
+                .with_hint("pass the same location that you passed to `haltgate backup`"));
+        };
+        let found = match [MANIFEST, STATE].map(|suffix| self.names(suffix).contains(&name)) {
+            [true, true] => self.manifest(name).await,
+            [false, false] => Err(CliError::failure(format!(
+                "{location} has no backup named {name:?}"
+            ))),
+            [has_manifest, _] => Err(CliError::failure(format!(
+                "the backup {name} is incomplete: {location}/{} is missing",
+                path(name, if has_manifest { STATE } else { MANIFEST })
+            ))),
+        };
+        found.map_err(|error| error.with_hint("list the backups with --list, and select one with --backup"))
+    }
+
+    fn names(&self, suffix: &str) -> Vec<&str> {
+        self.files
+            .iter()
+            .filter_map(|file| file.strip_suffix(suffix))
+            .collect()
+    }
+
+    async fn manifest(&self, name: &str) -> Result<Manifest, CliError> {
+        let (location, path) = (self.storage.location(), path(name, MANIFEST));
+        let damaged = |reason: &str| CliError::failure(format!("{location}/{path} is damaged: {reason}"));
+        let object = self.storage.objects().get(&path).await.map_err(self.failed())?;
+        if object.meta.size > MANIFEST_BYTES_MAX {
+            return Err(damaged("the file exceeds the size limit"));
+        }
+        let bytes = object.bytes().await.map_err(self.failed())?;
+        let manifest: Manifest =
+            serde_json::from_slice(&bytes).map_err(|error| damaged(&error.to_string()))?;
+        if manifest.name != name {
+            return Err(damaged("it describes a backup with another name"));
+        }
+        Ok(manifest)
+    }
+
+    /// Stores a backup whose segments have already been stored.
+    pub async fn add(&self, manifest: &Manifest, state: &std::path::Path) -> Result<(), CliError> {
+        let json = serde_json::to_vec_pretty(manifest).map_err(CliError::failure)?;
+        if !u64::try_from(json.len()).is_ok_and(|bytes| bytes <= MANIFEST_BYTES_MAX) {
+            return Err(CliError::failure("too many audit entries are not signed")
+                .with_hint("pass --state-only, and check the signing keys with `haltgate audit key list`"));
+        }
+        let objects = self.storage.objects();
+        let mut file = tokio::fs::File::open(state).await.map_err(file_error(state))?;
+        let mut writer = BufWriter::new(objects.clone(), path(&manifest.name, STATE))
+            .with_max_concurrency(CONCURRENT_PARTS);
+        if let Err(error) = tokio::io::copy(&mut file, &mut writer).await {
+            let _best_effort = writer.abort().await;
+            return Err(self.failed()(error));
+        }
+        writer.shutdown().await.map_err(self.failed())?;
+        let written = objects.put(&path(&manifest.name, MANIFEST), json.into()).await;
+        written.map(drop).map_err(self.failed())
+    }
+
+    /// Deletes the manifest and the state of a backup. Segments are never deleted.
+    pub async fn delete(&self, name: &str) -> Result<(), CliError> {
+        for suffix in [MANIFEST, STATE] {
+            self.storage
+                .objects()
+                .delete(&path(name, suffix))
+                .await
+                .map_err(self.failed())?;
+        }
+        Ok(())
+    }
+
+    /// Returns a local file with the state of a backup. If the state had to be downloaded, dropping
+    /// the result deletes the file.
+    pub async fn state_file(&self, name: &str) -> Result<Box<dyn AsRef<std::path::Path> + Send>, CliError> {
+        if let Location::Directory(dir) = self.storage.location() {
+            return Ok(Box::new(dir.join(PREFIX).join(format!("{name}{STATE}"))));
+        }
+        let mut file = self.temp_file()?;
+        let object = self
+            .storage
+            .objects()
+            .get(&path(name, STATE))
+            .await
+            .map_err(self.failed())?;
+        let bar = progress::bytes("Downloading the state", object.meta.size);
+        let mut chunks = object.into_stream();
+        while let Some(chunk) = chunks.try_next().await.map_err(self.failed())? {
+            std::io::Write::write_all(&mut bar.wrap_write(&mut file), &chunk).map_err(CliError::failure)?;
+        }
+        Ok(Box::new(file))
+    }
+
+    /// Creates a private file for a state. `/tmp` is often small, so it is used only for a bucket.
+    pub fn temp_file(&self) -> Result<NamedTempFile, CliError> {
+        match self.storage.location() {
+            Location::Directory(dir) => NamedTempFile::new_in(dir).map_err(self.failed()),
+            Location::S3 { .. } => NamedTempFile::new().map_err(|error| {
+                CliError::failure(format!("cannot create a temporary file: {error}"))
+                    .with_hint("set TMPDIR to a writable directory")
+            }),
+        }
+    }
+
+    fn failed<E: ToString>(&self) -> impl Fn(E) -> CliError {
+        move |error| self.storage.location().access_error(error).into()
+    }
+}
+
+fn path(name: &str, suffix: &str) -> Path {
+    Path::from_iter([PREFIX, format!("{name}{suffix}").as_str()])
+}
