@@ -30,6 +30,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(args: KubernetesController) -> Result<(), CliError> {
+    logging::capture_diagnostics(logging::LogFormat::Text);
     let mut term = signal(SignalKind::terminate()).map_err(CliError::failure)?;
     let controller = Controller {
         api: Api::in_cluster()?,
@@ -53,7 +54,7 @@ impl Controller {
             let result = Box::pin(self.reconcile()).await;
             let (is_done, message) = result.unwrap_or_else(|error| (false, format!("retrying: {error}")));
             if message != last_message {
-                output::announce(&format!(
+                output::note(&format!(
                     "{} {message}",
                     humantime::format_rfc3339_seconds(SystemTime::now())
                 ));
