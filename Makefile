@@ -218,8 +218,9 @@ bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the de
 	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
 
 .PHONY: bench-retention
-bench-retention: build-tests ## Check disk use, memory and archive size; CALLS replaces the default of 3 million.
-	@$(CARGO) test --locked --workspace --test process_tests -- --ignored --nocapture measure_retention
+bench-retention: release ## Check disk use, memory and archive size; CALLS replaces the default of 3 million.
+	@$(CARGO) test --locked --release --package chaos --test process_tests -- \
+	  --ignored --nocapture measure_retention
 
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
