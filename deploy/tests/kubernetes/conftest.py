@@ -70,7 +70,7 @@ def bucket(release):
     release.run("kubectl create secret generic haltgate-s3 --from-env-file /dev/stdin", variables)
     release.values |= {"extraEnvFrom": [{"secretRef": {"name": "haltgate-s3"}}], "backup": {"to": "s3://backups/haltgate"}}
     options = "-master.volumeSizeLimitMB=64 -volume.max=32 -s3 -s3.config=s3.json -s3.port.iceberg=0"
-    with release.background(f"weed server -dir=s3 -ip={HOST_ADDRESS} {options}"):
+    with release.background(f"weed server -dir=s3 -ip=127.0.0.1 -ip.bind=0.0.0.0 {options}"):
         create = f"curl -fs -m 10 --aws-sigv4 aws:amz:us-east-1:s3 -u test:secret -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' -X PUT {url}/backups"
         wait_for("the bucket", lambda: release.attempt(create).returncode == 0)
         yield

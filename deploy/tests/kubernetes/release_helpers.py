@@ -147,7 +147,7 @@ class Release:
         allowed, failures, latencies = {}, [], []
 
         def agent():
-            session = haltgate.Client(f"https://{self.host}:8443", api_key=key, ca=ca, **options).session()
+            session = haltgate.Haltgate(f"https://{self.host}:8443", api_key=key, ca=ca, **options).session()
 
             def call():
                 started = time.monotonic()
