@@ -146,8 +146,9 @@ class Release:
         key, ca = self.issue_key(), self.ca_file()
         allowed, failures, latencies = {}, [], []
 
-        def agent():
-            session = haltgate.Haltgate(f"https://{self.host}:8443", api_key=key, ca=ca, **options).session()
+        def agent(reconnects=False):
+            client = haltgate.Haltgate(f"https://{self.host}:8443", api_key=key, ca=ca, **options)
+            session = client.session()
 
             def call():
                 started = time.monotonic()
@@ -157,11 +158,13 @@ class Release:
                 except haltgate.Denied as error:
                     failures.append(f"{time.strftime('%X')} {error}")
                 latencies.append(time.monotonic() - started)
+                if reconnects:
+                    client.close()
 
             return call
 
         # A client stays connected to one pod. The third agent keeps reconnecting to reach new pods.
-        with repeating(agent(), 0.2), repeating(agent(), 0.2), repeating(lambda: agent()(), 1):
+        with repeating(agent(), 0.2), repeating(agent(), 0.2), repeating(agent(reconnects=True), 1):
             wait_for("the first calls", lambda: len(latencies) > 5)
             yield
         print(f"\n{len(allowed)} calls allowed, {len(failures)} failed, slowest {max(latencies):.2f} s", flush=True)
