@@ -169,6 +169,9 @@ class Release:
             yield
         print(f"\n{len(allowed)} calls allowed, {len(failures)} failed, slowest {max(latencies):.2f} s", flush=True)
         assert not failures, "\n".join(failures)
-        lines = map(json.loads, self.admin("audit export").splitlines())
+        for name, text in self.secret("haltgate-admin").items():
+            self.run(f"umask 077; cat > {name}", text)
+        self.run(f"haltgate audit export --to audit.jsonl --endpoints {self.address('haltgate')}:9000 --ca ca.crt --cert tls.crt --key tls.key")
+        lines = map(json.loads, (self.directory / "audit.jsonl").read_text().splitlines())
         recorded = {(line["entry"].get("request_id"), line["entry"]["sequence"]) for line in lines if "entry" in line}
         assert not allowed.items() - recorded
