@@ -104,8 +104,12 @@ fn revocations(
             reason: justification.to_owned(),
             two_person: false,
         };
-        admin::revoke(&request, principal(config))
-            .map_err(|invalid| restore_error(&format!("cannot revoke {key:?}: {invalid}")))
+        let invalid = |reason: String| restore_error(&format!("cannot revoke {key:?}: {reason}"));
+        let revocation =
+            admin::revoke(&request, principal(config)).map_err(|error| invalid(error.to_string()))?;
+        Restore::check_revocation_key(&revocation.revocation_key)
+            .map_err(|error| invalid(error.to_string()))?;
+        Ok(revocation)
     });
     revocations.collect()
 }

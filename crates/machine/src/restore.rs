@@ -71,6 +71,15 @@ impl Restore {
     /// The key at which the first step starts.
     pub const FIRST: Key = Key::Cluster;
 
+    /// Checks the key of a revocation, so that the caller can reject it before it writes anything.
+    ///
+    /// # Errors
+    /// Fails if the key names neither an identity nor a certificate.
+    pub fn check_revocation_key(key: &str) -> Result<(), Refusal> {
+        op::set_revocation::key_organization(key)?;
+        Ok(())
+    }
+
     /// Performs one step of the restore. The work per step is bounded, however many rows there are.
     ///
     /// # Errors

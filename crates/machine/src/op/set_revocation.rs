@@ -162,7 +162,7 @@ fn check_capacity(ctx: &ApplyContext<'_>, command: &SetRevocation) -> ApplyResul
 
 /// Validates a revocation key and returns its organization. Cluster-wide roles, nodes, serial
 /// numbers and public keys have none.
-fn key_organization(key: &str) -> Result<Option<OrganizationId>, InvalidError> {
+pub(crate) fn key_organization(key: &str) -> Result<Option<OrganizationId>, InvalidError> {
     let is_hex =
         |text: &str| !text.is_empty() && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let parts: Vec<&str> = key.split('/').collect();
