@@ -222,6 +222,12 @@ bench-retention: release ## Check disk use, memory and archive size; CALLS repla
 	@$(CARGO) test --locked --release --package chaos --test process_tests -- \
 	  --ignored --nocapture measure_retention
 
+.PHONY: bench-console
+bench-console: setup-build setup-test ## Time console pages on a node with 5 million audit entries, or ENTRIES.
+	@ENTRIES=$(ENTRIES) $(CARGO) nextest run --locked --workspace --test node --run-ignored only \
+	  $(foreach name,server console http-api,--config profile.dev.package.haltgate-$(name).opt-level=1) \
+	  --no-capture measure_console_pages
+
 .PHONY: bench-proxy
 bench-proxy: release setup-test ## Compare the LLM proxy with the LiteLLM proxy.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate scripts/test-model-calls bench

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use cluster::{Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
+use cluster::{Clock, Node, PeerIdentity, RejoinOutcome, Setup, SystemClock, SystemEntropy};
 use machine::command::Principal;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use rustix::fs::Mode;
@@ -194,11 +194,24 @@ impl Running {
     /// # Errors
     /// Fails if a file, a port or the data directory cannot be used.
     pub async fn start(config: Config) -> Result<Self, RunError> {
-        Self::start_as(config, None).await
+        Self::start_as(config, None, None).await
+    }
+
+    /// Starts a node that reads the time from `clock`, so that a test can create a history.
+    ///
+    /// # Errors
+    /// Fails if a file, a port or the data directory cannot be used.
+    #[cfg(feature = "testing")]
+    pub async fn start_with_clock(config: Config, clock: Arc<dyn Clock>) -> Result<Self, RunError> {
+        Self::start_as(config, None, Some(clock)).await
     }
 
     /// Starts a private node if `private` is set, and otherwise a member of a cluster.
-    async fn start_as(mut config: Config, private: Option<PrivateOptions>) -> Result<Self, RunError> {
+    async fn start_as(
+        mut config: Config,
+        private: Option<PrivateOptions>,
+        clock: Option<Arc<dyn Clock>>,
+    ) -> Result<Self, RunError> {
         init_logging(&config)?;
         config.channel.iter().try_for_each(slack_buttons::check)?;
         let limits = &mut config.limits;
@@ -232,7 +245,6 @@ impl Running {
             // Links to the console must contain the port that the operating system assigned.
             config.listen.https = addresses.https;
         }
-        let clock = private.as_ref().and_then(|private| private.clock.clone());
         // A private node has only one disk, so an archive would not save any space.
         let disk_bytes = store.disk_monitor.refresh().total_bytes;
         let retention = private.is_none().then(|| config.retention_policy(disk_bytes));

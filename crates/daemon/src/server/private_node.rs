@@ -49,7 +49,8 @@ impl PrivateNode {
     /// # Errors
     /// Fails if a file, a socket or the data directory cannot be used.
     pub async fn start(config: Config, options: PrivateOptions) -> Result<Self, RunError> {
-        let running = Box::pin(Running::start_as(config, Some(options))).await?;
+        let clock = options.clock.clone();
+        let running = Box::pin(Running::start_as(config, Some(options), clock)).await?;
         let node = &running.node;
         while !(node.status().is_leader() && node.reader().chain()?.is_some()) {
             tokio::select! {

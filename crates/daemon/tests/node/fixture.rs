@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use daemon::{Config, Running};
+use daemon::{Clock, Config, Running, SystemClock};
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
@@ -144,6 +144,11 @@ static NEXT_NODE: AtomicU32 = AtomicU32::new(0);
 impl TestNode {
     /// Starts a node with `settings` appended to its configuration, and waits until it is ready.
     pub async fn start(settings: &str) -> Result<Self, BoxError> {
+        Box::pin(Self::start_with_clock(settings, Arc::new(SystemClock::default()))).await
+    }
+
+    /// Starts a node that reads the time from `clock`, and waits until it is ready.
+    pub async fn start_with_clock(settings: &str, clock: Arc<dyn Clock>) -> Result<Self, BoxError> {
         let number = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("haltgate-node-{}-{number}", std::process::id()));
         let _may_fail = fs::remove_dir_all(&dir);
@@ -162,7 +167,7 @@ impl TestNode {
         );
         let file = dir.join("node.toml");
         fs::write(&file, text)?;
-        let node = Running::start(Config::load(&file)?).await?;
+        let node = Running::start_with_clock(Config::load(&file)?, clock).await?;
         let deadline = Instant::now() + Duration::from_secs(20);
         while !node.readiness_failures().is_empty() {
             if Instant::now() > deadline {

@@ -10,6 +10,7 @@ mod audit_search;
 mod audit_signatures;
 mod certificate_expiry_and_revocation;
 mod console;
+mod console_benchmark;
 mod console_escaping;
 mod console_pages;
 mod defaults;
