@@ -112,6 +112,11 @@ async fn restored_cluster_starts_halted_and_rejects_old_nodes() {
             .metric(node, "haltgate_last_backup_timestamp_seconds")
             .unwrap()
     };
+    // This backup fails after the download of the state, because it cannot store the audit log.
+    fs::create_dir(cluster.dir().join("unusable")).unwrap();
+    fs::write(cluster.dir().join("unusable/audit"), "").unwrap();
+    run_expecting(&cluster, "haltgate backup unusable", 1);
+    assert!((1..=3).all(|node| !cluster.dir().join(format!("data-{node}/LAST_BACKUP")).exists()));
     assert!((0..3).map(time).all(|time| time < 1.0));
     run_expecting(&cluster, "haltgate backup /backups/haltgate", 0);
     cluster.wait_for("the time of the backup in the metrics", || {

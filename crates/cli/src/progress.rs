@@ -48,6 +48,8 @@ fn start(label: &'static str, total: u64, template: &str) -> ProgressBar {
         .with_message(label)
         .with_finish(ProgressFinish::AndClear);
     if !bar.is_hidden() {
+        // The thread that redraws the bar may not start before a short task has finished.
+        bar.force_draw();
         bar.enable_steady_tick(REDRAW_INTERVAL);
     }
     bar

@@ -101,6 +101,7 @@ macro_rules! rpcs {
                 ClusterTransferLeader TransferLeader      transfer_leader(ClusterTransferLeaderRequest)    ClusterTransferLeaderResponse CLUSTER_OPERATE one
                 ClusterSnapshot       Snapshot            snapshot(ClusterSnapshotRequest)                 ClusterSnapshotResponse       CLUSTER_OPERATE one
                 ClusterBackup         Backup              backup(ClusterBackupRequest)                     ClusterBackupResponse         CLUSTER_AUDIT   many(BackupStream)
+                ClusterConfirmBackup  ConfirmBackup       confirm_backup(ClusterConfirmBackupRequest)      ClusterConfirmBackupResponse  CLUSTER_AUDIT   one
                 ClusterActivateVersion ActivateVersion    activate_version(ClusterActivateVersionRequest)  ClusterActivateVersionResponse CLUSTER_OPERATE one
                 ClusterRetireKey      RetireKey           retire_key(ClusterRetireKeyRequest)              ClusterRetireKeyResponse      CLUSTER_ADMIN   one
             }

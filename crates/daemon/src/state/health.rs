@@ -33,7 +33,7 @@ impl Health {
     }
 }
 
-/// The start time of the last backup that this node sent completely.
+/// The time at which a client last told this node that it had stored a backup.
 ///
 /// It is stored in a file instead of the replicated state, because a node without a quorum can
 /// also send a backup.
@@ -57,8 +57,8 @@ impl LastBackup {
     }
 
     /// Records a backup. The file is not synced, because losing it can only cause a false alert.
-    pub fn record(&self, started: SystemTime) {
-        let seconds = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    pub fn record(&self, time: SystemTime) {
+        let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if let Some(Err(error)) = self
             .file
             .as_ref()

@@ -134,7 +134,7 @@ families! {
     drill_age_seconds: Gauge "haltgate_drill_age_seconds"
         "Seconds since the last successful kill switch drill run by this node, or NaN if there was none since it started.";
     last_backup_timestamp_seconds: IntGauge "haltgate_last_backup_timestamp_seconds"
-        "Start of the last complete backup sent by this node, in seconds since the Unix epoch, or 0 if there was none.";
+        "Time at which a client last reported a stored backup to this node, in seconds since the Unix epoch, or 0 if there was none.";
     halt_epoch: IntGauge "haltgate_halt_epoch" "Halt epoch that this node has applied.";
 
     audit_sequence: IntGauge "haltgate_audit_sequence" "Sequence number of the newest audit entry on this node.";

@@ -165,6 +165,7 @@ const EXEMPT: &[&str] = &[
     "Cluster.TransferLeader",
     "Cluster.Snapshot",
     "Cluster.Backup",
+    "Cluster.ConfirmBackup",
     "Cluster.ActivateVersion",
     "Cluster.RetireKey",
     "Identities.List",

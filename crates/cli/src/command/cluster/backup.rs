@@ -85,6 +85,11 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
         };
     }
     catalog.add(&manifest, state.path()).await?;
+    if let Err(error) = remote.call(admin::ClusterConfirmBackupRequest {}).await {
+        output::warning(&format!(
+            "the backup was stored, but the cluster's metrics will not show it: {error}"
+        ));
+    }
     // The new backup counts as one of those to keep.
     for expired in own
         .iter()

@@ -301,14 +301,12 @@ pub async fn backup(
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
-/// Builds a backup and sends it in chunks, checking the caller's credential before each one. If all
-/// chunks are sent, this records the time of the backup for the metrics.
+/// Builds a backup and sends it in chunks, checking the caller's credential before each one.
 async fn send_backup(
     state: &ServerState,
     caller: &Arc<Caller>,
     sender: &Sender<proto::ClusterBackupResponse>,
 ) -> Result<(), RpcError> {
-    let started = SystemTime::now();
     let built = state.node.snapshots().backup().await;
     for data in built.map_err(|error| state.cluster.unavailable(&error))?.file() {
         state.admission.authenticate(caller)?;
@@ -319,8 +317,17 @@ async fn send_backup(
             return Ok(());
         }
     }
-    state.health.last_backup.record(started);
     Ok(())
+}
+
+/// Records the time of a backup for the metrics. Only the client knows whether it was stored.
+pub async fn confirm_backup(
+    state: &Arc<ServerState>,
+    _: &RequestContext,
+    _: proto::ClusterConfirmBackupRequest,
+) -> Result<proto::ClusterConfirmBackupResponse, RpcError> {
+    state.health.last_backup.record(SystemTime::now());
+    Ok(proto::ClusterConfirmBackupResponse {})
 }
 
 /// Returns the members and whether each of them is reachable.
