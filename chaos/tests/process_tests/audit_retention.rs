@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use chaos::cluster::Cluster;
 
+use crate::clock_skew::{HOUR, start_ahead};
 use crate::crash_recovery::run_until_crash;
 use crate::large_audit_log::extend_chain;
 use crate::mass_expiry::{copy_database_to_others, session_with_one_call};
@@ -181,6 +182,24 @@ async fn nothing_is_pruned_during_an_archive_failure_or_a_legal_hold() {
         kinds,
         ["legal_hold_placed", "legal_hold_released", "audit_pruned"]
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_are_pruned_when_they_reach_the_age_limit() {
+    let (mut cluster, length) = cluster_over_limit(1, "retention_days = 1").await;
+    edit_config(&cluster, 0, "retention_mib = 1", "retention_mib = 0");
+    start_ahead(&mut cluster, 0, 23 * HOUR);
+    cluster.wait_for_leader();
+    cluster.set_budget("org/acme", "1001.00");
+    wait_for_metric(&cluster, 0, "archive_bytes", |bytes| bytes > LIMIT_BYTES);
+    assert_eq!(cluster.metric(0, "haltgate_audit_pruned_sequence"), Some(0.0));
+
+    cluster.kill(0);
+    start_ahead(&mut cluster, 0, 25 * HOUR);
+    cluster.wait_for_leader();
+    cluster.set_budget("org/acme", "1002.00");
+    wait_for_metric(&cluster, 0, "pruned_sequence", |sequence| sequence > 0.0);
+    assert_eq!(verify_whole_chain(&cluster, 0, length), ["audit_pruned"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

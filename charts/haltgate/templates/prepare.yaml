@@ -35,7 +35,7 @@ spec:
   ttlSecondsAfterFinished: 600
   template:
     metadata:
-      {{- include "haltgate.podMetadata" (list . "prepare" (dict "haltgate/config" .Values.config)) | nindent 6 }}
+      {{- include "haltgate.podMetadata" (list . "prepare" (dict "haltgate/config" .Values.config "haltgate/proxy" .Values.proxy.config)) | nindent 6 }}
     spec:
       {{- include "haltgate.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}-prepare
@@ -64,7 +64,28 @@ spec:
           volumeMounts:
             - { name: settings, mountPath: /etc/haltgate }
         {{- end }}
+        {{- if .Values.proxy.enabled }}
+        - name: check-proxy
+          {{- include "haltgate.toolContainer" . | nindent 10 }}
+          args: [proxy, --check, --config=/etc/haltgate/proxy.toml]
+          env: {{ toJson .Values.proxy.extraEnv }}
+          envFrom: {{ toJson .Values.proxy.extraEnvFrom }}
+          volumeMounts:
+            - { name: proxy, mountPath: /etc/haltgate }
+        {{- end }}
       volumes:
+        {{- if .Values.proxy.enabled }}
+        - name: proxy
+          projected:
+            defaultMode: 0440
+            sources:
+              - downwardAPI:
+                  items:
+                    - { path: proxy.toml, fieldRef: { apiVersion: v1, fieldPath: "metadata.annotations['haltgate/proxy']" } }
+              {{- range .Values.proxy.configSecrets }}
+              - secret: { name: {{ . | quote }} }
+              {{- end }}
+        {{- end }}
         - { name: tmp, emptyDir: {} }
         - name: settings
           projected:

@@ -111,7 +111,7 @@ pub enum Error {
     TicketSignature,
     /// The entries are not between 1 and `max` consecutive entries of one chain.
     #[error(
-        "cannot sign or verify this batch of audit entries: a batch must contain 1 to {max} consecutive entries from the same audit log"
+        "cannot sign or verify this range of audit entries: a range must contain 1 to {max} consecutive entries from the same audit log"
     )]
     InvalidSealRange { max: u64 },
 

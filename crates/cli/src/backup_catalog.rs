@@ -66,12 +66,12 @@ impl Manifest {
 }
 
 /// The backups that a location contained when it was opened.
-pub struct Catalog {
+pub struct BackupCatalog {
     pub storage: ObjectStorage,
     files: BTreeSet<String>,
 }
 
-impl Catalog {
+impl BackupCatalog {
     pub async fn open(storage: ObjectStorage) -> Result<Self, CliError> {
         let listing = storage.objects().list_with_delimiter(Some(&PREFIX.into())).await;
         let listing = listing.map_err(|error| storage.location().access_error(error))?;
@@ -127,11 +127,16 @@ impl Catalog {
     async fn manifest(&self, name: &str) -> Result<Manifest, CliError> {
         let (location, path) = (self.storage.location(), path(name, MANIFEST));
         let damaged = |reason: &str| CliError::failure(format!("{location}/{path} is damaged: {reason}"));
-        let object = self.storage.objects().get(&path).await.map_err(self.failed())?;
+        let object = self
+            .storage
+            .objects()
+            .get(&path)
+            .await
+            .map_err(self.access_error())?;
         if object.meta.size > MANIFEST_BYTES_MAX {
             return Err(damaged("the file exceeds the size limit"));
         }
-        let bytes = object.bytes().await.map_err(self.failed())?;
+        let bytes = object.bytes().await.map_err(self.access_error())?;
         let manifest: Manifest =
             serde_json::from_slice(&bytes).map_err(|error| damaged(&error.to_string()))?;
         if manifest.name != name {
@@ -153,11 +158,11 @@ impl Catalog {
             .with_max_concurrency(CONCURRENT_PARTS);
         if let Err(error) = tokio::io::copy(&mut file, &mut writer).await {
             let _best_effort = writer.abort().await;
-            return Err(self.failed()(error));
+            return Err(self.access_error()(error));
         }
-        writer.shutdown().await.map_err(self.failed())?;
+        writer.shutdown().await.map_err(self.access_error())?;
         let written = objects.put(&path(&manifest.name, MANIFEST), json.into()).await;
-        written.map(drop).map_err(self.failed())
+        written.map(drop).map_err(self.access_error())
     }
 
     /// Deletes the manifest and the state of a backup. Segments are never deleted.
@@ -167,7 +172,7 @@ impl Catalog {
                 .objects()
                 .delete(&path(name, suffix))
                 .await
-                .map_err(self.failed())?;
+                .map_err(self.access_error())?;
         }
         Ok(())
     }
@@ -184,10 +189,10 @@ impl Catalog {
             .objects()
             .get(&path(name, STATE))
             .await
-            .map_err(self.failed())?;
+            .map_err(self.access_error())?;
         let bar = progress::bytes("Downloading the state", object.meta.size);
         let mut chunks = object.into_stream();
-        while let Some(chunk) = chunks.try_next().await.map_err(self.failed())? {
+        while let Some(chunk) = chunks.try_next().await.map_err(self.access_error())? {
             std::io::Write::write_all(&mut bar.wrap_write(&mut file), &chunk).map_err(CliError::failure)?;
         }
         Ok(Box::new(file))
@@ -196,7 +201,7 @@ impl Catalog {
     /// Creates a private file for a state. `/tmp` is often small, so it is used only for a bucket.
     pub fn temp_file(&self) -> Result<NamedTempFile, CliError> {
         match self.storage.location() {
-            Location::Directory(dir) => NamedTempFile::new_in(dir).map_err(self.failed()),
+            Location::Directory(dir) => NamedTempFile::new_in(dir).map_err(self.access_error()),
             Location::S3 { .. } => NamedTempFile::new().map_err(|error| {
                 CliError::failure(format!("cannot create a temporary file: {error}"))
                     .with_hint("set TMPDIR to a writable directory")
@@ -204,7 +209,7 @@ impl Catalog {
         }
     }
 
-    fn failed<E: ToString>(&self) -> impl Fn(E) -> CliError {
+    fn access_error<E: ToString>(&self) -> impl Fn(E) -> CliError {
         move |error| self.storage.location().access_error(error).into()
     }
 }

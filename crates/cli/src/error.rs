@@ -130,10 +130,10 @@ impl From<audit::Error> for CliError {
     }
 }
 
-impl From<store::StorageError> for CliError {
-    fn from(error: store::StorageError) -> Self {
+impl From<store::ObjectStorageError> for CliError {
+    fn from(error: store::ObjectStorageError) -> Self {
         let hint = match error {
-            store::StorageError::Damaged { .. } => {
+            store::ObjectStorageError::Damaged { .. } => {
                 "replace the segment with a copy from another node's archive or from a backup"
             }
             _ => {

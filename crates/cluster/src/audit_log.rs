@@ -6,7 +6,7 @@ use std::sync::Arc;
 use audit::{Entry, Seal};
 use parking_lot::Mutex;
 use store::{
-    EntryRange, History, ObjectStorage, Segment, StateReader, StorageError, StoreError, StoredSegment,
+    EntryRange, History, ObjectStorage, ObjectStorageError, Segment, StateReader, StoreError, StoredSegment,
 };
 
 /// The number of decoded segments that all readers share. Each takes about 10 MB.
@@ -18,7 +18,7 @@ pub struct AuditLog {
     reader: StateReader,
     pub(crate) history: History,
     /// The known contents of the archive, or `None` if this node has no archive.
-    catalog: Option<Mutex<Catalog>>,
+    listing: Option<Mutex<ArchiveListing>>,
     /// The most recently read segments. The lock also limits readers to one download at a time.
     cache: tokio::sync::Mutex<VecDeque<Arc<Segment>>>,
 }
@@ -31,7 +31,7 @@ pub enum AuditLogError {
     Store(#[from] StoreError),
     /// The archive is unreachable, full or damaged.
     #[error(transparent)]
-    Archive(#[from] StorageError),
+    Archive(#[from] ObjectStorageError),
     /// The entry was pruned, and this node's archive does not contain it.
     #[error(
         "audit entry {0} was pruned and is not in this node's archive; query another node or try again later"
@@ -44,7 +44,7 @@ pub enum AuditLogError {
 
 /// The segments in an archive.
 #[derive(Debug)]
-struct Catalog {
+struct ArchiveListing {
     /// The archive and the chain ID, or `None` until the archive has been listed.
     source: Option<(ObjectStorage, String)>,
     /// The first entry of each segment, by its last entry.
@@ -59,7 +59,7 @@ impl AuditLog {
         Arc::new(Self {
             reader,
             history,
-            catalog: has_archive.then(|| Mutex::new(Catalog::new(None))),
+            listing: has_archive.then(|| Mutex::new(ArchiveListing::new(None))),
             cache: tokio::sync::Mutex::default(),
         })
     }
@@ -109,7 +109,7 @@ impl AuditLog {
     /// # Errors
     /// Fails if a database fails or is corrupt.
     pub fn first_sequence(&self) -> Result<u64, StoreError> {
-        // Another node's claim that it has discarded entries does not hide those that exist here.
+        // Entry 1 may still exist here, even if another node has discarded it.
         let is_archived = self.archived_range(1).is_some();
         if is_archived || !matches!(self.reader.seals_from(1, 1), Err(StoreError::Pruned(_))) {
             return Ok(1);
@@ -136,7 +136,7 @@ impl AuditLog {
 
     /// Returns the total size of the archived segments in bytes.
     pub fn archive_bytes(&self) -> u64 {
-        self.catalog.as_ref().map_or(0, |catalog| catalog.lock().bytes)
+        self.listing.as_ref().map_or(0, |listing| listing.lock().bytes)
     }
 
     /// Returns the size of the compressed entries on this node in bytes.
@@ -147,38 +147,42 @@ impl AuditLog {
     /// Returns the ranges within `from..=to` that the archive lacks, oldest first.
     pub(crate) fn archive_gaps(&self, from: u64, to: u64) -> Vec<EntryRange> {
         let gaps = self
-            .catalog
+            .listing
             .iter()
-            .flat_map(|catalog| catalog.lock().gaps.clone());
+            .flat_map(|listing| listing.lock().gaps.clone());
         gaps.filter_map(|gap| gap.within(from, to)).collect()
     }
 
     /// Returns the range of an archived segment that contains an entry.
     pub(crate) fn archived_range(&self, sequence: u64) -> Option<EntryRange> {
-        self.catalog.as_ref()?.lock().find(sequence)
+        self.listing.as_ref()?.lock().find(sequence)
     }
 
-    /// Replaces the catalog with a new listing of the archive.
+    /// Lists the archive again.
     pub(crate) async fn list_archive(
         &self,
         archive: &ObjectStorage,
         chain_id: &str,
-    ) -> Result<(), StorageError> {
-        let mut listed = Catalog::new(Some((archive.clone(), chain_id.to_owned())));
+    ) -> Result<(), ObjectStorageError> {
+        let mut listed = ArchiveListing::new(Some((archive.clone(), chain_id.to_owned())));
         for segment in archive.segments(chain_id).await? {
             listed.insert(segment);
         }
-        if let Some(catalog) = &self.catalog {
-            *catalog.lock() = listed;
+        if let Some(listing) = &self.listing {
+            *listing.lock() = listed;
         }
         Ok(())
     }
 
-    /// Writes a segment to the archive and adds it to the catalog.
-    pub(crate) async fn upload(&self, archive: &ObjectStorage, segment: Segment) -> Result<(), StorageError> {
+    /// Writes a segment to the archive and adds it to the listing.
+    pub(crate) async fn upload(
+        &self,
+        archive: &ObjectStorage,
+        segment: Segment,
+    ) -> Result<(), ObjectStorageError> {
         let stored = archive.put_segment(segment).await?;
-        if let Some(catalog) = &self.catalog {
-            catalog.lock().insert(stored);
+        if let Some(listing) = &self.listing {
+            listing.lock().insert(stored);
         }
         Ok(())
     }
@@ -211,9 +215,9 @@ impl AuditLog {
 
     async fn segment(&self, sequence: u64) -> Result<Arc<Segment>, AuditLogError> {
         let source = self
-            .catalog
+            .listing
             .as_ref()
-            .and_then(|catalog| catalog.lock().source.clone());
+            .and_then(|listing| listing.lock().source.clone());
         let (Some((archive, chain_id)), Some(range)) = (source, self.archived_range(sequence)) else {
             return Err(match sequence <= self.reader.retention()?.discarded_to {
                 true => AuditLogError::Discarded(sequence),
@@ -226,7 +230,7 @@ impl AuditLog {
         }
         cache.truncate(CACHED_SEGMENTS - 1);
         let segment = Box::pin(archive.get_segment(&chain_id, range)).await?;
-        // Whoever can write to the archive can recompute the hashes, but cannot sign the last one.
+        // An attacker who can write to the archive can recompute hashes, but cannot forge a seal.
         let keys = self.reader.keys()?;
         if let Some(seal) = segment.seals().last() {
             let key = keys.signing(&seal.key_id, seal.to);
@@ -239,7 +243,7 @@ impl AuditLog {
     }
 }
 
-impl Catalog {
+impl ArchiveListing {
     fn new(source: Option<(ObjectStorage, String)>) -> Self {
         Self {
             source,
@@ -277,17 +281,17 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use super::{Catalog, EntryRange, StoredSegment};
+    use super::{ArchiveListing, EntryRange, StoredSegment};
 
     #[test]
-    fn catalog_finds_gaps_between_overlapping_segments() {
+    fn listing_finds_gaps_between_overlapping_segments() {
         let range = |from, to| EntryRange { from, to };
-        let mut catalog = Catalog::new(None);
+        let mut listing = ArchiveListing::new(None);
         for range in [range(31, 40), range(5, 20), range(8, 10), range(11, 20)] {
-            catalog.insert(StoredSegment { range, bytes: 1 });
+            listing.insert(StoredSegment { range, bytes: 1 });
         }
-        assert_eq!(catalog.gaps, [range(1, 4), range(21, 30), range(41, u64::MAX)]);
-        let found = [4, 5, 20, 21].map(|sequence| catalog.find(sequence));
+        assert_eq!(listing.gaps, [range(1, 4), range(21, 30), range(41, u64::MAX)]);
+        let found = [4, 5, 20, 21].map(|sequence| listing.find(sequence));
         assert_eq!(found, [None, Some(range(5, 20)), Some(range(5, 20)), None]);
     }
 }

@@ -371,14 +371,14 @@ impl Peer for PeerService {
         Ok(Response::new(peer::ConfirmErasureResponse {}))
     }
 
-    type ReadArchiveStream = ResponseStream<peer::ReadArchiveResponse>;
+    type ReadAuditRangeStream = ResponseStream<peer::ReadAuditRangeResponse>;
 
     /// Streams old audit entries to a node that lacks them.
-    async fn read_archive(
+    async fn read_audit_range(
         &self,
-        request: Request<peer::ReadArchiveRequest>,
-    ) -> RpcResult<Self::ReadArchiveStream> {
-        let (identity, peer::ReadArchiveRequest { sender, from, to }) = split(request);
+        request: Request<peer::ReadAuditRangeRequest>,
+    ) -> RpcResult<Self::ReadAuditRangeStream> {
+        let (identity, peer::ReadAuditRangeRequest { sender, from, to }) = split(request);
         self.0.auth.check_member(&identity, &sender)?;
         let identity = identity.ok_or_else(peer_auth::missing_certificate)?;
         let responses = audit_history::serve(self.0.audit_log.clone(), EntryRange { from, to }, identity);

@@ -197,7 +197,7 @@ impl Running {
         Self::start_as(config, None, None).await
     }
 
-    /// Starts a node that reads the time from `clock`, so that a test can create a history.
+    /// Starts a node that reads the time from `clock`, so that a test can simulate past days.
     ///
     /// # Errors
     /// Fails if a file, a port or the data directory cannot be used.

@@ -14,7 +14,8 @@ use tracing_subscriber::layer::Context;
 use crate::metrics::{REPEATED, count_dropped};
 
 const REPEAT_WINDOW: Duration = Duration::from_secs(60);
-/// How often a line is written in one window. A few copies show that and how fast it repeats.
+/// The number of times that an identical line is written in one window. A few copies show that the
+/// line repeats, and at what rate.
 const COPIES_MAX: u32 = 3;
 /// The maximum number of distinct lines in one window, which bounds memory use. Reaching it starts
 /// a new window.

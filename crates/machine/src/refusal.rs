@@ -260,7 +260,7 @@ decision::stored! {
         #[error("an API key can be issued only to an agent, or to a sidecar (a proxy that acts for agents) that lists at least one agent")]
         28 ApiKeyHolder,
         #[error("ttl_seconds must be between 3,600 (one hour) and 34,560,000 (400 days)")]
-        29 ApiKeyTtl,
+        29 CredentialTtl,
         #[error("cannot sign in: the token does not belong to a console sign-in link")]
         30 NotConsoleLink,
         #[error("an identity must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX")]

@@ -233,7 +233,7 @@ impl Restore {
 /// that can only engage halts is kept, so that a pager can still stop agents.
 fn revoke_token(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let token = ctx.require::<Credential>(id)?;
-    if token.token != Some(TokenAccess::HaltsOnly) {
+    if token.token_access != Some(TokenAccess::HaltsOnly) {
         let entry = revocation::revoke_token(ctx, token, REASON)?;
         ctx.record(entry);
     }

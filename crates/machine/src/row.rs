@@ -51,9 +51,9 @@ pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};
 pub use credential::{
-    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL,
-    CONSOLE_SESSIONS_MAX, CONSOLE_TOUCH_INTERVAL, CREDENTIALS_MAX, ConsoleSession, Credential, RevokedApiKey,
-    TOKENS_MAX, TokenAccess,
+    CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX,
+    CONSOLE_TOUCH_INTERVAL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, ConsoleSession,
+    Credential, RevokedCredential, TOKENS_MAX, TokenAccess,
 };
 use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use decision::{HaltMode, Limit};
@@ -137,7 +137,7 @@ decision::stored! {
         /// The bytes that an organization has added to the logs today.
         23 AuditUsage(AuditUsage),
         /// An API key that was revoked before it expired.
-        24 RevokedApiKey(RevokedApiKey),
+        24 RevokedCredential(RevokedCredential),
         /// The tombstone of erased arguments.
         40 Erasure(Erasure),
     }
@@ -310,7 +310,7 @@ tables! {
     UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());
     TrustStore() by (): |()| Key::Authorities;
     AuditUsage() by OrganizationId: |id| Key::AuditUsage(id.clone());
-    RevokedApiKey() by CredentialId: |id| Key::RevokedApiKey(id.clone());
+    RevokedCredential() by CredentialId: |id| Key::RevokedCredential(id.clone());
     Erasure() by String: |scope| Key::Erasure(scope.clone());
 }
 

@@ -34,7 +34,7 @@ use machine::command::{
     Usage,
 };
 use machine::reply::{Reply, VerdictReply};
-use machine::row::{API_KEY_TTL_MIN, Chain, HaltMode, Key, Row};
+use machine::row::{CREDENTIAL_TTL_MIN, Chain, HaltMode, Key, Row};
 use machine::{Applied, Batch, Command, Position, VERSION, invariants};
 use machine::{Change, Overlay};
 use output::{format_entry, format_reply};
@@ -268,7 +268,9 @@ impl Script {
                     id: CredentialId::parse(args.next_pos().ok_or("missing API key ID")?)?,
                     holder: self.agent_named(holder)?,
                     secret: Digest::sha256(b"secret"),
-                    valid_for: args.take_key("ttl").map_or(Ok(API_KEY_TTL_MIN), parse_duration)?,
+                    valid_for: args
+                        .take_key("ttl")
+                        .map_or(Ok(CREDENTIAL_TTL_MIN), parse_duration)?,
                     shared_sessions: flag(args, "shared")?,
                     request: required(request(args)?, &format!("issue{}", self.index)),
                 })

@@ -166,7 +166,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
-        Key::RevokedApiKey(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
+        Key::RevokedCredential(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
         Key::TokenIndex(organization, id) => writer
             .byte(table::TOKEN_INDEX)
             .text(organization)
@@ -215,7 +215,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
         table::AUTHORITIES => Key::Authorities,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
-        table::REVOKED_API_KEY => Key::RevokedApiKey(reader.credential()?),
+        table::REVOKED_API_KEY => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
         _ => return Err(KeyError::Malformed),

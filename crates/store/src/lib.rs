@@ -47,9 +47,9 @@ mod snapshot;
 mod state;
 mod store;
 
-pub use crate::audit::block::{DECODED_BYTES_MAX, FormatError};
+pub use crate::audit::block::{DECODED_BYTES_MAX, SegmentFormatError};
 pub use crate::audit::history::{History, RECENT_ENTRIES};
-pub use crate::audit::segment::{EntryRange, SEGMENT_ENTRIES, Segment};
+pub use crate::audit::segment::{EntryRange, Segment};
 pub use crate::backup::{Backup, RestoreTarget};
 pub use crate::blocking_executor::lower_thread_priority;
 pub use crate::data_dir::disk_space::{DiskMonitor, DiskPressure, DiskSpace};
@@ -61,7 +61,7 @@ pub use crate::error::{BackfillError, BackupError, SnapshotError, StoreError};
 pub use crate::fault_injection::injected_bugs::Bug;
 #[cfg(feature = "testing")]
 pub use crate::kv::memory::{CrashSurvival, MemoryDisk};
-pub use crate::object_storage::{Location, ObjectStorage, StorageError, StoredSegment};
+pub use crate::object_storage::{Location, ObjectStorage, ObjectStorageError, StoredSegment};
 pub use crate::pending_call_params::{PENDING_PARAMS_BYTES_MAX, ParamsKind, PendingParams};
 pub use crate::raft::codec::{DecodeError, decode_entry};
 pub use crate::raft::log_store::{LogReader, LogStore};

@@ -44,7 +44,7 @@ pub enum Location {
 
 /// The reason why an operation on a directory or bucket failed.
 #[derive(Debug, thiserror::Error)]
-pub enum StorageError {
+pub enum ObjectStorageError {
     /// The text is not a [`Location`].
     #[error("{0:?} is not a valid location; use the path of a directory or s3://BUCKET/PREFIX")]
     InvalidLocation(String),
@@ -87,7 +87,7 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the directory cannot be created, or if an `AWS_*` variable is invalid.
-    pub fn create(location: &Location) -> Result<Self, StorageError> {
+    pub fn create(location: &Location) -> Result<Self, ObjectStorageError> {
         if let Location::Directory(path) = location {
             let created = std::fs::DirBuilder::new()
                 .recursive(true)
@@ -102,7 +102,7 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the directory does not exist, or if an `AWS_*` variable is invalid.
-    pub fn open(location: &Location) -> Result<Self, StorageError> {
+    pub fn open(location: &Location) -> Result<Self, ObjectStorageError> {
         let failed = |error: object_store::Error| location.access_error(error);
         let objects: Arc<dyn ObjectStore> = match location {
             Location::Directory(path) => Arc::new(
@@ -145,7 +145,7 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the storage cannot be read.
-    pub async fn chains(&self) -> Result<Vec<String>, StorageError> {
+    pub async fn chains(&self) -> Result<Vec<String>, ObjectStorageError> {
         let listing = self
             .objects
             .list_with_delimiter(Some(&SEGMENTS_PREFIX.into()))
@@ -159,7 +159,7 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the storage cannot be read.
-    pub async fn segments(&self, chain_id: &str) -> Result<Vec<StoredSegment>, StorageError> {
+    pub async fn segments(&self, chain_id: &str) -> Result<Vec<StoredSegment>, ObjectStorageError> {
         let failed = |error: object_store::Error| self.location.access_error(error);
         let mut listing = self
             .objects
@@ -182,7 +182,11 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the segment is missing, unreadable or damaged.
-    pub async fn get_segment(&self, chain_id: &str, range: EntryRange) -> Result<Segment, StorageError> {
+    pub async fn get_segment(
+        &self,
+        chain_id: &str,
+        range: EntryRange,
+    ) -> Result<Segment, ObjectStorageError> {
         let failed = |error: object_store::Error| self.location.access_error(error);
         let object = self
             .objects
@@ -209,7 +213,7 @@ impl ObjectStorage {
     ///
     /// # Errors
     /// Fails if the segment is empty or inconsistent, or if the storage cannot be written.
-    pub async fn put_segment(&self, segment: Segment) -> Result<StoredSegment, StorageError> {
+    pub async fn put_segment(&self, segment: Segment) -> Result<StoredSegment, ObjectStorageError> {
         let (Some(range), Some(first)) = (segment.range(), segment.entries().first()) else {
             return Err(self.location.access_error("an empty segment cannot be stored"));
         };
@@ -236,8 +240,8 @@ impl ObjectStorage {
     }
 
     /// Returns the error for a segment that has failed a check.
-    pub fn damaged(&self, chain_id: &str, range: EntryRange, reason: impl ToString) -> StorageError {
-        StorageError::Damaged {
+    pub fn damaged(&self, chain_id: &str, range: EntryRange, reason: impl ToString) -> ObjectStorageError {
+        ObjectStorageError::Damaged {
             name: format!("{}/{}", self.location, segment_path(chain_id, range)),
             reason: reason.to_string(),
         }
@@ -246,7 +250,7 @@ impl ObjectStorage {
     async fn compute<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, StorageError> {
+    ) -> Result<T, ObjectStorageError> {
         let result = Executor::Threads.run("processing an audit segment", job).await;
         result.map_err(|error| self.location.access_error(error))
     }
@@ -273,8 +277,8 @@ impl fmt::Debug for ObjectStorage {
 
 impl Location {
     /// Returns the error for a failed request to this location.
-    pub fn access_error(&self, reason: impl ToString) -> StorageError {
-        StorageError::Access {
+    pub fn access_error(&self, reason: impl ToString) -> ObjectStorageError {
+        ObjectStorageError::Access {
             location: self.to_string(),
             reason: reason.to_string(),
         }
@@ -282,10 +286,10 @@ impl Location {
 }
 
 impl FromStr for Location {
-    type Err = StorageError;
+    type Err = ObjectStorageError;
 
-    fn from_str(text: &str) -> Result<Self, StorageError> {
-        let invalid = || StorageError::InvalidLocation(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, ObjectStorageError> {
+        let invalid = || ObjectStorageError::InvalidLocation(text.to_owned());
         match text.split_once(":/") {
             None if !text.is_empty() => Ok(Self::Directory(text.into())),
             Some(("s3", rest)) => {
@@ -306,9 +310,9 @@ impl FromStr for Location {
 }
 
 impl TryFrom<String> for Location {
-    type Error = StorageError;
+    type Error = ObjectStorageError;
 
-    fn try_from(text: String) -> Result<Self, StorageError> {
+    fn try_from(text: String) -> Result<Self, ObjectStorageError> {
         text.parse()
     }
 }

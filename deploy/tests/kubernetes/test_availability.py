@@ -45,7 +45,7 @@ def test_scaling_by_kubectl_apply(release, volumes):
             release.wait_for_voters(replicas)
 
 
-def test_certificate_renewal(release):
+def test_certificate_renewal(release, volumes):
     release.helm()
     pods = release.pod_uids()
     addresses = [release.get(f"pod/haltgate-{node}")["status"]["podIP"] for node in (1, 2, 3)]

@@ -57,7 +57,11 @@ def test_upgrade_repairs_unschedulable_pods(release):
 def test_invalid_values_never_stop_a_node(release):
     release.helm()
     before = release.get("statefulset/haltgate")["spec"]
-    for values, field in [({"config": TYPO}, "cach_mib"), ({"provisioning": {"organizations": {"acme": {"budgt": 1}}}}, "budgt")]:
+    for values, field in [
+        ({"config": TYPO}, "cach_mib"),
+        ({"provisioning": {"organizations": {"acme": {"budgt": 1}}}}, "budgt"),
+        ({"proxy": {"enabled": True, "config": "lisen = 1"}}, "lisen"),
+    ]:
         with pytest.raises(AssertionError, match=field):
             release.helm(**values)
         release.values.clear()

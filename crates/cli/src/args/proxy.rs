@@ -10,6 +10,9 @@ pub struct Proxy {
     /// Configuration file (TOML).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Validate the configuration file and exit.
+    #[arg(long, requires = "config")]
+    pub check: bool,
     /// Address to listen on, instead of the one in the file or `127.0.0.1:4000`. Port 0 selects a
     /// free port.
     #[arg(long, value_name = "ADDR")]

@@ -17,6 +17,10 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves requests until SIGINT or SIGTERM.
 pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     let mut config = Config::load(args.config.as_deref()).map_err(start_error)?;
+    if args.check {
+        output::outln!("the configuration is valid");
+        return Ok(());
+    }
     config.listen = args.listen.unwrap_or(config.listen);
     let needs_ca = args.url.iter().any(|url| url.starts_with("https://"));
     if args.url.is_empty() || (needs_ca && args.ca.is_none()) {

@@ -1,6 +1,6 @@
 //! Moves sealed audit entries into the local history and backfills entries that are missing.
 //!
-//! A seal contains the signatures of a range of consecutive audit entries. Once a range is sealed,
+//! A seal contains the signature of a range of consecutive audit entries. Once a range is sealed,
 //! it can be moved out of the replicated state, which keeps snapshots small.
 //!
 //! A node that was initialized from a snapshot therefore lacks the older entries. It fetches each
@@ -83,20 +83,20 @@ async fn fetch(
 
 /// Receives a range of entries from a peer, newest first. The entries are not verified.
 pub(crate) struct Download {
-    messages: Streaming<peer::ReadArchiveResponse>,
-    /// The received range with which the next segment ends.
+    messages: Streaming<peer::ReadAuditRangeResponse>,
+    /// A range that has been received but belongs to the next (older) segment.
     pending: Option<(Seal, Vec<Entry>)>,
 }
 
 impl Download {
     pub async fn start(peers: &Peers, other: &MemberStatus, range: EntryRange) -> Result<Self, Status> {
-        let request = peer::ReadArchiveRequest {
+        let request = peer::ReadAuditRangeRequest {
             sender: peers.sender(other.raft_id),
             from: range.from,
             to: range.to,
         };
         let mut client = peers.client(&other.member, TrafficClass::Snapshots);
-        let opening = tokio::time::timeout(RANGE_TIMEOUT, client.read_archive(request));
+        let opening = tokio::time::timeout(RANGE_TIMEOUT, client.read_audit_range(request));
         let messages = opening.await.map_err(timed_out)??.into_inner();
         Ok(Self {
             messages,
@@ -111,7 +111,7 @@ impl Download {
             let received =
                 tokio::time::timeout(RANGE_TIMEOUT, receive_range(&mut self.messages, &mut bytes)).await;
             match received.map_err(timed_out)? {
-                Ok(Some(range)) if !ranges.is_empty() && Segment::ends_with(&range.0) => {
+                Ok(Some(range)) if !ranges.is_empty() && Segment::is_last_seal(&range.0) => {
                     self.pending = Some(range)
                 }
                 Ok(Some(range)) => ranges.push(range),
@@ -135,7 +135,7 @@ pub(crate) fn serve(
     log: Arc<AuditLog>,
     EntryRange { from, to }: EntryRange,
     identity: PeerIdentity,
-) -> impl Stream<Item = Result<peer::ReadArchiveResponse, Status>> + Send {
+) -> impl Stream<Item = Result<peer::ReadAuditRangeResponse, Status>> + Send {
     // `to` is the last entry of the next range to send, and it moves backward with each range.
     let ranges = stream::try_unfold(to, move |to| {
         let (log, identity) = (log.clone(), identity.clone());
@@ -156,8 +156,8 @@ pub(crate) fn serve(
 }
 
 /// Splits a sealed range into messages. The last message carries the seal.
-fn encode_range(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadArchiveResponse> {
-    let (mut messages, mut current, mut bytes) = (Vec::new(), peer::ReadArchiveResponse::default(), 0);
+fn encode_range(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadAuditRangeResponse> {
+    let (mut messages, mut current, mut bytes) = (Vec::new(), peer::ReadAuditRangeResponse::default(), 0);
     for entry in entries {
         if bytes >= MESSAGE_BYTES {
             bytes = 0;
@@ -175,7 +175,7 @@ fn encode_range(seal: &Seal, entries: &[Entry]) -> Vec<peer::ReadArchiveResponse
 /// Receives the next sealed range, or returns `None` at the end of the stream. Adds the size of the
 /// range to `bytes`.
 async fn receive_range(
-    messages: &mut Streaming<peer::ReadArchiveResponse>,
+    messages: &mut Streaming<peer::ReadAuditRangeResponse>,
     bytes: &mut usize,
 ) -> Result<Option<(Seal, Vec<Entry>)>, Status> {
     let mut entries = Vec::new();

@@ -187,7 +187,7 @@ impl RetentionTask {
             let Some(stored) = history.stored_range()? else {
                 break;
             };
-            if self.is_held()? || !self.exceeds_limit(stored.from).await? {
+            if self.has_legal_hold()? || !self.exceeds_limit(stored.from).await? {
                 break;
             }
             let archived = self.log.archived_range(stored.from);
@@ -219,9 +219,9 @@ impl RetentionTask {
                 let reason = "it differs from this node's audit log";
                 return Err(archive.damaged(chain_id, archived, reason).into());
             }
-            // The proposal also shows that this node is current, so it has seen every legal hold.
+            // After `record`, this node has applied every earlier command, including any legal hold.
             let discarded = archive.is_none();
-            if !self.record(RetentionEvent::Pruned { to, discarded }).await || self.is_held()? {
+            if !self.record(RetentionEvent::Pruned { to, discarded }).await || self.has_legal_hold()? {
                 break;
             }
             reader.flush().await?;
@@ -248,7 +248,7 @@ impl RetentionTask {
         Ok(entry.is_some_and(|entry| now.since(entry.timestamp) > max_age))
     }
 
-    fn is_held(&self) -> Result<bool, StoreError> {
+    fn has_legal_hold(&self) -> Result<bool, StoreError> {
         Ok(self.policy.legal_hold || self.submitter.replica.has_legal_hold()?)
     }
 
@@ -292,6 +292,8 @@ impl RetentionTask {
         Ok(())
     }
 
+    /// Copies the entries in `gap` from one peer to the archive.
+    ///
     /// The outer error is a failure of the archive. After the inner error, another peer or a later
     /// attempt may succeed.
     async fn fetch_from(

@@ -61,8 +61,8 @@ const TRIM: [&str; 3] = [
     "DELETE FROM sessions WHERE first_sequence < ?1 AND last_sequence < ?1",
     "DELETE FROM approvals WHERE session < ?1 AND session NOT IN (SELECT first_sequence FROM sessions)",
 ];
-/// Trimming scans the calls of all long sessions, so it waits until the pruned entries amount to
-/// the remaining ones divided by this number.
+/// Trimming scans the calls of all long sessions, so it runs only after 1/32 of the entries have
+/// been pruned.
 const TRIM_DIVISOR: u64 = 32;
 
 pub const SELECT_SESSION: &str = "SELECT * FROM sessions WHERE id = ?1 AND organization = ?2";

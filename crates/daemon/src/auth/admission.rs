@@ -176,7 +176,8 @@ impl Admission {
         Ok(ctx)
     }
 
-    /// Checks the limits that apply to a service token in addition to its role.
+    /// Checks the limits that apply to a service token in addition to its role. The state
+    /// machine's `token_permits` checks them again for each command.
     fn check_token_limits(&self, ctx: &RequestContext, token: &Credential) -> Result<(), RpcError> {
         let name = &token.holder.name;
         let trust_store = self
@@ -187,11 +188,13 @@ impl Admission {
         let must_sign = trust_store.is_some_and(|store| !store.accepts_unsigned(name));
         let reason = match ctx.rpc {
             Rpc::HaltsEngage => return Ok(()),
-            _ if token.token == Some(TokenAccess::HaltsOnly) => "this service token can only engage halts",
+            _ if token.token_access == Some(TokenAccess::HaltsOnly) => {
+                "this service token can only engage halts"
+            }
             Rpc::TokensIssue | Rpc::CredentialsOpenConsole | Rpc::CredentialsLeaveConsole => {
                 "a service token cannot issue tokens or use the console; use a client certificate"
             }
-            Rpc::CredentialsIssue if token.token != Some(TokenAccess::WithApiKeys) => {
+            Rpc::CredentialsIssue if token.token_access != Some(TokenAccess::WithApiKeys) => {
                 "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
             }
             rpc if must_sign && !rpc.is_stop() => {

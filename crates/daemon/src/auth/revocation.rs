@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use cluster::{Clock as _, Node, SystemClock};
 use decision::CredentialId;
 use machine::query;
-use machine::row::RevokedApiKey;
+use machine::row::RevokedCredential;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use store::injected_bug;
@@ -90,7 +90,7 @@ impl RevocationChecker {
             (CredentialError::ApiKeyEnded, PresentedCredential::ApiKey(id)) => self
                 .node
                 .reader()
-                .row::<RevokedApiKey>(id)?
+                .row::<RevokedCredential>(id)?
                 .map(|_| format!("API key {id}")),
             _ => None,
         };

@@ -18,7 +18,7 @@ use axum::response::Response;
 use axum::routing::any;
 use cluster::{QuotaKey, QuotaPool};
 use gateway::{Problem, RpcClient};
-use machine::row::{Credential, Read as _, RevokedApiKey, TokenAccess};
+use machine::row::{Credential, Read as _, RevokedCredential, TokenAccess};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
@@ -130,7 +130,7 @@ async fn token_holder(
     let revoked = http
         .state
         .cluster
-        .read_local(|view| view.get::<RevokedApiKey>(id))?;
+        .read_local(|view| view.get::<RevokedCredential>(id))?;
     if let Some(revoked) = revoked.filter(|revoked| revoked.secret == token.digest()) {
         admission
             .failures
@@ -140,7 +140,7 @@ async fn token_holder(
         ));
     }
     let stored = http.credential(connection, id).await?;
-    let stored = stored.filter(|stored| stored.secret == token.digest() && stored.token.is_some());
+    let stored = stored.filter(|stored| stored.secret == token.digest() && stored.token_access.is_some());
     let stored =
         stored.ok_or_else(|| reject("unknown service token: it has expired or was copied incorrectly"))?;
     Ok(Caller {
@@ -157,7 +157,7 @@ async fn token_holder(
 /// have a second key, so a busy token can delay neither them nor its issuer.
 fn quota_key(token: &Credential) -> QuotaKey {
     let organization = token.holder.organization.as_ref().map(|id| id.as_str());
-    let class = if token.token == Some(TokenAccess::HaltsOnly) {
+    let class = if token.token_access == Some(TokenAccess::HaltsOnly) {
         "halts"
     } else {
         "tokens"

@@ -41,7 +41,7 @@ use wire::rpc::Rpc;
 
 use crate::config::{ConfigError, OidcSection};
 use crate::grpc::service::credentials::open_console;
-use crate::http::oidc::claims::{ClaimError, is_incomplete, map_claims, sanitize};
+use crate::http::oidc::claims::{ClaimError, lacks_configured_claim, map_claims, sanitize};
 use crate::http::oidc::id_token::{Claims, IdTokenError};
 use crate::http::state::{HttpState, NO_CALLER};
 use crate::identity::Identity;
@@ -297,7 +297,7 @@ impl Provider {
         }
         let subject = claims.get("sub").cloned();
         let mut sources = vec![claims];
-        if is_incomplete(section, &sources)
+        if lacks_configured_claim(section, &sources)
             && let Some(endpoint) = &metadata.discovery.userinfo_endpoint
             && let Some(access_token) = &tokens.access_token
         {

@@ -18,7 +18,7 @@ use axum::http::{HeaderMap, HeaderValue, Version};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::Response;
 use gateway::{Problem, RpcClient, Rpcs};
-use machine::row::{Read as _, RevokedApiKey};
+use machine::row::{Read as _, RevokedCredential};
 use tower::ServiceExt as _;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -173,7 +173,7 @@ impl HttpState {
         let revoked = self
             .state
             .cluster
-            .read_local(|view| view.get::<RevokedApiKey>(&key.id))?;
+            .read_local(|view| view.get::<RevokedCredential>(&key.id))?;
         if let Some(revoked) = revoked.filter(|revoked| revoked.secret == key.digest()) {
             let failures = &self.state.admission.failures;
             failures.record_revoked(revoked.holder, &format!("API key {}", key.id));
@@ -181,7 +181,7 @@ impl HttpState {
         }
         let credential = self.credential(connection, &key.id).await?;
         // Console tokens and service tokens must not be usable as API keys.
-        let credential = credential.filter(|found| found.token.is_none());
+        let credential = credential.filter(|found| found.token_access.is_none());
         let credential = credential.filter(|found| found.secret == key.digest() && found.console.is_none());
         let credential = credential.ok_or_else(|| {
             reject("unknown API key: it has expired, was revoked or was copied incorrectly")

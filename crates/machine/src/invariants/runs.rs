@@ -113,7 +113,7 @@ impl<'a> Check<'a> {
                     PendingAction::Reinstatement(key.clone()),
                     revoked.reinstate_requested.is_some(),
                 ),
-                (Key::Credential(id), Row::Credential(credential)) if credential.token.is_some() => {
+                (Key::Credential(id), Row::Credential(credential)) if credential.token_access.is_some() => {
                     (PendingAction::Token(id.clone()), true)
                 }
                 (Key::Credential(id), Row::Credential(credential)) => (

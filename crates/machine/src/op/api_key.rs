@@ -8,8 +8,8 @@ use crate::command::{IssueCredential, Principal, RevokeCredential};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    API_KEY_TTL_MAX, API_KEY_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester, RevokedApiKey,
-    Timer,
+    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester,
+    RevokedCredential, Timer,
 };
 use crate::step::credential;
 
@@ -27,8 +27,8 @@ pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueCredential) -> Ap
     let Some(organization) = organization.filter(|_| !holder.agents.is_empty()) else {
         return Err(InvalidError::ApiKeyHolder.into());
     };
-    if !(API_KEY_TTL_MIN..=API_KEY_TTL_MAX).contains(&command.valid_for) {
-        return Err(InvalidError::ApiKeyTtl.into());
+    if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
+        return Err(InvalidError::CredentialTtl.into());
     }
     ctx.idempotent(Requester::identity(&command.by), &command.request, |ctx| {
         create(ctx, command, organization)
@@ -45,7 +45,8 @@ fn create(
     if ctx.scan(&first, &last, CREDENTIALS_MAX)?.len() >= CREDENTIALS_MAX {
         return Err(PreconditionError::TooManyApiKeys(organization, CREDENTIALS_MAX).into());
     }
-    if ctx.find::<Credential>(&command.id)?.is_some() || ctx.find::<RevokedApiKey>(&command.id)?.is_some() {
+    if ctx.find::<Credential>(&command.id)?.is_some() || ctx.find::<RevokedCredential>(&command.id)?.is_some()
+    {
         return Err(ConflictError::ApiKeyExists(command.id.clone()).into());
     }
     let expires_at = ctx.now().plus(command.valid_for);
@@ -59,7 +60,7 @@ fn create(
         issued_at: ctx.now(),
         expires_at,
         console: None,
-        token: None,
+        token_access: None,
         shared_sessions: command.shared_sessions,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));
@@ -89,7 +90,7 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
         let key = ctx.find::<Credential>(&command.id)?;
         // The table also contains console logins and service tokens, which are not API keys.
         let key = key
-            .filter(|key| key.console.is_none() && key.token.is_none())
+            .filter(|key| key.console.is_none() && key.token_access.is_none())
             .ok_or_else(not_found)?;
         let organization = key.holder.organization.clone().ok_or_else(not_found)?;
         if !by.may_access(&organization) {

@@ -88,11 +88,13 @@ pub(crate) fn record_retention(ctx: &mut ApplyContext<'_>, record: &RecordRetent
             return Err(InvalidError::UnsealedPruning(to).into());
         }
         RetentionEvent::Pruned { to, discarded } => {
+            let pruned_to = retention.pruned_to;
             let (reason, recorded_to) = match discarded {
                 true => ("discarded", &mut retention.discarded_to),
                 false => ("archived", &mut retention.pruned_to),
             };
-            let from = recorded_to.saturating_add(1);
+            // Entries that were archived before a node began to discard are not reported again.
+            let from = if to > pruned_to { pruned_to } else { *recorded_to }.saturating_add(1);
             *recorded_to = to.max(*recorded_to);
             retention.pruned_to = to.max(retention.pruned_to);
             (from <= to).then(|| Entry {

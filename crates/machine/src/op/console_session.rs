@@ -59,7 +59,7 @@ pub(crate) fn open(ctx: &mut ApplyContext<'_>, command: &OpenConsole) -> ApplyRe
         issued_at: ctx.now(),
         expires_at,
         console: Some(console),
-        token: None,
+        token_access: None,
         shared_sessions: false,
     };
     ctx.schedule(expires_at, Timer::CredentialExpiry(command.id.clone()));

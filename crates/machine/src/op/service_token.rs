@@ -13,8 +13,8 @@ use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, Pr
 use crate::row::key::token_index_range;
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    API_KEY_TTL_MAX, API_KEY_TTL_MIN, Credential, Key, PendingAction, Record, Requester, RevokedApiKey,
-    TOKENS_MAX, Timer,
+    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, Credential, Key, PendingAction, Record, Requester,
+    RevokedCredential, TOKENS_MAX, Timer,
 };
 use crate::step::credential::organization_name;
 use crate::step::{pending_actions, revocation};
@@ -33,8 +33,8 @@ pub(crate) fn issue(ctx: &mut ApplyContext<'_>, command: &IssueToken) -> ApplyRe
     if !may_delegate(&by.name, &command.role) {
         return Err(ctx.permission_denied(by, error()));
     }
-    if !(API_KEY_TTL_MIN..=API_KEY_TTL_MAX).contains(&command.valid_for) {
-        return Err(InvalidError::ApiKeyTtl.into());
+    if !(CREDENTIAL_TTL_MIN..=CREDENTIAL_TTL_MAX).contains(&command.valid_for) {
+        return Err(InvalidError::CredentialTtl.into());
     }
     ctx.idempotent(Requester::identity(by), &command.request, |ctx| {
         create(ctx, command, holder)
@@ -67,7 +67,7 @@ fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -
     if ctx.scan(&first, &last, TOKENS_MAX)?.len() >= TOKENS_MAX {
         return Err(PreconditionError::TooManyTokens(TOKENS_MAX).into());
     }
-    if ctx.find::<Credential>(id)?.is_some() || ctx.find::<RevokedApiKey>(id)?.is_some() {
+    if ctx.find::<Credential>(id)?.is_some() || ctx.find::<RevokedCredential>(id)?.is_some() {
         return Err(ConflictError::TokenExists(id.clone()).into());
     }
     let expires_at = ctx.now().plus(command.valid_for);
@@ -84,7 +84,7 @@ fn create(ctx: &mut ApplyContext<'_>, command: &IssueToken, holder: Principal) -
         expires_at,
         console: None,
         shared_sessions: false,
-        token: Some(command.access),
+        token_access: Some(command.access),
     };
     ctx.save(Record::new(id.clone(), token));
     ctx.put_key(Key::TokenIndex(organization, id.clone()));
@@ -104,7 +104,9 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeToken) -> Apply
     ctx.idempotent(Requester::identity(by), &command.request, |ctx| {
         let not_found = || Refusal::from(NotFoundError::Token(id.clone()));
         let error = || AccessError::Token(id.clone());
-        let token = ctx.find::<Credential>(id)?.filter(|found| found.token.is_some());
+        let token = ctx
+            .find::<Credential>(id)?
+            .filter(|found| found.token_access.is_some());
         let token = token.ok_or_else(not_found)?;
         // A tenant must not learn whether a token exists outside its organization.
         ctx.check_access(by, token.holder.organization.as_ref(), error)

@@ -16,9 +16,9 @@ pub const CREDENTIALS_MAX: usize = 4_096;
 /// scans the existing ones, so their number must be bounded.
 pub const TOKENS_MAX: usize = 256;
 /// The shortest lifetime of an API key.
-pub const API_KEY_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
+pub const CREDENTIAL_TTL_MIN: DurationNs = DurationNs::from_secs(3600);
 /// The longest lifetime of an API key. Every key expires.
-pub const API_KEY_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
+pub const CREDENTIAL_TTL_MAX: DurationNs = DurationNs::from_secs(400 * 24 * 3600);
 
 /// The maximum number of console sessions and links per user. Creating a link scans the existing
 /// ones, so their number must be bounded.
@@ -52,7 +52,7 @@ decision::stored! {
         /// Whether this API key permits its holder to open shared sessions.
         6 shared_sessions: bool,
         /// What a service token may do, or `None` for any other credential.
-        7 token: Option<TokenAccess>,
+        7 token_access: Option<TokenAccess>,
     }
 
     /// A user's console login. It starts as a link and becomes the session of the browser that
@@ -73,7 +73,7 @@ decision::stored! {
 decision::stored! {
     /// A revoked API key or service token. It is kept until it would have expired, so that attempts
     /// to use it can be attributed to its holder in the audit log. It never authenticates anyone.
-    pub struct RevokedApiKey {
+    pub struct RevokedCredential {
         /// The identity to which the key was issued.
         0 holder: Principal,
         /// The SHA-256 digest of the key's secret.

@@ -82,7 +82,7 @@ decision::stored! {
         /// The bytes that an organization has added to the logs today.
         26 AuditUsage(OrganizationId),
         /// An API key that was revoked before it expired.
-        27 RevokedApiKey(CredentialId),
+        27 RevokedCredential(CredentialId),
         /// An index of pending actions by each revocation key of the user who is responsible.
         28 PendingActionIndex(String, PendingAction),
         /// An index of service tokens by organization, which is empty for cluster-wide tokens.

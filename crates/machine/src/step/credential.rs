@@ -10,7 +10,8 @@ use crate::apply_context::ApplyContext;
 use crate::command::Command;
 use crate::principal::Principal;
 use crate::row::{
-    CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedApiKey, Timer, TokenAccess,
+    CONSOLE_SESSIONS_MAX, Credential, Fault, Key, PendingAction, Record, RevokedCredential, Timer,
+    TokenAccess,
 };
 use crate::step::pending_actions;
 
@@ -34,6 +35,7 @@ pub(crate) fn is_valid(
 }
 
 /// Returns whether a command is within the limits of the service token that its caller presented.
+/// The server's `check_token_limits` applies the same limits to RPCs, including those that only read.
 pub(crate) fn token_permits(
     ctx: &ApplyContext<'_>,
     by: &Principal,
@@ -48,7 +50,7 @@ pub(crate) fn token_permits(
     // The revocation keys tie the caller's pending actions to the token and to its issuer.
     let found = found.filter(|found| found.holder.certificate_keys == by.certificate_keys);
     Ok(found
-        .and_then(|found| found.token)
+        .and_then(|found| found.token_access)
         .is_some_and(|access| match command {
             Command::Engage(_) => true,
             Command::IssueToken(_) | Command::OpenConsole(_) => false,
@@ -62,7 +64,7 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
     let (id, expires_at) = (credential.id.clone(), credential.expires_at);
     let (holder, secret) = (credential.holder.clone(), credential.secret);
     remove(ctx, credential)?;
-    ctx.save(Record::new(id.clone(), RevokedApiKey { holder, secret }));
+    ctx.save(Record::new(id.clone(), RevokedCredential { holder, secret }));
     ctx.schedule(expires_at, Timer::CredentialExpiry(id));
     Ok(())
 }
@@ -71,7 +73,7 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
 /// audited.
 pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &CredentialId) -> Result<(), Fault> {
     let Some(credential) = ctx.find::<Credential>(id)? else {
-        ctx.remove::<RevokedApiKey>(id);
+        ctx.remove::<RevokedCredential>(id);
         return Ok(());
     };
     if let Some(console) = &credential.console
@@ -97,7 +99,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, credential: Record<Credential>)
             ctx.delete_key(Key::ConsoleIndex(row.holder.name, id.clone()));
             pending_actions::forget(ctx, &PendingAction::ConsoleSession(id.clone()))?;
         }
-        (None, organization) if row.token.is_some() => {
+        (None, organization) if row.token_access.is_some() => {
             ctx.delete_key(Key::TokenIndex(
                 organization_name(organization.as_ref()),
                 id.clone(),

@@ -33,7 +33,7 @@ pub(crate) struct Block {
 
 /// The reason why audit entries cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
-pub enum FormatError {
+pub enum SegmentFormatError {
     /// The data does not start with the name and version of the format.
     #[error("the data is not an audit segment, or a newer version of Haltgate wrote it")]
     UnknownFormat,
@@ -48,7 +48,7 @@ pub enum FormatError {
     Seals,
 }
 
-impl FormatError {
+impl SegmentFormatError {
     pub(crate) fn encoding(error: impl ToString) -> Self {
         Self::Encoding(error.to_string())
     }
@@ -56,8 +56,8 @@ impl FormatError {
 
 impl Block {
     /// Compresses entries. Fails unless they are linked, because decoding would change them.
-    pub fn new(entries: &[Entry]) -> Result<Self, FormatError> {
-        let first = entries.first().ok_or(FormatError::BrokenChain)?;
+    pub fn new(entries: &[Entry]) -> Result<Self, SegmentFormatError> {
+        let first = entries.first().ok_or(SegmentFormatError::BrokenChain)?;
         let previous = ChainHead {
             chain_id: first.chain_id.clone(),
             sequence: first.sequence.saturating_sub(1),
@@ -67,7 +67,7 @@ impl Block {
         let mut encoded = Vec::new();
         for entry in entries {
             if !audit::chain::follows(&head, entry) {
-                return Err(FormatError::BrokenChain);
+                return Err(SegmentFormatError::BrokenChain);
             }
             let reduced = Entry {
                 sequence: 0,
@@ -78,24 +78,24 @@ impl Block {
                 log_index: entry.log_index.wrapping_sub(log_index),
                 ..entry.clone()
             };
-            minicbor::encode(&reduced, &mut encoded).map_err(FormatError::encoding)?;
+            minicbor::encode(&reduced, &mut encoded).map_err(SegmentFormatError::encoding)?;
             (head, nanos, log_index) = (ChainHead::at(entry), entry.timestamp.nanos(), entry.log_index);
         }
         Ok(Self {
             previous,
             last_hash: head.hash,
-            entries: compress(&encoded).map_err(FormatError::encoding)?,
+            entries: compress(&encoded).map_err(SegmentFormatError::encoding)?,
         })
     }
 
     /// Restores the entries and checks their hashes.
-    pub fn entries(&self) -> Result<Vec<Entry>, FormatError> {
-        let encoded = decompress(&self.entries).map_err(FormatError::encoding)?;
+    pub fn entries(&self) -> Result<Vec<Entry>, SegmentFormatError> {
+        let encoded = decompress(&self.entries).map_err(SegmentFormatError::encoding)?;
         let mut decoder = minicbor::Decoder::new(&encoded);
         let (mut head, mut nanos, mut log_index) = (self.previous.clone(), 0_u64, 0_u64);
         let mut entries = Vec::new();
         while decoder.position() < encoded.len() {
-            let mut entry: Entry = decoder.decode().map_err(FormatError::encoding)?;
+            let mut entry: Entry = decoder.decode().map_err(SegmentFormatError::encoding)?;
             nanos = nanos.wrapping_add(entry.timestamp.nanos());
             log_index = log_index.wrapping_add(entry.log_index);
             (entry.timestamp, entry.log_index) = (Timestamp::from_nanos(nanos), log_index);
@@ -104,7 +104,7 @@ impl Block {
             entries.push(linked.entry);
         }
         if entries.is_empty() || head.hash != self.last_hash {
-            return Err(FormatError::BrokenChain);
+            return Err(SegmentFormatError::BrokenChain);
         }
         Ok(entries)
     }

@@ -67,10 +67,9 @@ pub const RECENT_ENTRIES: u64 = 16_384;
 const BLOCK_ENTRIES: usize = 128;
 /// A block ends earlier if the large fields of its entries, such as guards, reach this size.
 const BLOCK_BYTES: usize = 256 << 10;
-/// A write ends with the first seal that takes it to this number of entries.
+/// The number of entries after which a write batch ends. A batch always contains whole seals.
 const ENTRIES_PER_WRITE: usize = 1_024;
-/// Compaction rewrites whole files, so it waits until the pruned records amount to the size of the
-/// history divided by this number.
+/// Compaction rewrites whole files, so it runs only after an eighth of the history has been pruned.
 const COMPACTION_DIVISOR: u64 = 8;
 /// A segment also ends with each hour of log time, so that a quiet cluster archives its entries.
 const SEGMENT_NANOS: u64 = 3_600 * 1_000_000_000;

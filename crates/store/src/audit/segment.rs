@@ -7,7 +7,7 @@
 use audit::{Entry, Seal};
 use minicbor::bytes::ByteVec;
 
-use crate::audit::block::{self, Block, FormatError};
+use crate::audit::block::{self, Block, SegmentFormatError};
 use crate::raft::codec;
 
 /// The first bytes of a segment.
@@ -64,11 +64,11 @@ impl Segment {
 
     /// Returns whether the next seal belongs in a new segment.
     pub fn is_full(&self) -> bool {
-        self.bytes >= SEGMENT_BYTES || self.seals.last().is_some_and(Self::ends_with)
+        self.bytes >= SEGMENT_BYTES || self.seals.last().is_some_and(Self::is_last_seal)
     }
 
     /// Returns whether a seal is always the last one of its segment.
-    pub fn ends_with(seal: &Seal) -> bool {
+    pub fn is_last_seal(seal: &Seal) -> bool {
         seal.from.saturating_sub(1) / SEGMENT_ENTRIES < seal.to / SEGMENT_ENTRIES
     }
 
@@ -113,9 +113,10 @@ impl Segment {
     ///
     /// # Errors
     /// Fails if the entries are not linked, or if the seals do not cover exactly the entries.
-    pub fn encode(&self) -> Result<Vec<u8>, FormatError> {
+    pub fn encode(&self) -> Result<Vec<u8>, SegmentFormatError> {
         self.check_coverage()?;
-        let seals = block::compress(&machine::row::bytes(&self.seals)).map_err(FormatError::encoding)?;
+        let seals =
+            block::compress(&machine::row::bytes(&self.seals)).map_err(SegmentFormatError::encoding)?;
         let body = machine::row::bytes(&(Block::new(&self.entries)?, ByteVec::from(seals)));
         Ok([HEADER, &body, &crc32c::crc32c(&body).to_be_bytes()].concat())
     }
@@ -124,33 +125,34 @@ impl Segment {
     ///
     /// # Errors
     /// Fails if the file is damaged.
-    pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, SegmentFormatError> {
         let parts = bytes.strip_prefix(HEADER).and_then(<[u8]>::split_last_chunk::<4>);
-        let (body, checksum) = parts.ok_or(FormatError::UnknownFormat)?;
+        let (body, checksum) = parts.ok_or(SegmentFormatError::UnknownFormat)?;
         if crc32c::crc32c(body).to_be_bytes() != *checksum {
-            return Err(FormatError::encoding("the checksum does not match"));
+            return Err(SegmentFormatError::encoding("the checksum does not match"));
         }
-        let (block, seals): (Block, ByteVec) = codec::decode_exact(body).map_err(FormatError::encoding)?;
-        let seals = block::decompress(&seals).map_err(FormatError::encoding)?;
+        let (block, seals): (Block, ByteVec) =
+            codec::decode_exact(body).map_err(SegmentFormatError::encoding)?;
+        let seals = block::decompress(&seals).map_err(SegmentFormatError::encoding)?;
         let entries = block.entries()?;
         let segment = Self {
             bytes: entries.iter().map(block::variable_bytes).sum(),
             entries,
-            seals: codec::decode_exact(&seals).map_err(FormatError::encoding)?,
+            seals: codec::decode_exact(&seals).map_err(SegmentFormatError::encoding)?,
         };
         segment.check_coverage()?;
         Ok(segment)
     }
 
     /// Checks that the seals cover exactly the entries, and returns their range.
-    pub(crate) fn check_coverage(&self) -> Result<EntryRange, FormatError> {
-        let range = self.range().ok_or(FormatError::BrokenChain)?;
+    pub(crate) fn check_coverage(&self) -> Result<EntryRange, SegmentFormatError> {
+        let range = self.range().ok_or(SegmentFormatError::BrokenChain)?;
         let end = self.seals.iter().try_fold(range.from, |next, seal| {
             (seal.from == next && seal.check_shape().is_ok()).then_some(seal.to.saturating_add(1))
         });
         match end == Some(range.to.saturating_add(1)) {
             true => Ok(range),
-            false => Err(FormatError::Seals),
+            false => Err(SegmentFormatError::Seals),
         }
     }
 }

@@ -130,7 +130,7 @@ fn key() -> impl Strategy<Value = Key> {
         pending_action().prop_map(Key::PendingAction),
         ("[\u{0}a/]{0,3}", pending_action()).prop_map(|(user, action)| Key::PendingActionIndex(user, action)),
         credential().prop_map(Key::Credential),
-        credential().prop_map(Key::RevokedApiKey),
+        credential().prop_map(Key::RevokedCredential),
         organization().prop_map(Key::AuditUsage),
         (organization(), credential()).prop_map(|(org, id)| Key::CredentialIndex(org, id)),
         ("[\u{0}a/]{0,3}", credential()).prop_map(|(name, id)| Key::ConsoleIndex(name, id)),

@@ -64,7 +64,7 @@ pub(crate) enum Failpoint {
     EntriesCopied,
     /// The copied audit entries have been deleted from the state.
     EntriesLeftState,
-    /// A segment is in the archive, but the node has not noted that yet.
+    /// A segment is in the archive, but not yet in the node's listing of it.
     SegmentUploaded,
     /// The audit log records the pruning of entries that are still in the history.
     BeforePruning,

@@ -2,7 +2,7 @@
 //! sealed (signed). The tests cover reads that span the history and the state, and backfilling the
 //! gap that installing a snapshot leaves in the history.
 //!
-//! A seal contains the signatures for a range of audit entries. To backfill is to fetch missing
+//! A seal contains the signature of a range of audit entries. To backfill is to fetch missing
 //! entries from another node. The workload is the fixed sequence of Raft log entries in `fixture`.
 
 use audit::{Signer, seal};
@@ -72,12 +72,12 @@ async fn old_entries_leave_the_state_and_stay_readable() {
                 reader.seals_from(1, 1_000).unwrap(),
             )
         };
-        // `before` is the pair (entries, seals) before archiving.
+        // `before` is the pair (entries, seals) before the move.
         let (before, hash) = (
             entries_and_seals(&store),
             store.reader.state_hash().await.unwrap(),
         );
-        // Archiving changes neither what readers see nor the state hash.
+        // The move changes neither what readers see nor the state hash.
         let size = build(&mut store).await.info().bytes;
         store.history.move_sealed().await.unwrap();
         assert_eq!(store.history.newest_gap().unwrap(), None);
@@ -280,6 +280,20 @@ async fn pruned_entries_are_recorded_once_and_are_not_a_gap() {
         assert_eq!(entries.pop().unwrap().detail, format!("entries 1 to {to}"));
         assert_eq!(entries, remaining);
     }
+}
+
+#[tokio::test]
+async fn discarding_does_not_report_entries_that_were_archived() {
+    let backend = Backend::both().into_iter().next().unwrap();
+    let mut store = backend.open_with(options());
+    let next = fill(&mut store, 0..60).await;
+    let commands = [(30, false), (60, true)].map(|(to, discarded)| {
+        let (node, event) = ("a".to_owned(), RetentionEvent::Pruned { to, discarded });
+        Command::RecordRetention(RecordRetention { node, event })
+    });
+    apply(&mut store, vec![entry_with_commands(next, commands.into())]).await;
+    let last = store.reader.entries(1, 10_000).unwrap().pop().unwrap();
+    assert_eq!([last.reason, last.detail], ["discarded", "entries 31 to 60"]);
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ pub fn to_proto(id: &CredentialId, token: &Credential) -> proto::ServiceToken {
         issued_by: token.issued_by.clone(),
         issued_at_ns: nanoseconds(token.issued_at),
         expires_at_ns: nanoseconds(token.expires_at),
-        halts_only: token.token == Some(TokenAccess::HaltsOnly),
-        allow_api_keys: token.token == Some(TokenAccess::WithApiKeys),
+        halts_only: token.token_access == Some(TokenAccess::HaltsOnly),
+        allow_api_keys: token.token_access == Some(TokenAccess::WithApiKeys),
     }
 }

@@ -24,7 +24,7 @@ use wire::audit_export::EntryLine;
 use wire::proto::haltgate::admin::v1 as admin;
 
 use crate::args::{self, Output};
-use crate::backup_catalog::{Catalog, Manifest};
+use crate::backup_catalog::{BackupCatalog, Manifest};
 use crate::connection::Remote;
 use crate::error::CliError;
 use crate::{output, progress};
@@ -45,7 +45,7 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     let remote = args.remote.connect()?;
     // Make the files private even if the directory already exists and is not.
     umask(Mode::RWXG | Mode::RWXO);
-    let catalog = Catalog::open(ObjectStorage::create(&args.location)?).await?;
+    let catalog = BackupCatalog::open(ObjectStorage::create(&args.location)?).await?;
     let earlier = catalog.manifests().await;
     let name = new_name(&earlier)?;
     let mut state = catalog.temp_file()?;
@@ -53,7 +53,7 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
     let backup = open(state.path())?;
     let chain_id = &backup.head.chain_id;
     let (own, other): (Vec<_>, Vec<_>) = earlier.iter().partition(|earlier| earlier.chain_id == *chain_id);
-    // A cluster that was created empty by mistake must not provide the backup that a restore selects.
+    // Reject a cluster that was created empty by mistake, because a restore would select its backup.
     if let Some(other) = other
         .last()
         .filter(|_| own.is_empty() && !backup.is_restored_cluster)
@@ -146,7 +146,7 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
             .map_err(CliError::failure)?;
         target = Some((config, justification.clone()));
     }
-    let catalog = Catalog::open(ObjectStorage::open(&args.location)?).await?;
+    let catalog = BackupCatalog::open(ObjectStorage::open(&args.location)?).await?;
     if args.list {
         let row = |backup: &Manifest| {
             json!({

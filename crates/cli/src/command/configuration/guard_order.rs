@@ -20,7 +20,7 @@ use super::state::{Settings, State, guard_rows, invalid};
 
 /// Changes to guards that are written atomically.
 pub type Bundle = Vec<PutGuard>;
-/// Sequences of bundles. Each sequence belongs to another organization, so they can run concurrently.
+/// Sequences of bundles. They belong to different organizations, so they can run concurrently.
 type Stage = Vec<Vec<Bundle>>;
 type GuardRows = BTreeMap<Key, Row>;
 

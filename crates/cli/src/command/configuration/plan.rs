@@ -199,7 +199,9 @@ fn strictest(
             invalid(
                 scope,
                 &key,
-                format!("the old and new lists together {error}; change them in two steps"),
+                format!(
+                    "the combination of the old and new lists is invalid ({error}); change it in two steps"
+                ),
             )
         })?;
         meters.insert(name.clone(), interim);

@@ -70,10 +70,10 @@ impl Controller {
 
     /// Performs one step. Returns whether no work remains, and a message for the log.
     async fn reconcile(&self) -> Result<(bool, String), CliError> {
-        let (seen, failures) = self.observe().await?;
-        let step = seen.next_step(self.args.replicas, self.args.restore);
+        let (observation, failures) = self.observe().await?;
+        let step = observation.next_step(self.args.replicas, self.args.restore);
         let (is_done, is_waiting) = (step == Step::Done, matches!(step, Step::Wait(_)));
-        let message = Box::pin(self.perform(step, &seen)).await?;
+        let message = Box::pin(self.perform(step, &observation)).await?;
         Ok(match failures.first() {
             Some(failure) if is_waiting => (is_done, format!("{message} ({failure})")),
             Some(_) | None => (is_done, message),
@@ -88,7 +88,7 @@ impl Controller {
             .filter(|set| number(set, "/status/observedGeneration") == number(set, "/metadata/generation"));
         let set = set.ok_or_else(|| CliError::failure("Kubernetes has not processed the StatefulSet yet"))?;
         let state = self.api.get(Kind::ConfigMap, &release.state_config_map()).await?;
-        let mut seen = Observation {
+        let mut observation = Observation {
             scale: number(&set, "/spec/replicas"),
             has_rolling_updates: text(&set, "/spec/updateStrategy/type") == "RollingUpdate",
             removing: state.and_then(|state| text(&state, &format!("/data/{REMOVING_KEY}")).parse().ok()),
@@ -100,14 +100,16 @@ impl Controller {
             },
             ..Observation::default()
         };
-        for node in 1..=seen.scale.min(NODES_MAX) {
+        for node in 1..=observation.scale.min(NODES_MAX) {
             if let Some(pod) = self.api.get(Kind::Pod, &release.pod(node)).await? {
-                seen.pods
+                observation
+                    .pods
                     .insert(node, parse_pod(&pod, text(&set, "/status/updateRevision")));
             }
         }
         let running = Vec::from_iter(
-            seen.pods
+            observation
+                .pods
                 .iter()
                 .filter(|(_, pod)| pod.is_running)
                 .map(|(node, _)| *node),
@@ -116,11 +118,11 @@ impl Controller {
         let mut failures = Vec::new();
         for (node, response) in running.into_iter().zip(responses) {
             match response {
-                Ok(status) => seen.nodes.extend([(node, status)]),
+                Ok(status) => observation.nodes.extend([(node, status)]),
                 Err(error) => failures.push(error),
             }
         }
-        Ok((seen, failures))
+        Ok((observation, failures))
     }
 
     async fn status(&self, node: u64) -> Result<admin::ClusterStatusResponse, CliError> {
@@ -130,10 +132,10 @@ impl Controller {
     }
 
     /// Performs a step and returns its description.
-    async fn perform(&self, step: Step, seen: &Observation) -> Result<String, CliError> {
+    async fn perform(&self, step: Step, observation: &Observation) -> Result<String, CliError> {
         let (release, replicas) = (&self.args.release, self.args.replicas);
         // Only the bootstrap needs a connection while there is no leader, and it uses node 1.
-        let leader = || self.connect(seen.leader().map_or(1, |leader| leader.node_id));
+        let leader = || self.connect(observation.leader().map_or(1, |leader| leader.node_id));
         let (request_id, justification) = (request_id(), format!("scaled to {replicas} replicas"));
         Ok(match step {
             Step::Done => format!("the cluster has {replicas} of {replicas} voters"),
@@ -153,7 +155,7 @@ impl Controller {
                 format!("scaled the StatefulSet to {pods}")
             }
             Step::ReplacePod(node) => {
-                self.delete_pod(seen, node).await?;
+                self.delete_pod(observation, node).await?;
                 format!("replacing the outdated pod of node {node}")
             }
             Step::Bootstrap => {
@@ -166,7 +168,7 @@ impl Controller {
             }
             Step::Restore { raft_id } => {
                 self.set_state(RESTORE_KEY, Some(raft_id)).await?;
-                self.delete_pod(seen, 1).await?;
+                self.delete_pod(observation, 1).await?;
                 format!(
                     "restarting node 1 to restore the backup; see `kubectl logs {}`",
                     release.pod(1)
@@ -204,7 +206,7 @@ impl Controller {
                 format!("removed node {node}")
             }
             Step::FinishRemoval(node) => {
-                self.finish_removal(&leader()?, seen, node, &justification)
+                self.finish_removal(&leader()?, observation, node, &justification)
                     .await?;
                 format!("retired the signing key of node {node} and deleted its data volume")
             }
@@ -215,12 +217,12 @@ impl Controller {
         })
     }
 
-    /// Discards what a removed node leaves behind. Its data could never rejoin the cluster, so the
-    /// volume would block the next scale-up.
+    /// Retires a removed node's signing keys, and deletes its data volume and its pod. The data could
+    /// never rejoin the cluster, so the volume would block the next scale-up.
     async fn finish_removal(
         &self,
         leader: &Remote,
-        seen: &Observation,
+        observation: &Observation,
         node: u64,
         justification: &str,
     ) -> Result<(), CliError> {
@@ -231,13 +233,13 @@ impl Controller {
         }
         let claim = format!("data-{}", self.args.release.pod(node));
         self.api.delete(Kind::Claim, &claim, None).await?;
-        self.delete_pod(seen, node).await?;
+        self.delete_pod(observation, node).await?;
         self.set_state(REMOVING_KEY, None).await
     }
 
     /// Deletes the observed pod of a node, but not a newer pod with the same name.
-    async fn delete_pod(&self, seen: &Observation, node: u64) -> Result<(), CliError> {
-        match seen.pods.get(&node).filter(|pod| !pod.is_terminating) {
+    async fn delete_pod(&self, observation: &Observation, node: u64) -> Result<(), CliError> {
+        match observation.pods.get(&node).filter(|pod| !pod.is_terminating) {
             Some(pod) => {
                 self.api
                     .delete(Kind::Pod, &self.args.release.pod(node), Some(&pod.uid))

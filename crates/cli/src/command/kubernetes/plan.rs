@@ -114,14 +114,15 @@ impl Observation {
         (self.has_rolling_updates && is_update_working && !pod.is_terminating).then_some(*node)
     }
 
+    /// Returns the next step if no responding node has data.
     fn without_data(&self, replicas: u64, restore: bool) -> Step {
-        let silent = (1..=self.scale).find(|node| !self.nodes.contains_key(node));
-        if self.scale > replicas && (silent.is_none() || self.marker == Marker::NeverBootstrapped) {
+        let unresponsive = (1..=self.scale).find(|node| !self.nodes.contains_key(node));
+        if self.scale > replicas && (unresponsive.is_none() || self.marker == Marker::NeverBootstrapped) {
             return Step::Scale(replicas);
         }
         // A node that does not respond may have the data.
-        let (None, Some(first)) = (silent, self.nodes.get(&1)) else {
-            return not_responding(silent.unwrap_or(1));
+        let (None, Some(first)) = (unresponsive, self.nodes.get(&1)) else {
+            return not_responding(unresponsive.unwrap_or(1));
         };
         // The initial settings and the location of the backup must come from the newest template.
         if let Some((node, _)) = self.pods.iter().rfind(|(_, pod)| pod.is_outdated) {

@@ -76,7 +76,7 @@ pub fn map_claims(section: &OidcSection, sources: &[Claims]) -> Result<Identity,
 }
 
 /// Returns whether a claim is missing that could change the result of [`map_claims`].
-pub fn is_incomplete(section: &OidcSection, sources: &[Claims]) -> bool {
+pub fn lacks_configured_claim(section: &OidcSection, sources: &[Claims]) -> bool {
     let is_missing = |claim: &String| matches!(values(sources, claim), Err(ClaimError::Missing(_)));
     let names = &section.claims;
     for mapping in &section.role_mappings {

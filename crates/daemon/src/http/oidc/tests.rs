@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Claims, is_incomplete, map_claims};
+use super::{Claims, lacks_configured_claim, map_claims};
 use crate::config::OidcSection;
 
 fn section(text: &str) -> OidcSection {
@@ -310,7 +310,7 @@ fn userinfo_is_needed_only_if_it_could_change_the_identity() {
         ),
     ] {
         assert_eq!(
-            is_incomplete(&section(MAPPINGS), &sources(&claims)),
+            lacks_configured_claim(&section(MAPPINGS), &sources(&claims)),
             expected,
             "{claims}"
         );

@@ -11,7 +11,7 @@ use audit::Unsealed;
 use store::{Location, ObjectStorage};
 
 use super::{ExportChecker, Report, TrustedInputs, VERIFY_LABEL};
-use crate::backup_catalog::Catalog;
+use crate::backup_catalog::BackupCatalog;
 use crate::command::audit::archive::{ArchiveReader, Record};
 use crate::error::{CliError, file_error};
 use crate::progress;
@@ -42,7 +42,7 @@ pub(super) async fn verify(
         (_, None) => (select_chain(&storage, trusted, &checker).await?, u64::MAX),
     };
     // A backup writes its manifest after its segments, so list the manifests first.
-    let mut backups = Catalog::open(storage.clone()).await?.manifests().await;
+    let mut backups = BackupCatalog::open(storage.clone()).await?.manifests().await;
     backups.retain(|backup| backup.chain_id == chain_id && backup.first_sequence.is_some());
     let backup = backups.iter().max_by_key(|backup| backup.head_sequence);
     let mut archive = ArchiveReader::open(&storage, &chain_id, trusted.first(), u64::MAX).await?;

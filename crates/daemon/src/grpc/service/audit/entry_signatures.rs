@@ -30,7 +30,7 @@ fn verify_and_sign(
     entries: &[Entry],
 ) -> Result<BTreeMap<u64, EntrySignature>, RpcError> {
     let keys = node.reader().keys().map_err(RpcError::unavailable)?;
-    // The key is registered and not retired if it may sign any future entry.
+    // Check that this node's key is registered and has not been retired.
     keys.signing(signer.key_id(), u64::MAX)
         .map_err(|error| RpcError::unavailable(format!("this node cannot sign audit entries: {error}")))?;
     let mut signatures = BTreeMap::new();
