@@ -52,7 +52,7 @@ pub(crate) mod table {
     pub const RUN_INDEX: u8 = 60;
     pub const PENDING_ACTION: u8 = 61;
     pub const AUDIT_USAGE: u8 = 100;
-    pub const REVOKED_API_KEY: u8 = 101;
+    pub const REVOKED_CREDENTIAL: u8 = 101;
     pub const PENDING_ACTION_INDEX: u8 = 102;
     pub const TOKEN_INDEX: u8 = 110;
     pub const ERASURE: u8 = 120;
@@ -166,7 +166,7 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::UsageAgents(organization) => writer.byte(table::USAGE_AGENTS).text(organization.as_str()),
         Key::Authorities => writer.byte(table::AUTHORITIES),
         Key::AuditUsage(organization) => writer.byte(table::AUDIT_USAGE).text(organization.as_str()),
-        Key::RevokedCredential(id) => writer.byte(table::REVOKED_API_KEY).text(id.as_str()),
+        Key::RevokedCredential(id) => writer.byte(table::REVOKED_CREDENTIAL).text(id.as_str()),
         Key::TokenIndex(organization, id) => writer
             .byte(table::TOKEN_INDEX)
             .text(organization)
@@ -215,7 +215,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::USAGE_AGENTS => Key::UsageAgents(reader.organization()?),
         table::AUTHORITIES => Key::Authorities,
         table::AUDIT_USAGE => Key::AuditUsage(reader.organization()?),
-        table::REVOKED_API_KEY => Key::RevokedCredential(reader.credential()?),
+        table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
         _ => return Err(KeyError::Malformed),
