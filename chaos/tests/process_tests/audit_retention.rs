@@ -143,10 +143,8 @@ async fn nothing_is_pruned_during_an_archive_failure_or_a_legal_hold() {
         }
     };
 
-    // A file is in the place of the archive directory.
+    // The archive directory does not exist, as if its volume were not mounted.
     let archive = cluster.dir().join("shared");
-    _ = fs::remove_dir_all(&archive);
-    fs::write(&archive, "").unwrap();
     (0..3).for_each(|node| cluster.start(node));
     wait_for_metric(&cluster, 0, "archive_failing", |failing| failing == 1.0);
     cluster.wait_for_leader();
@@ -158,7 +156,7 @@ async fn nothing_is_pruned_during_an_archive_failure_or_a_legal_hold() {
     edit_config(&cluster, 0, "legal_hold = false", "legal_hold = true");
     cluster.start(0);
     wait_for_metric(&cluster, 1, "legal_hold", |held| held == 1.0);
-    fs::remove_file(&archive).unwrap();
+    fs::create_dir(&archive).unwrap();
     for node in 0..3 {
         wait_for_metric(&cluster, node, "archive_bytes", |bytes| bytes > LIMIT_BYTES);
         wait_for_metric(&cluster, node, "archive_failing", |failing| failing == 0.0);
@@ -214,4 +212,33 @@ async fn discarding_prunes_without_an_archive() {
     );
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("audit entry 1 was discarded"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_contains_archived_entries_that_a_node_has_discarded() {
+    let (mut cluster, _) = cluster_over_limit(1, "discard = false\nlegal_hold = true").await;
+    cluster.start(0);
+    wait_for_metric(&cluster, 0, "archive_bytes", |bytes| bytes > LIMIT_BYTES);
+    wait_for_metric(&cluster, 0, "archive_pending_entries", |pending| {
+        pending < 8_192.0
+    });
+    cluster.kill(0);
+    edit_config(
+        &cluster,
+        0,
+        "discard = false\nlegal_hold = true",
+        "discard = true",
+    );
+    cluster.start(0);
+    wait_until_pruned(&cluster, 0);
+    cluster.kill(0);
+    edit_config(&cluster, 0, "discard = true", "");
+    cluster.start(0);
+    cluster.wait_for_leader();
+    wait_for_metric(&cluster, 0, "archive_bytes", |bytes| bytes > LIMIT_BYTES);
+    let location = cluster.dir().join("backups");
+    for command in [&["backup"][..], &["restore", "--check"]] {
+        let report = cluster.cli_json("admin", &[command, &[location.to_str().unwrap()]].concat());
+        assert_eq!(report.get("first_sequence"), Some(&1.into()));
+    }
 }

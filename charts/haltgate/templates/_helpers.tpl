@@ -174,7 +174,7 @@ resources:
 - { name: HALTGATE_LISTEN_ADVERTISE_PEER, value: "{{ $host }}:9001" }
 - { name: HALTGATE_LISTEN_ADVERTISE_HTTP, value: "{{ $host }}:9091" }
 {{- if or .Values.archive.url .Values.archive.volume.enabled }}
-- { name: HALTGATE_AUDIT_ARCHIVE, value: {{ .Values.archive.url | default "/var/lib/haltgate-archive/audit" | quote }} }
+- { name: HALTGATE_AUDIT_ARCHIVE, value: {{ .Values.archive.url | default "/var/lib/haltgate-archive" | quote }} }
 {{- end }}
 {{- with .Values.passthrough.https }}
 - { name: HALTGATE_CONSOLE_URL, value: "https://{{ . }}" }

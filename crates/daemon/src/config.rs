@@ -281,8 +281,8 @@ section! { "audit" AuditSection
     /// readable by other users. The default is `audit.key` in the data directory, which is created
     /// on the first start.
     signing_key: Option<PathBuf> = None;
-    /// The directory or `s3://BUCKET/PREFIX` to which the audit log is copied. The default is
-    /// `archive` in the data directory.
+    /// The directory or `s3://BUCKET/PREFIX` to which the audit log is copied. It must exist. The
+    /// default is `archive` in the data directory.
     archive: Option<Location> = None;
     /// The age in days after which entries are pruned from this node, or 0 for no limit.
     retention_days: u32 = 90;
@@ -707,6 +707,7 @@ impl Config {
         let max_seconds = u64::from(audit.retention_days) * 86_400;
         cluster::RetentionPolicy {
             archive: (!audit.discard).then(|| audit.archive.clone().unwrap_or_else(default_archive)),
+            create_archive: audit.archive.is_none(),
             max_age: (max_seconds > 0).then(|| decision::DurationNs::from_secs(max_seconds)),
             max_bytes: (max_bytes > 0).then_some(max_bytes),
             legal_hold: audit.legal_hold,

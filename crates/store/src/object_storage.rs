@@ -18,7 +18,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, RetryConfig};
 
 use crate::audit::block::DECODED_BYTES_MAX;
-use crate::audit::segment::{EntryRange, Segment};
+use crate::audit::segment::{EntryRange, SEGMENT_ENTRIES_MAX, Segment};
 use crate::blocking_executor::Executor;
 use crate::fault_injection::fail_point;
 
@@ -105,6 +105,11 @@ impl ObjectStorage {
     pub fn open(location: &Location) -> Result<Self, ObjectStorageError> {
         let failed = |error: object_store::Error| location.access_error(error);
         let objects: Arc<dyn ObjectStore> = match location {
+            Location::Directory(path) if !path.exists() => {
+                return Err(
+                    location.access_error("the directory does not exist; create it or mount its volume")
+                );
+            }
             Location::Directory(path) => Arc::new(
                 LocalFileSystem::new_with_prefix(path)
                     .map_err(failed)?
@@ -265,7 +270,8 @@ fn segment_path(chain_id: &str, EntryRange { from, to }: EntryRange) -> Path {
 fn parse_segment_name(name: &str) -> Option<EntryRange> {
     let (from, to) = name.strip_suffix(SEGMENT_SUFFIX)?.split_once('-')?;
     let (from, to) = (from.parse().ok()?, to.parse().ok()?);
-    (0 < from && from <= to).then_some(EntryRange { from, to })
+    // A name with an impossible length would hide all gaps in the archive.
+    (0 < from && from <= to && to - from < SEGMENT_ENTRIES_MAX).then_some(EntryRange { from, to })
 }
 
 /// Omits the client, which contains credentials.

@@ -40,6 +40,7 @@ async fn measure_retention() {
     let calls: u64 = std::env::var("CALLS").map_or(3_000_000, |calls| calls.parse().unwrap());
     let per_round = calls.div_ceil(SESSIONS * ROUNDS);
     let cluster = Cluster::launch(3, SETTINGS);
+    std::fs::create_dir(cluster.dir().join("shared")).unwrap();
     cluster.set_budget("org/acme", "1000000.00");
     let leader = cluster.wait_for_leader();
     let client = cluster

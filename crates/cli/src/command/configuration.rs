@@ -59,8 +59,9 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         return Ok(());
     }
     let remote = args.remote.connect()?;
-    let current = fetch(&remote).await?;
-    if let Some(organization) = own_organization(&args.remote) {
+    let organization = own_organization(&args.remote);
+    let current = fetch(&remote, organization.is_none()).await?;
+    if let Some(organization) = organization {
         plan::check_tenant(&current, &declared, &organization).map_err(invalid)?;
     }
     let plan = Plan::new(&current, &declared, args.prune).map_err(invalid)?;
@@ -77,6 +78,18 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
                 )
             })?;
     }
+    if !plan.blocked.is_empty() {
+        plan.blocked
+            .iter()
+            .for_each(|error| output::warning(&error.to_string()));
+        let message = format!(
+            "the guards of {} organizations cannot be changed, so their limits are only lowered",
+            plan.blocked.len()
+        );
+        let others = if args.dry_run { "would be" } else { "were" };
+        return Err(CliError::failure(message)
+            .with_hint(format!("the changes to all other organizations {others} applied")));
+    }
     let message = match (changes.is_empty(), args.dry_run) {
         (true, _) => "no changes".to_owned(),
         (false, true) => format!("dry run: nothing was changed ({})", diff::totals(&changes)),
@@ -87,8 +100,9 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
 }
 
 pub async fn export(args: &RemoteArgs, output: Output) -> Result<(), CliError> {
-    let mut state = fetch(&args.connect()?).await?;
-    if own_organization(args).is_some() {
+    let is_cluster_wide = own_organization(args).is_none();
+    let mut state = fetch(&args.connect()?, is_cluster_wide).await?;
+    if !is_cluster_wide {
         state.retain(|scope, _| scope.organization().is_some());
     }
     let text = file::format(&state, output)?;
@@ -113,10 +127,10 @@ fn own_organization(args: &RemoteArgs) -> Option<OrganizationId> {
     Identity::parse_user(&user).ok()?.organization().cloned()
 }
 
-async fn fetch(remote: &Remote) -> Result<State, CliError> {
+async fn fetch(remote: &Remote, is_cluster_wide: bool) -> Result<State, CliError> {
     let accounts = remote.list(admin::BudgetsListRequest::default()).await?;
     let guards = remote.list(admin::GuardsListRequest::default()).await?;
-    state::from_messages(&accounts, &guards).map_err(|error| {
+    state::from_messages(&accounts, &guards, is_cluster_wide).map_err(|error| {
         CliError::failure(error)
             .context("cannot read the cluster's configuration")
             .with_hint("use the same version of Haltgate as the nodes")

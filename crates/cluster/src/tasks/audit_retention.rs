@@ -41,6 +41,9 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RetentionPolicy {
     /// The archive, or `None` if pruned entries are discarded.
     pub archive: Option<Location>,
+    /// Whether a missing archive directory is created. A directory that the operator has configured
+    /// is not, because its volume may not be mounted.
+    pub create_archive: bool,
     /// The age after which entries are pruned.
     pub max_age: Option<DurationNs>,
     /// The size of the history above which the oldest entries are pruned.
@@ -140,7 +143,11 @@ impl RetentionTask {
         {
             Some(archive) => archive,
             None => {
-                let storage = reader.run(move || ObjectStorage::create(&location)).await??;
+                let connect = match self.policy.create_archive {
+                    true => ObjectStorage::create,
+                    false => ObjectStorage::open,
+                };
+                let storage = reader.run(move || connect(&location)).await??;
                 self.log.list_archive(&storage, chain_id).await?;
                 OpenArchive {
                     storage,

@@ -197,7 +197,10 @@ impl Admission {
             Rpc::CredentialsIssue if token.token_access != Some(TokenAccess::WithApiKeys) => {
                 "this service token cannot issue API keys; issue a token with `--allow-api-keys`"
             }
-            rpc if must_sign && !rpc.is_stop() => {
+            // Revoking a user or another token could disconnect them from the kill switch.
+            rpc if must_sign
+                && (!rpc.is_stop() || matches!(rpc, Rpc::IdentitiesRevoke | Rpc::TokensRevoke)) =>
+            {
                 "the cluster has `require_signed_commands` set, and a service token cannot sign; exempt \
                  its exact identity with `haltgate command-signing set --signing-exempt`"
             }

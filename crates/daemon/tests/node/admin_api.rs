@@ -193,11 +193,25 @@ async fn tokens_are_isolated_between_tenants() {
     for token in [&global, &acme] {
         expect(404, &node, outsider, "tokens/revoke", revocation(token)).await;
     }
+    // A tenant's user with the issuer's name cannot create a token with the same identity.
+    let mut identities = Vec::new();
+    for issuer in ["cluster/operator/sam", "org/initech/operator/sam"] {
+        let request = json!({ "name": "bot", "organization_id": "initech", "ttl_seconds": 3_600 });
+        let issued = expect(200, &node, issuer, "tokens/issue", request).await;
+        identities.push(issued["identity"].clone());
+    }
+    assert_eq!(
+        identities,
+        [
+            "org/initech/operator/sam:cluster:bot",
+            "org/initech/operator/sam:bot"
+        ]
+    );
     let operator = "org/acme/operator/olga";
     expect(403, &node, operator, "tokens/revoke", revocation(&acme)).await;
     let as_key = json!({ "key_id": acme.split('_').nth(2), "reason": "test" });
     expect(404, &node, operator, "credentials/revoke", as_key).await;
-    for (user, count) in [(outsider, 0), (operator, 1), (ROOT, 2)] {
+    for (user, count) in [(outsider, 0), (operator, 1), (ROOT, 4)] {
         let listed = expect(200, &node, user, "tokens/list", json!({ "page_token": "/0" })).await;
         assert_eq!(listed["tokens"].as_array().unwrap().len(), count, "{user}");
     }

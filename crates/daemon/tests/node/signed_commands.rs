@@ -281,7 +281,13 @@ async fn token_without_an_exemption_can_only_stop() {
         .token;
     let halt = json!({ "scope": "global", "reason": "test" });
     assert_eq!(send(&node, &token, "halts/engage", halt).await.0, 200);
-    for path in ["budgets/set", "budgets/list", "cluster/transfer-leader"] {
+    for path in [
+        "budgets/set",
+        "budgets/list",
+        "cluster/transfer-leader",
+        "identities/revoke",
+        "tokens/revoke",
+    ] {
         assert_eq!(send(&node, &token, path, json!({})).await.0, 403, "{path}");
     }
     node.stop().await;

@@ -47,7 +47,14 @@ impl IssueToken {
         let organization = self.organization.as_ref().or(self.by.organization.as_ref());
         let prefix = organization.map_or_else(|| "cluster".to_owned(), |id| format!("org/{id}"));
         let (role, issuer, name) = (&self.role, user_name(&self.by.name), &self.name);
-        format!("{prefix}/{role}/{issuer}{TOKEN_SEPARATOR}{name}")
+        // A tenant's user can have the same name as a cluster-wide user, and must not be able to
+        // issue a token that inherits the signing exemption of that user's token.
+        match (organization, &self.by.organization) {
+            (Some(_), None) => {
+                format!("{prefix}/{role}/{issuer}{TOKEN_SEPARATOR}cluster{TOKEN_SEPARATOR}{name}")
+            }
+            _ => format!("{prefix}/{role}/{issuer}{TOKEN_SEPARATOR}{name}"),
+        }
     }
 }
 

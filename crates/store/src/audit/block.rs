@@ -16,6 +16,9 @@ const COMPRESSION_LEVEL: i32 = 3;
 /// The size limit of decompressed data. It allows for a seal in which every entry contains a guard,
 /// at twice the maximum size of a guard.
 pub const DECODED_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
+/// The size limit of one encoded entry, which is far above that of any real entry. Decoding can
+/// multiply the size by 24, because an empty string is encoded in one byte.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// One or more consecutive entries.
 #[derive(Debug, Encode, Decode)]
@@ -91,11 +94,21 @@ impl Block {
     /// Restores the entries and checks their hashes.
     pub fn entries(&self) -> Result<Vec<Entry>, SegmentFormatError> {
         let encoded = decompress(&self.entries).map_err(SegmentFormatError::encoding)?;
-        let mut decoder = minicbor::Decoder::new(&encoded);
+        let (mut rest, mut memory) = (encoded.as_slice(), 0);
         let (mut head, mut nanos, mut log_index) = (self.previous.clone(), 0_u64, 0_u64);
         let mut entries = Vec::new();
-        while decoder.position() < encoded.len() {
+        while !rest.is_empty() {
+            let mut decoder = minicbor::Decoder::new(rest.get(..ENTRY_BYTES_MAX).unwrap_or(rest));
             let mut entry: Entry = decoder.decode().map_err(SegmentFormatError::encoding)?;
+            rest = rest.get(decoder.position()..).unwrap_or_default();
+            // Anyone who can write to the archive could otherwise exhaust the memory of every node.
+            memory += decoder.position()
+                + size_of::<Entry>()
+                + self.previous.chain_id.len()
+                + size_of_val(entry.all_reasons.as_slice());
+            if memory > DECODED_BYTES_MAX {
+                return Err(SegmentFormatError::encoding("the entries exceed the size limit"));
+            }
             nanos = nanos.wrapping_add(entry.timestamp.nanos());
             log_index = log_index.wrapping_add(entry.log_index);
             (entry.timestamp, entry.log_index) = (Timestamp::from_nanos(nanos), log_index);
@@ -128,4 +141,38 @@ pub(crate) fn decompress(bytes: &[u8]) -> io::Result<Vec<u8>> {
         return Err(io::Error::other("the decompressed data exceeds the size limit"));
     }
     Ok(decoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use audit::{ChainHead, Entry, Kind};
+    use decision::Timestamp;
+
+    use super::{Block, ENTRY_BYTES_MAX};
+
+    /// Returns a valid block whose entries each have `reasons` empty strings.
+    fn block(entries: usize, reasons: usize) -> Block {
+        let mut head = ChainHead {
+            chain_id: "chain".to_owned(),
+            sequence: 0,
+            hash: [0; 32],
+        };
+        let link = |_| {
+            let entry = Entry {
+                all_reasons: vec![String::new(); reasons],
+                ..Entry::blank(Kind::Verdict, Timestamp::ZERO)
+            };
+            let linked = audit::link(&head, entry);
+            head = linked.head;
+            linked.entry
+        };
+        Block::new(&Vec::from_iter((0..entries).map(link))).unwrap()
+    }
+
+    #[test]
+    fn block_that_would_exhaust_memory_is_rejected() {
+        assert_eq!(block(2, 100).entries().unwrap().len(), 2);
+        assert!(block(1, ENTRY_BYTES_MAX).entries().is_err());
+        assert!(block(12, 1 << 20).entries().is_err());
+    }
 }

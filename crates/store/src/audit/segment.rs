@@ -15,6 +15,8 @@ const HEADER: &[u8] = b"haltgate audit segment v1\n";
 /// A segment ends with the seal that reaches a multiple of this sequence number. It then takes
 /// about 10 MB of memory and 0.5 MB of storage.
 pub const SEGMENT_ENTRIES: u64 = 8_192;
+/// The most entries in a segment, whose last seal can extend beyond that multiple.
+pub const SEGMENT_ENTRIES_MAX: u64 = SEGMENT_ENTRIES + audit::seal::SEAL_ENTRIES_MAX;
 /// A segment ends earlier if the large fields of its entries, such as guards, reach this size.
 const SEGMENT_BYTES: usize = 8 << 20;
 

@@ -103,15 +103,18 @@ async fn old_entries_leave_the_state_and_stay_readable() {
         // The next snapshot no longer contains the older entries.
         apply(&mut store, entries(next..next + 1)).await;
         let smaller = build(&mut store).await.info().bytes;
+        let moved = store.history.stored_range().unwrap().unwrap();
+        assert!(moved.count() > u64::try_from(count / 2).unwrap());
         let entries: usize = before
             .0
             .iter()
+            .filter(|entry| moved.contains(entry.sequence))
             .map(|entry| machine::row::bytes(entry).len())
             .sum();
         let saved = usize::try_from(size - smaller).unwrap();
         assert!(
             saved > entries / 4 * 3,
-            "the snapshot shrank by {saved} bytes, but the entries have {entries}"
+            "the snapshot shrank by {saved} bytes, but the moved entries have {entries}"
         );
 
         // On RocksDB, the older entries survive a restart.
@@ -309,6 +312,9 @@ async fn segment_round_trips_and_rejects_every_changed_byte() {
     let storage = ObjectStorage::create(&Location::Directory(dir.path().join("new"))).unwrap();
     let stored = storage.put_segment(segment.clone()).await.unwrap();
     let chain_id = &segment.entries()[0].chain_id;
+    // A file whose name claims the whole log must not count as a segment.
+    let name = format!("new/audit/{chain_id}/{:020}-{}.segment", 1, u64::MAX);
+    std::fs::write(dir.path().join(name), "").unwrap();
     assert_eq!(storage.segments(chain_id).await.unwrap(), [stored]);
     assert_eq!(storage.get_segment(chain_id, range).await.unwrap(), segment);
 

@@ -101,6 +101,7 @@ pub(crate) fn state(state: &MeterState, now: Timestamp) -> proto::MeterState {
         spent: usage.spent,
         held: usage.held,
         available: usage.available(meter),
+        by_cluster_operator: state.by_cluster_operator,
     }
 }
 

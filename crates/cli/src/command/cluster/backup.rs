@@ -64,6 +64,17 @@ pub async fn create(args: args::Backup, output: Output) -> Result<(), CliError> 
         );
         return Err(CliError::usage(message).with_hint("give each cluster its own directory or prefix"));
     }
+    // Only a backup with `--local` can be older than the previous one.
+    if let Some(newer) = own
+        .last()
+        .filter(|last| last.head_sequence > backup.head.sequence)
+    {
+        let message = format!(
+            "this node's state is older than the backup {} in {}",
+            newer.name, args.location
+        );
+        return Err(CliError::failure(message).with_hint("restore that backup, or choose another location"));
+    }
     let mut manifest = Manifest {
         name,
         chain_id: chain_id.clone(),
@@ -161,6 +172,9 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
         return Ok(());
     }
     let manifest = catalog.select(args.backup.as_deref()).await?;
+    if args.backup.is_none() {
+        warn_about_other_clusters(&catalog, &manifest).await;
+    }
     let state = catalog.state_file(&manifest.name).await?;
     let backup = open((*state).as_ref());
     let backup = backup.map_err(|error| {
@@ -186,6 +200,18 @@ pub async fn restore(args: args::Restore, output: Output) -> Result<(), CliError
     let cluster_id = restored.map_err(CliError::failure)?;
     report(output, &backup, &manifest, action, Some(&cluster_id));
     Ok(())
+}
+
+/// Warns if the newest backup may come from a restored copy, such as that of a restore drill.
+async fn warn_about_other_clusters(catalog: &BackupCatalog, newest: &Manifest) {
+    let manifests = catalog.manifests().await;
+    if let Some(other) = manifests.iter().rfind(|other| other.chain_id != newest.chain_id) {
+        output::warning(&format!(
+            "the newest backup belongs to the cluster {}, but this location also has the backup {} of the cluster {}; \
+             check that the first one is the cluster that you want, or select a backup with --backup",
+            newest.chain_id, other.name, other.chain_id
+        ));
+    }
 }
 
 /// Checks that an intact state matches `--digest`, its manifest and the stored audit log.

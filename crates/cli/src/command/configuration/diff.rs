@@ -43,7 +43,8 @@ pub fn changes(current: &State, target: &State) -> Result<Vec<Change>, CliError>
     let mut scopes = Vec::from_iter(target);
     scopes.sort_by_key(|&(scope, _)| scope.organization());
     for (scope, new) in scopes {
-        let sides = [current.get(scope).unwrap_or(&absent), new];
+        let old = current.get(scope).unwrap_or(&absent).without_replaced_meters(new);
+        let sides = [&old, new];
         let limits = sides.map(|side| side.limit.map(|limit| limit.to_string()));
         changes.extend(Change::new("budget", scope.to_string(), limits)?);
         for name in BTreeSet::from_iter(sides.iter().flat_map(|side| side.meters.keys())) {

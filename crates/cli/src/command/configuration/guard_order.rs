@@ -34,9 +34,6 @@ pub fn stages(
     let mut pending = changes(current, target)?;
     let mut new = Overlay::over(&old);
     write(&mut new, &pending)?;
-    pending
-        .iter()
-        .try_for_each(|put| check_needs_no_policy_key(&old, &put.scope))?;
     let mut scopes = BTreeMap::<_, BTreeSet<_>>::new();
     for scope in target.keys() {
         if let Some(id) = scope.organization().filter(|id| !suspended.contains(*id)) {
@@ -118,21 +115,15 @@ fn guard_of<'a>(state: &'a State, scope: &GuardScope) -> Option<&'a Guard> {
     state.get(scope)?.guard.as_ref()
 }
 
-fn check_needs_no_policy_key(rows: &GuardRows, scope: &GuardScope) -> Result<(), ValidationError> {
+/// Returns the guard whose policy keys must sign a change to `scope`, if there is one.
+pub fn required_signer(rows: &GuardRows, scope: &GuardScope) -> Result<Option<GuardScope>, ValidationError> {
     let path = path(rows, scope, None)?;
     let mut above = path
         .guards()
         .iter()
         .filter(|(other, _)| *scope != GuardScope::Ceiling || other == scope);
-    match above.find(|(_, guard)| guard.policy_keys.is_some()) {
-        Some((signer, _)) => {
-            let reason = format!(
-                "a policy key of {signer} must sign this change; make it with `haltgate guard bundle` first"
-            );
-            Err(invalid(scope, "guard", reason))
-        }
-        None => Ok(()),
-    }
+    let signer = above.find(|(_, guard)| guard.policy_keys.is_some());
+    Ok(signer.map(|(signer, _)| signer.clone()))
 }
 
 /// The guards before and after the whole change, and after the bundles that are already scheduled.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::facts::Mode;
-use decision::{Limit, OrganizationId, Pattern};
+use decision::{Limit, NanoUsd, OrganizationId, Pattern};
 use machine::row::meter::{METERS_MAX, Meter};
 use machine::row::{Key, Row};
 use machine::{BudgetScope, GuardScope};
@@ -27,6 +27,9 @@ pub struct Plan {
     pub target: State,
     /// The stages, each of which must finish before the next one starts.
     pub stages: Vec<Stage>,
+    /// The changes that an organization's own policy keys prevent. The plan only tightens the
+    /// accounts of those organizations.
+    pub blocked: Vec<ValidationError>,
 }
 
 /// Sequences of steps that can run concurrently with each other.
@@ -43,16 +46,20 @@ pub enum Step {
 
 impl Plan {
     pub fn new(current: &State, declared: &State, prune: bool) -> Result<Self, ValidationError> {
-        let target = target(current, declared, prune)?;
+        let mut target = target(current, declared, prune)?;
+        let blocked = skip_blocked_organizations(current, &mut target)?;
         let (rows, absent) = (guard_rows(current), Settings::default());
         let (mut tighten, mut loosen, mut suspended) = (Stage::new(), Stage::new(), BTreeSet::new());
         for (scope, new) in &target {
-            let old = current.get(scope).unwrap_or(&absent);
+            let stored = current.get(scope).unwrap_or(&absent);
+            let old = &stored.without_replaced_meters(new);
             let interim = strictest(&rows, scope, old, new)?;
             if let (GuardScope::Organization(id), Some(Limit::Suspended)) = (scope, interim.limit) {
                 suspended.insert(id.clone());
             }
-            tighten.push(account_steps(scope, old, &interim));
+            let mut steps = remove_incompatible_meters(scope, stored, new);
+            steps.extend(account_steps(scope, old, &interim));
+            tighten.push(steps);
             loosen.push(account_steps(scope, &interim, new));
         }
         let mut stages = vec![tighten];
@@ -61,8 +68,70 @@ impl Plan {
             stages.push(stage.into_iter().map(steps).collect());
         }
         stages.push(loosen);
-        Ok(Self { target, stages })
+        Ok(Self {
+            target,
+            stages,
+            blocked,
+        })
     }
+}
+
+/// Keeps one tenant's policy keys from blocking the changes to all others. In `target`, such an
+/// organization keeps its guards and gets the stricter of its old and new accounts.
+///
+/// If `default` or `ceiling` changes, a restriction may be moving to the organization's guards, so
+/// it is skipped only if it is suspended.
+fn skip_blocked_organizations(
+    current: &State,
+    target: &mut State,
+) -> Result<Vec<ValidationError>, ValidationError> {
+    let (rows, absent) = (guard_rows(current), Settings::default());
+    let old = |scope: &GuardScope| current.get(scope).unwrap_or(&absent);
+    let changed = target
+        .iter()
+        .filter(|(scope, new)| old(scope).guard_config() != new.guard_config());
+    let changed = Vec::from_iter(changed.map(|(scope, _)| scope));
+    let is_cluster_wide_change = changed.iter().any(|scope| scope.organization().is_none());
+    let mut blocked = BTreeMap::new();
+    for scope in changed {
+        let Some(signer) = guard_order::required_signer(&rows, scope)? else {
+            continue;
+        };
+        let reason = format!(
+            "a policy key of {signer} must sign this change; make it with `haltgate guard bundle` first"
+        );
+        let error = invalid(scope, "guard", reason);
+        let is_suspended = |id: &OrganizationId| {
+            let settings = target.get(&GuardScope::Organization(id.clone()));
+            settings.is_some_and(|settings| settings.limit == Some(Limit::Suspended))
+        };
+        match signer.organization() {
+            Some(id) if !is_cluster_wide_change || is_suspended(id) => {
+                blocked.entry(id.clone()).or_insert(error)
+            }
+            Some(_) | None => return Err(error),
+        };
+    }
+    for (scope, new) in target {
+        if scope.organization().is_some_and(|id| blocked.contains_key(id)) {
+            let old = old(scope).without_replaced_meters(new);
+            let Settings { limit, meters, .. } = strictest(&rows, scope, &old, new)?;
+            (new.limit, new.meters, new.guard) = (limit, meters, old.guard);
+        }
+    }
+    Ok(blocked.into_values().collect())
+}
+
+/// Returns the commands that remove a tenant's meters whose names the file uses for meters with
+/// another unit, period or time zone.
+fn remove_incompatible_meters(scope: &GuardScope, old: &Settings, new: &Settings) -> Vec<Step> {
+    let is_incompatible = |name: &&String| {
+        let [old, new] = [old, new].map(|side| side.meters.get(*name).map(Meter::fixed_settings));
+        old != new
+    };
+    let replaced = old.tenant_meters.difference(&new.tenant_meters);
+    let remove = |name: &String| Step::RemoveMeter(scope.clone(), name.clone());
+    replaced.filter(is_incompatible).map(remove).collect()
 }
 
 /// Rejects a file that needs a cluster-wide role, for a user who belongs to `organization`.
@@ -111,14 +180,43 @@ fn target(current: &State, declared: &State, prune: bool) -> Result<State, Valid
         settings.limit = new.limit.or(settings.limit);
         settings.guard = new.guard.clone().or(settings.guard.take());
         settings.meters.extend(new.meters.clone());
+        settings
+            .tenant_meters
+            .retain(|name| !new.meters.contains_key(name));
         if !settings.meters.is_empty() && settings.limit.is_none() && !settings.is_allocation {
             return Err(missing_budget(scope));
         }
     }
+    follow_guard_budgets(&mut target, declared)?;
     if prune {
         prune_limits(&mut target, declared)?;
     }
     Ok(target)
+}
+
+/// Sets the limit of each account for which the file has a guard with `budget_usd`, but no `budget`.
+/// The cluster uses `budget_usd` only to open an account, so a changed value would have no effect.
+fn follow_guard_budgets(target: &mut State, declared: &State) -> Result<(), ValidationError> {
+    let rows = guard_rows(target);
+    for (scope, settings) in target {
+        let new = declared.get(scope).filter(|new| new.limit.is_none());
+        let Some(guard) = new.and_then(|new| new.guard.as_ref()) else {
+            continue;
+        };
+        if guard.budget.is_none() || settings.limit.is_none_or(|limit| limit == Limit::Suspended) {
+            continue;
+        }
+        let budget = match (scope, guard.budget_scope) {
+            (GuardScope::Named(..), _) => guard.budget,
+            (GuardScope::Agent(..), BudgetScope::Agent)
+            | (GuardScope::Organization(_), BudgetScope::Organization) => {
+                enforced_budget(&rows, scope, guard.budget_scope)?
+            }
+            _ => None,
+        };
+        settings.limit = budget.map(Limit::Amount).or(settings.limit);
+    }
+    Ok(())
 }
 
 /// Resets the limits that the file omits. No account is deleted, because that would discard its
@@ -154,13 +252,20 @@ fn implicit_limit(
 ) -> Result<Limit, ValidationError> {
     let budget = match scope {
         GuardScope::Named(..) => settings.guard.as_ref().and_then(|guard| guard.budget),
-        GuardScope::Agent(..) => {
-            let budget = guard_order::path(rows, scope, None)?.budget(BudgetScope::Agent);
-            budget.and_then(|(amount, mode)| (mode == Mode::Enforce).then_some(amount))
-        }
+        GuardScope::Agent(..) => enforced_budget(rows, scope, BudgetScope::Agent)?,
         _ => return Ok(Limit::Suspended),
     };
     Ok(budget.map_or(Limit::Unlimited, Limit::Amount))
+}
+
+/// Returns the `budget_usd` with which the guards of a scope would open one kind of account.
+fn enforced_budget(
+    rows: &BTreeMap<Key, Row>,
+    scope: &GuardScope,
+    account: BudgetScope,
+) -> Result<Option<NanoUsd>, ValidationError> {
+    let budget = guard_order::path(rows, scope, None)?.budget(account);
+    Ok(budget.and_then(|(amount, mode)| (mode == Mode::Enforce).then_some(amount)))
 }
 
 /// Returns a limit and meters that are at least as strict as both the old and the new ones.
@@ -206,7 +311,14 @@ fn strictest(
         })?;
         meters.insert(name.clone(), interim);
     }
-    if meters.len() > METERS_MAX.max(old.meters.len()) {
+    // The tenant's meters have a separate limit.
+    let count = |meters: &BTreeMap<String, Meter>| {
+        meters
+            .keys()
+            .filter(|name| !new.tenant_meters.contains(*name))
+            .count()
+    };
+    if count(&meters) > METERS_MAX.max(count(&old.meters)) {
         let reason = format!(
             "the existing and new meters together exceed the limit of {METERS_MAX}; remove some first"
         );

@@ -1,6 +1,6 @@
 //! The validated form of a configuration, which comes from a file or from a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use decision::{Limit, NanoUsd};
@@ -23,10 +23,23 @@ pub struct Settings {
     /// Whether the account is an allocation. It then has no `limit`, because that cannot be set.
     pub is_allocation: bool,
     pub meters: BTreeMap<String, Meter>,
+    /// The names of the meters that the organization set itself, and could therefore remove. It is
+    /// empty unless a cluster-wide user has read the state.
+    pub tenant_meters: BTreeSet<String>,
     pub guard: Option<Guard>,
 }
 
 impl Settings {
+    /// Returns these settings without the tenant's meters that `new` takes over. They count as new
+    /// meters, because only a command from a cluster-wide user protects them from the tenant.
+    pub fn without_replaced_meters(&self, new: &Self) -> Self {
+        let mut settings = self.clone();
+        for name in self.tenant_meters.difference(&new.tenant_meters) {
+            settings.meters.remove(name);
+        }
+        settings
+    }
+
     /// Returns the guard without its version, for comparison and display.
     pub fn guard_config(&self) -> Option<GuardConfig> {
         self.guard.as_ref().map(|guard| GuardConfig {
@@ -38,20 +51,30 @@ impl Settings {
 
 /// Converts the lists that a cluster returned. Accounts that are only observed are left out, because
 /// they limit nothing until a limit is set.
-pub fn from_messages(accounts: &[admin::Account], guards: &[admin::Guard]) -> Result<State, ValidationError> {
+pub fn from_messages(
+    accounts: &[admin::Account],
+    guards: &[admin::Guard],
+    is_cluster_wide: bool,
+) -> Result<State, ValidationError> {
     let mut state = State::new();
     for account in accounts {
         if account.observed || account.scope.starts_with("session/") {
             continue;
         }
-        let settings = state.entry(parse_scope(&account.scope)?).or_default();
+        let scope = parse_scope(&account.scope)?;
+        let has_owners = is_cluster_wide && matches!(scope, GuardScope::Organization(_));
+        let settings = state.entry(scope).or_default();
         settings.is_allocation = !account.allocated_from.is_empty();
         settings.limit = (!settings.is_allocation).then_some(match account.limit {
             Some(account::Limit::AmountNanos(nanos)) => Limit::Amount(NanoUsd::new(nanos)),
             Some(account::Limit::Unlimited(())) => Limit::Unlimited,
             Some(account::Limit::Suspended(())) | None => Limit::Suspended,
         });
-        for message in account.meters.iter().flat_map(|state| &state.meter) {
+        for state in &account.meters {
+            let Some(message) = &state.meter else { continue };
+            if has_owners && !state.by_cluster_operator {
+                settings.tenant_meters.insert(message.name.clone());
+            }
             let meter = meter::read(message).map_err(|error| error.nested_in(&account.scope))?;
             settings.meters.insert(message.name.clone(), meter);
         }

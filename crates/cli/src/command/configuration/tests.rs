@@ -12,7 +12,10 @@ fn parse(text: &str) -> State {
 
 /// Describes the commands that apply `new` with pruning, in order.
 fn commands(old: &str, new: &str) -> Vec<String> {
-    let plan = Plan::new(&parse(old), &parse(new), true).unwrap();
+    describe_plan(&Plan::new(&parse(old), &parse(new), true).unwrap())
+}
+
+fn describe_plan(plan: &Plan) -> Vec<String> {
     let describe = |step: &Step| match step {
         Step::SetLimit(scope, limit) => format!("{scope} {limit}"),
         Step::SetMeter(scope, meter) => format!("{scope}#{} {meter}", meter.name),
@@ -163,6 +166,77 @@ fn pruning_keeps_suspensions_and_the_budgets_that_guards_set() {
         "org/a/guard/g unlimited",
     ];
     assert_eq!(commands(&old, new), expected);
+}
+
+#[test]
+fn changed_budget_of_a_guard_reaches_its_existing_account_without_pruning() {
+    let old = parse(
+        "[organizations.a]
+         budget = 50
+         guards.g.budget = 'unlimited'
+         guards.stopped.budget = 'suspended'
+         agents.b.budget = 50",
+    );
+    let new = parse(
+        "[organizations.a]
+         guard = { budget_usd = 3, budget_scope = 'per_organization' }
+         guards.g.guard.budget_usd = 1
+         guards.stopped.guard.budget_usd = 1
+         agents.b.guard = { budget_usd = 2, budget_scope = 'per_agent' }",
+    );
+    let mut limits = describe_plan(&Plan::new(&old, &new, false).unwrap());
+    limits.retain(|command| !command.starts_with("put"));
+    limits.sort();
+    assert_eq!(limits, ["org/a 3.00", "org/a/agent/b 2.00", "org/a/guard/g 1.00"]);
+}
+
+#[test]
+fn policy_key_of_a_tenant_blocks_neither_its_suspension_nor_other_tenants() {
+    let key = format!(
+        "guard.policy_keys = ['{}']",
+        decision::hex(&audit::Signer::from_seed(&[7; 32]).public())
+    );
+    let old = parse(&format!(
+        "[organizations.a]\nbudget = 5\n{key}\n[organizations.b]\nbudget = 5"
+    ));
+    for (new, expected) in [
+        (
+            "default.max_total_calls = 9",
+            &["org/a suspended", "put default", "org/b 9.00"][..],
+        ),
+        ("organizations.a = { budget = 9, guard = {} }", &["org/b 9.00"]),
+    ] {
+        let plan = Plan::new(&old, &parse(&format!("{new}\norganizations.b.budget = 9")), true).unwrap();
+        assert_eq!(describe_plan(&plan), expected);
+        assert_eq!(plan.blocked[0].field, "organizations.a.guard");
+    }
+    // A restriction could be moving from the default guard to the one that cannot be changed.
+    let new = parse("default = {}\norganizations.a.guard.max_total_calls = 9");
+    assert!(Plan::new(&old, &new, false).is_err());
+}
+
+#[test]
+fn declared_meters_replace_those_that_the_tenant_set() {
+    let file = |period| {
+        parse(&format!(
+            "[organizations.a]
+             budget = 5
+             meters.same = {{ amount = 1, period = 'day' }}
+             meters.other = {{ amount = 1, period = '{period}' }}"
+        ))
+    };
+    let mut old = file("week");
+    for settings in old.values_mut() {
+        settings.tenant_meters = settings.meters.keys().cloned().collect();
+    }
+    let plan = Plan::new(&old, &file("day"), false).unwrap();
+    let expected = [
+        "remove org/a#other",
+        "org/a#other 1.00 usd period day",
+        "org/a#same 1.00 usd period day",
+    ];
+    assert_eq!(describe_plan(&plan), expected);
+    assert_eq!(diff::changes(&old, &plan.target).unwrap().len(), 2);
 }
 
 #[test]

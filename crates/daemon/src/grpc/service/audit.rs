@@ -172,7 +172,14 @@ async fn earlier_tree(
 ) -> Result<(Frontier, [u8; 32]), RpcError> {
     let current = current_tree.size();
     let mut tree = current_tree.rewind_to(size);
-    if size > current || size - tree.size() > MAX_REHASHED_ENTRIES {
+    let mut next = size.min(tree.size() + 1);
+    // A node signs only its own entries, because others may be able to write to the archive.
+    let pruned_to = node
+        .reader()
+        .retention()
+        .map_err(RpcError::unavailable)?
+        .pruned_to;
+    if size > current || size - tree.size() > MAX_REHASHED_ENTRIES || next <= pruned_to {
         let reason = format!(
             "no checkpoint is available for size {size}; the audit log has {current} entries, and only recent sizes are supported"
         );
@@ -181,7 +188,6 @@ async fn earlier_tree(
     // Allow one request at a time, so that auditors cannot take more than one core from the agents.
     static LOCK: Mutex<()> = Mutex::const_new(());
     let _guard = LOCK.lock().await;
-    let mut next = size.min(tree.size() + 1);
     loop {
         let entries = node
             .audit_log()

@@ -26,7 +26,13 @@ pub struct CopyResult {
 
 /// Stores the entries of a backup that the location does not have yet.
 pub async fn copy(remote: &Remote, storage: &ObjectStorage, backup: &Backup) -> Result<CopyResult, CliError> {
-    let (head, available) = (&backup.head, backup.first_sequence);
+    let (head, mut available) = (&backup.head, backup.first_sequence);
+    // This node may have entries that another node has discarded. Asking for them needs a quorum.
+    if available > 1
+        && let Ok(response) = remote.call(proto::AuditListKeysRequest {}).await
+    {
+        available = response.first_sequence.clamp(1, available);
+    }
     let stored = segment_ranges(storage, &head.chain_id).await?;
     let mut result = CopyResult {
         first: 1,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use audit::{Entry, EntrySignature, SealedRange, Signer};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use wire::RpcError;
+use wire::{Code, RpcError};
 
 /// Signs those of `entries` that have been sealed, and returns the signatures by sequence number.
 /// The entries must be in order.
@@ -40,6 +40,18 @@ fn verify_and_sign(
         let Some((seal, stored)) = read.map_err(super::unreadable)? else {
             break;
         };
+        // The holder of a stolen key could have replaced an archived segment and sealed it again.
+        let pruned_to = node
+            .reader()
+            .retention()
+            .map_err(RpcError::unavailable)?
+            .pruned_to;
+        if seal.from <= pruned_to && keys.signing(&seal.key_id, u64::MAX).is_err() {
+            let reason = format!(
+                "audit entry {sequence} was pruned and its signing key was retired, so it cannot be signed; request it without a signature"
+            );
+            return Err(RpcError::new(Code::FailedPrecondition, reason));
+        }
         let mismatch = || {
             let (from, to) = (seal.from, seal.to);
             tracing::error!(
