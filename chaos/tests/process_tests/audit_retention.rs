@@ -182,6 +182,15 @@ async fn nothing_is_pruned_during_an_archive_failure_or_a_legal_hold() {
     );
 }
 
+#[test]
+fn unwritable_archive_is_reported_before_the_first_upload() {
+    let mut cluster = Cluster::configure(1, "[audit]\narchive = 'shared'");
+    // Permissions do not stop root, so a directory takes the place of the file.
+    fs::create_dir_all(cluster.dir().join("shared/write-test/taken")).unwrap();
+    cluster.start_and_init();
+    wait_for_metric(&cluster, 0, "archive_failing", |failing| failing == 1.0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_are_pruned_when_they_reach_the_age_limit() {
     let (mut cluster, length) = cluster_over_limit(1, "retention_days = 1").await;

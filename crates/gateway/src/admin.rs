@@ -140,7 +140,7 @@ fn parse(message_type: MessageDescriptor, body: &[u8]) -> Result<DynamicMessage,
                 } else {
                     "body".into()
                 },
-                reason: error.to_string(),
+                reason: format!("{error}; see /v1/openapi.json for the fields and their types"),
             }
         })
 }

@@ -23,6 +23,7 @@ use crate::blocking_executor::Executor;
 use crate::fault_injection::fail_point;
 
 const SEGMENTS_PREFIX: &str = "audit";
+const WRITE_TEST_PATH: &str = "write-test";
 const SEGMENT_SUFFIX: &str = ".segment";
 /// How long a request to S3 is retried. The library's default would hide an outage for minutes.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -106,9 +107,9 @@ impl ObjectStorage {
         let failed = |error: object_store::Error| location.access_error(error);
         let objects: Arc<dyn ObjectStore> = match location {
             Location::Directory(path) if !path.exists() => {
-                return Err(
-                    location.access_error("the directory does not exist; create it or mount its volume")
-                );
+                return Err(location.access_error(
+                    "the directory does not exist; check the path, and that its volume is mounted",
+                ));
             }
             Location::Directory(path) => Arc::new(
                 LocalFileSystem::new_with_prefix(path)
@@ -144,6 +145,17 @@ impl ObjectStorage {
     /// atomic and durable.
     pub fn objects(&self) -> &Arc<dyn ObjectStore> {
         &self.objects
+    }
+
+    /// Checks that the storage is writable, by writing an empty file.
+    ///
+    /// # Errors
+    /// Fails if the storage cannot be written.
+    pub async fn test_write(&self) -> Result<(), ObjectStorageError> {
+        let written = self.objects.put(&WRITE_TEST_PATH.into(), Vec::new().into()).await;
+        written
+            .map(drop)
+            .map_err(|error| self.location.access_error(error))
     }
 
     /// Lists the IDs of the chains that have segments.

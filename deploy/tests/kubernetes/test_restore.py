@@ -1,5 +1,7 @@
 """Deletes all volumes, and then runs the commands of the restore runbook."""
 
+import json
+
 import pytest
 
 RUNBOOK = "docs/runbooks/restore-kubernetes.md"
@@ -37,6 +39,21 @@ def test_restore_from_s3_keeps_halts_and_revocations(release, bucket, ca):
     assert "mallory" in release.admin("identity list")
     assert "ALLOW" in release.admin(call)
     assert (release.secret("haltgate-ca")["ca.key"] == old["ca.key"]) == (ca == "kept")
+
+
+def test_backup_on_a_volume_can_be_checked_and_restored(release):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
+    release.run("kubectl create -f -", json.dumps(claim))
+    release.helm(backup={"claim": "backups"})
+    release.admin("kill engage org/globex --reason runaway")
+    release.follow("docs/runbooks/backup.md", "On Kubernetes")
+    assert "verified from entry 1" in release.follow("docs/operations/kubernetes.md", "Check a backup")
+    address = release.get("pod/haltgate-1")["status"]["podIP"]
+    assert "\nhaltgate_audit_archive_failing 0" in release.run(f"curl -fsS http://{address}:9091/metrics")
+    lose_all_volumes(release)
+    release.helm(restore={"claim": "backups", "from": "/backups/haltgate"})
+    assert "runaway" in release.admin("kill list")
 
 
 def test_starting_over_needs_an_explicit_command(release):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from open_files import open_files
 from test_real_node import BINARY
 
 from haltgate.testing import Node
@@ -218,8 +219,7 @@ def test_only_stopping_commands_accept_a_name_without_the_index(user: User) -> N
     assert erased["scope"] == f"session/{session}"
 
     # The node's open files reveal the index directory. A file in its place prevents a rebuild.
-    files = Path(f"/proc/{user.node.pid}/fd").iterdir()
-    targets = [Path(os.path.realpath(file)) for file in files]
+    targets = open_files(user.node.pid)
     directory = next(target.parent for target in targets if target.parent.name == "search")
     while not directory.is_file():
         shutil.rmtree(directory, ignore_errors=True)

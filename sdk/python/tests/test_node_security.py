@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import os
 import secrets
@@ -76,8 +77,11 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
         return subprocess.check_output(["sh", "-c", script, str(BINARY)], cwd=tmp_path)
 
     signing_key = tmp_path / "data-1/audit.key"
-    files = [path for path in (tmp_path / "data-1").rglob("*") if path.is_file()]
-    places = {str(path): path.read_bytes() for path in files if path != signing_key}
+    places = {}
+    for path in set((tmp_path / "data-1").rglob("*")) - {signing_key}:
+        # The node is running, so a temporary file can disappear before it is read.
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+            places[str(path)] = path.read_bytes()
     places["audit log"] = cli("audit tail org/acme --no-follow --output json")
     places["keys"] = cli("audit key list --output json") + cli("api-key list --output json")
     places["process log"] = (tmp_path / "process.log").read_bytes()

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from open_files import open_files
 from test_real_node import BINARY
 from test_session import until
 
@@ -107,9 +108,7 @@ def test_node_enforces_a_budget_silently_and_removes_its_directory(
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_node_opens_a_tcp_port_only_for_the_console(start: Start) -> None:
     def tcp_sockets(node: PrivateNode) -> int:
-        files = {
-            str(path.resolve().name) for path in Path(f"/proc/{node.process.pid}/fd").iterdir()
-        }
+        files = {path.name for path in open_files(node.process.pid)}
         rows = [
             row.split()
             for table in Path("/proc/net").glob("tcp*")

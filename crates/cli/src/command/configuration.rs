@@ -50,6 +50,16 @@ pub async fn apply(args: Apply, output: Output) -> Result<(), CliError> {
         file_error(&args.file)(error)
             .with_hint("nothing was changed; see docs/how-to/apply-a-configuration.md")
     };
+    if args
+        .file
+        .extension()
+        .is_some_and(|extension| extension == "yaml" || extension == "yml")
+    {
+        let error = file_error(&args.file)("YAML is not supported");
+        return Err(
+            error.with_hint("use TOML or JSON, for example with `yq -o json FILE | haltgate apply -f -`")
+        );
+    }
     let declared = file::parse(&text).map_err(invalid)?;
     if args.check {
         output.summary(

@@ -149,6 +149,8 @@ impl RetentionTask {
                 };
                 let storage = reader.run(move || connect(&location)).await??;
                 self.log.list_archive(&storage, chain_id).await?;
+                // A quiet cluster may have nothing to upload for hours, which would hide a mistake.
+                storage.test_write().await?;
                 OpenArchive {
                     storage,
                     listed_at: Instant::now(),

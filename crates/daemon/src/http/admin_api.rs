@@ -30,6 +30,8 @@ use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 
 const CREDENTIAL_REQUIRED: &str = "the admin API requires a service token (`Authorization: Bearer hg_svc_...`) \
     or a user's client certificate; create a token with `haltgate token issue`";
+const MALFORMED_TOKEN: &str = "malformed service token: expected `Authorization: Bearer hg_svc_...`; check that \
+    it was copied exactly, and that it is not an API key";
 
 /// The state of one route.
 #[derive(Clone)]
@@ -98,7 +100,7 @@ async fn authenticate(http: &HttpState, request: &Parts) -> Result<Arc<Caller>, 
             let text = header.to_str().unwrap_or_default().strip_prefix("Bearer ");
             let token = text
                 .and_then(ServiceToken::parse)
-                .ok_or_else(|| reject(CREDENTIAL_REQUIRED))?;
+                .ok_or_else(|| reject(MALFORMED_TOKEN))?;
             token_holder(http, connection, &token).await.map(Arc::new)
         }
     }

@@ -197,6 +197,10 @@ pub fn verify(path: &Path, trusted: &TrustedInputs, unsealed: Unsealed) -> Resul
 }
 
 fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Result<Report, CliError> {
+    if path.is_dir() {
+        let error = CliError::usage(format!("{} is a directory, and not an export", path.display()));
+        return Err(error.with_hint("to verify an archive or a backup location, pass it with --archive"));
+    }
     let file = std::fs::File::open(path).map_err(file_error(path))?;
     let bar = match file.metadata() {
         Ok(metadata) if metadata.is_file() => progress::bytes(VERIFY_LABEL, metadata.len()),

@@ -40,6 +40,8 @@ const LOG_TIME_TOLERANCE_SECONDS: u64 = 5;
 /// entries several times per second.
 const UNSIGNED_ENTRIES_MAX: u64 = 5_000;
 
+const KUBERNETES_HINT: &str = "with the Helm chart, do not run the commands above; read the controller's log, and \
+                               follow \"On Kubernetes\" in the runbooks in docs/runbooks";
 const RESTART_FIX: &str = "on each unreachable node, run `systemctl restart haltgate`";
 const LOG_FIX: &str = "if this persists, check the node's log with `journalctl -u haltgate`";
 const UPGRADE_FIX: &str =
@@ -133,6 +135,9 @@ pub async fn run(args: Status, output: Output) -> Result<(), CliError> {
     };
     output::headline(style, &format!("node {}: {health}", status.node_id));
     problems.iter().for_each(Problem::print);
+    if !problems.is_empty() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+        output::hint(KUBERNETES_HINT);
+    }
     outln!("");
     for (name, value) in status_fields(&status) {
         outln!("{name:15}  {}", output::one_line(&value));

@@ -121,7 +121,7 @@ async fn select_chain(
         [only] => Ok(only.clone()),
         [] => Err(
             CliError::failure(format!("{location} contains no segments of an audit log"))
-                .with_hint("pass the value of the `audit.archive` setting, or the location of your backups"),
+                .with_hint("pass the value of the `audit.archive` setting, or the location of your backups; a new cluster may not have archived any entries yet"),
         ),
         several => Err(CliError::usage(format!(
             "{location} contains several audit logs: {}",
