@@ -218,7 +218,7 @@ bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the de
 	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
 
 .PHONY: bench-retention
-bench-retention: release ## Check disk use, memory and archive size; CALLS replaces the default of 3 million.
+bench-retention: release ## Check disk use, memory and archive size; CALLS and NODES replace 3 million and 3.
 	@$(CARGO) test --locked --release --package chaos --test process_tests -- \
 	  --ignored --nocapture measure_retention
 

@@ -12,7 +12,7 @@ use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1 as sp;
 
-const SESSIONS: u64 = 64;
+const SESSIONS: u64 = 256;
 const ROUNDS: u64 = 30;
 const ARCHIVE_BYTES_PER_CALL_MAX: u64 = 250;
 /// How much the peak of the last third of the run may exceed the peak of the middle third.
@@ -35,11 +35,12 @@ overload_wait_ms = 0
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement that takes an hour or more; set CALLS to change its size"]
+#[ignore = "a measurement that takes up to an hour; set CALLS and NODES to change its size"]
 async fn measure_retention() {
     let calls: u64 = std::env::var("CALLS").map_or(3_000_000, |calls| calls.parse().unwrap());
     let per_round = calls.div_ceil(SESSIONS * ROUNDS);
-    let cluster = Cluster::launch(3, SETTINGS);
+    let nodes = std::env::var("NODES").map_or(3, |nodes| nodes.parse().unwrap());
+    let cluster = Cluster::launch(nodes, SETTINGS);
     std::fs::create_dir(cluster.dir().join("shared")).unwrap();
     cluster.set_budget("org/acme", "1000000.00");
     let leader = cluster.wait_for_leader();
