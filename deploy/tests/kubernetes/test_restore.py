@@ -46,6 +46,7 @@ def test_backup_on_a_volume_can_be_checked_and_restored(release):
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
     release.run("kubectl create -f -", json.dumps(claim))
     release.helm(backup={"claim": "backups"})
+    release.admin("budget set org/globex 1")
     release.admin("kill engage org/globex --reason runaway")
     release.follow("docs/runbooks/backup.md", "On Kubernetes")
     assert "verified from entry 1" in release.follow("docs/operations/kubernetes.md", "Check a backup")

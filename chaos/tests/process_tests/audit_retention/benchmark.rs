@@ -1,5 +1,8 @@
 //! `make bench-retention`: checks that disk use and memory level off under a small retention limit,
 //! that the archive is compact, and that the whole chain verifies.
+//!
+//! The state keeps the nonces of a session until one hour after the session has ended. Each round
+//! therefore uses new sessions, and then moves the nodes' clocks forward by more than an hour.
 
 use std::path::Path;
 
@@ -7,6 +10,7 @@ use audit::verdict_replay::Replayer;
 use audit::{KeyRing, Start, Unsealed, Verifier};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
 use chaos::grpc_requests::{register, search_call};
+use chaos::simulated_hosts::clock_and_fsync_control::{self, Control, Controls};
 use client::{Client, nonce, request_id};
 use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
@@ -14,6 +18,7 @@ use wire::proto::shackle::v1 as sp;
 
 const SESSIONS: u64 = 256;
 const ROUNDS: u64 = 30;
+const CLOCK_STEP_MS: u64 = 61 * 60 * 1_000;
 const ARCHIVE_BYTES_PER_CALL_MAX: u64 = 250;
 /// How much the peak of the last third of the run may exceed the peak of the middle third.
 const GROWTH_PERCENT_MAX: u64 = 20;
@@ -40,25 +45,32 @@ async fn measure_retention() {
     let calls: u64 = std::env::var("CALLS").map_or(3_000_000, |calls| calls.parse().unwrap());
     let per_round = calls.div_ceil(SESSIONS * ROUNDS);
     let nodes = std::env::var("NODES").map_or(3, |nodes| nodes.parse().unwrap());
-    let cluster = Cluster::launch(nodes, SETTINGS);
+    let mut cluster = Cluster::configure(nodes, SETTINGS);
     std::fs::create_dir(cluster.dir().join("shared")).unwrap();
+    clock_and_fsync_control::compile(cluster.dir());
+    let clock = Controls::new(cluster.dir(), 0);
+    let [library, control_file] = &clock.environment;
+    (0..nodes).for_each(|node| cluster.start_with(node, &["env", library, control_file]));
+    cluster.init();
     cluster.set_budget("org/acme", "1000000.00");
     let leader = cluster.wait_for_leader();
     let client = cluster
         .client_on(leader, "agent")
         .timeout(WAIT_TIMEOUT)
         .deadline(WAIT_TIMEOUT);
-    let mut sessions = Vec::new();
-    for _ in 0..SESSIONS {
-        sessions.push(register(&cluster, leader, "agent", "bot-1", None).await);
-    }
     let data = cluster.dir().join(format!("data-{}", leader + 1));
     let (mut disk, mut memory) = (Vec::new(), Vec::new());
     for round in 0..ROUNDS {
+        clock.set(Control::AheadMs, (round * CLOCK_STEP_MS).try_into().unwrap());
+        let mut sessions = Vec::new();
+        for _ in 0..SESSIONS {
+            sessions.push(register(&cluster, leader, "agent", "bot-1", None).await);
+        }
         let run_session = async |session: &String| {
             for number in 1..=per_round {
-                call(&client, session, round * per_round + number).await;
+                call(&client, session, number).await;
             }
+            client.end_session(session).await.unwrap();
         };
         futures::future::join_all(sessions.iter().map(run_session)).await;
         let parts = ["history", "search", "state-1", "log"].map(|name| (name, size(&data.join(name)) >> 20));
