@@ -1,8 +1,8 @@
 //! `make bench-retention`: checks that disk use and memory level off under a small retention limit,
 //! that the archive is compact, and that the whole chain verifies.
 //!
-//! The state keeps the nonces of a session until one hour after the session has ended. Each round
-//! therefore uses new sessions, and then moves the nodes' clocks forward by more than an hour.
+//! The state keeps the nonces of a session until one hour after the session has ended. The benchmark
+//! therefore has three phases, and restarts the nodes with their clocks two hours later for each.
 
 use std::path::Path;
 
@@ -10,17 +10,18 @@ use audit::verdict_replay::Replayer;
 use audit::{KeyRing, Start, Unsealed, Verifier};
 use chaos::cluster::{Cluster, WAIT_TIMEOUT, memory_mib};
 use chaos::grpc_requests::{register, search_call};
-use chaos::simulated_hosts::clock_and_fsync_control::{self, Control, Controls};
 use client::{Client, nonce, request_id};
 use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::proto::shackle::v1 as sp;
 
+use crate::clock_skew::{HOUR, start_ahead};
+
 const SESSIONS: u64 = 256;
-const ROUNDS: u64 = 30;
-const CLOCK_STEP_MS: u64 = 61 * 60 * 1_000;
+/// The number of rounds in each phase.
+const ROUNDS: u64 = 10;
 const ARCHIVE_BYTES_PER_CALL_MAX: u64 = 250;
-/// How much the peak of the last third of the run may exceed the peak of the middle third.
+/// The growth of disk use or memory that still counts as level.
 const GROWTH_PERCENT_MAX: u64 = 20;
 /// The caches and the Raft log are small, so that they reach their limits early.
 const SETTINGS: &str = "
@@ -28,7 +29,7 @@ const SETTINGS: &str = "
 archive = 'shared'
 retention_mib = 4
 [raft]
-log_mib = 16
+log_mib = 128
 [limits]
 cache_mib = 32
 recorded_arguments_mib = 0
@@ -43,72 +44,73 @@ overload_wait_ms = 0
 #[ignore = "a measurement that takes up to an hour; set CALLS and NODES to change its size"]
 async fn measure_retention() {
     let calls: u64 = std::env::var("CALLS").map_or(3_000_000, |calls| calls.parse().unwrap());
-    let per_round = calls.div_ceil(SESSIONS * ROUNDS);
     let nodes = std::env::var("NODES").map_or(3, |nodes| nodes.parse().unwrap());
-    let mut cluster = Cluster::configure(nodes, SETTINGS);
+    let per_session = calls.div_ceil(SESSIONS * ROUNDS * 3);
+    let mut cluster = Cluster::launch(nodes, SETTINGS);
     std::fs::create_dir(cluster.dir().join("shared")).unwrap();
-    clock_and_fsync_control::compile(cluster.dir());
-    let clock = Controls::new(cluster.dir(), 0);
-    let [library, control_file] = &clock.environment;
-    (0..nodes).for_each(|node| cluster.start_with(node, &["env", library, control_file]));
-    cluster.init();
     cluster.set_budget("org/acme", "1000000.00");
-    let leader = cluster.wait_for_leader();
+    let (mut disk, mut memory, mut calls) = (Vec::new(), Vec::new(), 0);
+    for phase in 0..3 {
+        (0..nodes).for_each(|node| cluster.kill(node));
+        (0..nodes).for_each(|node| start_ahead(&mut cluster, node, phase * 2 * HOUR));
+        let leader = cluster.wait_for_leader();
+        let data = cluster.dir().join(format!("data-{}", leader + 1));
+        for _ in 0..ROUNDS {
+            run_round(&cluster, leader, per_session).await;
+            calls += per_session * SESSIONS;
+            let parts = ["history", "search", "state-1", "snapshot", "log"]
+                .map(|name| (name, size(&data.join(name)) >> 20));
+            let (disk_mib, resident_mib) = (size(&data) >> 20, memory_mib(cluster.pid(leader)));
+            println!("{calls} calls: memory {resident_mib} MiB, disk {disk_mib} MiB, including {parts:?}");
+            disk.push(disk_mib);
+            memory.push(resident_mib);
+        }
+    }
+
+    super::wait_for_metric(&cluster, 0, "pruned_sequence", |sequence| sequence > 0.0);
+    let bytes = size(&cluster.dir().join("shared"));
+    let pending = cluster
+        .metric(0, "haltgate_audit_archive_pending_entries")
+        .unwrap();
+    // Each call has two entries: the verdict and the report of its outcome.
+    let per_call = bytes / (calls - pending.to_string().parse::<u64>().unwrap() / 2);
+    println!("the archive takes {per_call} bytes per call");
+    assert_eq!(verify_and_replay(&cluster, 0).await, calls);
+    println!("verified the whole chain and replayed {calls} verdicts");
+    assert!(per_call <= ARCHIVE_BYTES_PER_CALL_MAX);
+    let phase = usize::try_from(ROUNDS).unwrap();
+    assert_level("disk use", &disk, phase);
+    // A restart frees memory, so this compares the two halves of the last phase.
+    assert_level("memory", &memory, phase / 2);
+}
+
+/// Compares the mean of the last `count` samples with that of the `count` samples before them.
+/// Single samples vary too much, because of compactions and snapshots.
+fn assert_level(name: &str, samples_mib: &[u64], count: usize) {
+    let mean = |samples: &[u64]| samples.iter().sum::<u64>() / u64::try_from(count).unwrap();
+    let mut means = samples_mib.rchunks(count).map(mean);
+    let (after, before) = (means.next().unwrap(), means.next().unwrap());
+    println!("the mean {name} changed from {before} to {after} MiB");
+    assert!(after * 100 <= before * (100 + GROWTH_PERCENT_MAX));
+}
+
+/// Opens sessions, makes `calls` calls in each of them, and ends them.
+async fn run_round(cluster: &Cluster, leader: usize, calls: u64) {
     let client = cluster
         .client_on(leader, "agent")
         .timeout(WAIT_TIMEOUT)
         .deadline(WAIT_TIMEOUT);
-    let data = cluster.dir().join(format!("data-{}", leader + 1));
-    let (mut disk, mut memory) = (Vec::new(), Vec::new());
-    for round in 0..ROUNDS {
-        clock.set(Control::AheadMs, (round * CLOCK_STEP_MS).try_into().unwrap());
-        let mut sessions = Vec::new();
-        for _ in 0..SESSIONS {
-            sessions.push(register(&cluster, leader, "agent", "bot-1", None).await);
+    let mut sessions = Vec::new();
+    for _ in 0..SESSIONS {
+        sessions.push(register(cluster, leader, "agent", "bot-1", None).await);
+    }
+    let run_session = async |session: &String| {
+        for number in 1..=calls {
+            call(&client, session, number).await;
         }
-        let run_session = async |session: &String| {
-            for number in 1..=per_round {
-                call(&client, session, number).await;
-            }
-            client.end_session(session).await.unwrap();
-        };
-        futures::future::join_all(sessions.iter().map(run_session)).await;
-        let parts = ["history", "search", "state-1", "log"].map(|name| (name, size(&data.join(name)) >> 20));
-        let (disk_mib, resident_mib) = (size(&data) >> 20, memory_mib(cluster.pid(leader)));
-        let done = (round + 1) * per_round * SESSIONS;
-        println!("{done} calls: memory {resident_mib} MiB, disk {disk_mib} MiB, including {parts:?}");
-        disk.push(disk_mib);
-        memory.push(resident_mib);
-    }
-
-    super::wait_for_metric(&cluster, leader, "pruned_sequence", |sequence| sequence > 0.0);
-    let bytes = size(&cluster.dir().join("shared"));
-    let pending = cluster
-        .metric(leader, "haltgate_audit_archive_pending_entries")
-        .unwrap();
-    let calls = per_round * SESSIONS * ROUNDS;
-    // Each call has two entries: the verdict and the report of its outcome.
-    let per_call = bytes / (calls - pending.to_string().parse::<u64>().unwrap() / 2);
-    println!("the archive takes {per_call} bytes per call");
-    assert_eq!(verify_and_replay(&cluster, leader).await, calls);
-    println!("verified the whole chain and replayed {calls} verdicts");
-    assert!(per_call <= ARCHIVE_BYTES_PER_CALL_MAX);
-    for (name, samples) in [("disk use", disk), ("memory", memory)] {
-        let peak = |third| {
-            *samples
-                .chunks(samples.len() / 3)
-                .nth(third)
-                .unwrap()
-                .iter()
-                .max()
-                .unwrap()
-        };
-        let (middle, last) = (peak(1), peak(2));
-        assert!(
-            last * 100 <= middle * (100 + GROWTH_PERCENT_MAX),
-            "{name} grew from {middle} to {last} MiB"
-        );
-    }
+        client.end_session(session).await.unwrap();
+    };
+    futures::future::join_all(sessions.iter().map(run_session)).await;
 }
 
 /// Makes one call with unique parameters and a random cost, and reports its outcome.
