@@ -28,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// the time that the batch took, multiplied by this factor. The pause leaves time for other
 /// commands and lets a lagging follower catch up.
 const TIMER_PAUSE_FACTOR: u32 = 3;
+/// The longest such pause. Under full load, a batch spends most of its time waiting behind calls.
+/// Without this limit, the rows of ended sessions would be deleted more slowly than calls add rows.
+const TIMER_PAUSE_MAX: Duration = Duration::from_millis(25);
 /// The pause between seals if there is no backlog, so that each seal covers many entries.
 const SEAL_INTERVAL: Duration = Duration::from_millis(50);
 /// The usual maximum number of entries in a seal. A node reads the whole range to sign a single
@@ -51,7 +54,7 @@ pub(crate) async fn run_timer_loop(submitter: Arc<Submitter>, clock: Arc<Cluster
             match submitter.propose_as_leader(Command::FireTimers).await {
                 // `true` means that more timers have expired than one command could fire.
                 Ok(Reply::TimersFired(true)) => {
-                    tokio::time::sleep(started.elapsed() * TIMER_PAUSE_FACTOR).await
+                    tokio::time::sleep(TIMER_PAUSE_MAX.min(started.elapsed() * TIMER_PAUSE_FACTOR)).await
                 }
                 Ok(_) | Err(_) => break,
             }
