@@ -80,8 +80,9 @@ def test_keys_and_text_parameters_are_not_stored_logged_or_exported(
     places = {}
     for path in set((tmp_path / "data-1").rglob("*")) - {signing_key}:
         # The node is running, so a temporary file can disappear before it is read.
-        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-            places[str(path)] = path.read_bytes()
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_file():
+                places[str(path)] = path.read_bytes()
     places["audit log"] = cli("audit tail org/acme --no-follow --output json")
     places["keys"] = cli("audit key list --output json") + cli("api-key list --output json")
     places["process log"] = (tmp_path / "process.log").read_bytes()
