@@ -33,7 +33,7 @@ impl Health {
     }
 }
 
-/// The time at which a client last told this node that it had stored a backup.
+/// The time of the last `Cluster.ConfirmBackup` request, which reports a stored backup.
 ///
 /// It is stored in a file instead of the replicated state, because a node without a quorum can
 /// also send a backup.
