@@ -316,6 +316,11 @@ decision::string_enum! {
         110 TokenIssued "token_issued",
         /// A service token was revoked. `detail` contains its ID and identity.
         111 TokenRevoked "token_revoked",
+        /// A detector sent a report. `detail` contains the scope and the severity.
+        140 DetectorReport "detector_report",
+        /// A detector's check-in requirement was set or removed. `detail` contains the scope, the
+        /// detector, and either the period or `removed`.
+        141 CheckInChanged "check_in_changed",
     }
 }
 

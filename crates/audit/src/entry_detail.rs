@@ -246,6 +246,8 @@ impl Detail {
             | Kind::ArgumentsErased
             | Kind::ConsoleEnded
             | Kind::BudgetAlert
+            | Kind::DetectorReport
+            | Kind::CheckInChanged
             | Kind::PeriodClosed
             | Kind::Allocation => Self::Text(words.rest()),
             // A `#`, as in `org/acme#daily`, means that the limit belongs to a meter and not to an

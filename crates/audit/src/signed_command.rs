@@ -84,6 +84,8 @@ decision::string_enum! {
         23 EraseArguments "erase_arguments",
         /// Issues a service token.
         80 IssueToken "issue_token",
+        /// Sets or removes a detector's check-in requirement.
+        160 RequireCheckIn "require_check_in",
     }
 }
 
@@ -96,9 +98,11 @@ impl CommandKind {
         };
         let is_operator = matches!(role, "operator" | "admin");
         match self {
-            Self::OpenConsole | Self::IssueToken => true,
+            Self::OpenConsole | Self::IssueToken => role != "detector",
             Self::Decide => role == "approver",
-            Self::Release | Self::ReinstateIdentity | Self::EraseArguments => role == "admin",
+            Self::Release | Self::ReinstateIdentity | Self::EraseArguments | Self::RequireCheckIn => {
+                role == "admin"
+            }
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
             Self::ActivateVersion | Self::ChangeMembers => is_operator && organization.is_none(),
             Self::SetBudget
@@ -127,7 +131,7 @@ pub fn parse_user(name: &str) -> Option<(Option<&str>, &str)> {
         ["cluster", role, _] => (None, role),
         _ => return None,
     };
-    matches!(role, "approver" | "operator" | "auditor" | "admin").then_some((organization, role))
+    matches!(role, "approver" | "operator" | "auditor" | "admin" | "detector").then_some((organization, role))
 }
 
 /// Separates the issuer's user name from the token's name in the identity of a service token, such

@@ -28,6 +28,7 @@ mod cluster;
 mod coding_agents;
 mod configuration;
 mod context;
+mod detector;
 mod development;
 mod guards;
 pub mod help_page;
@@ -59,6 +60,7 @@ pub use cluster::*;
 pub use coding_agents::*;
 pub use configuration::*;
 pub use context::*;
+pub use detector::*;
 pub use development::*;
 pub use guards::*;
 pub use hook::*;
@@ -294,6 +296,12 @@ pub enum Command {
         "haltgate kill list",
     ])]
     Kill(Kill),
+    /// Manage detectors, which are programs that read the audit log and can stop agents.
+    #[command(subcommand, after_help = examples![
+        "haltgate detector require spend-rate org/acme --every 5m",
+        "haltgate detector integrity org/acme/agent/bot-1",
+    ])]
+    Detector(Detector),
     /// Make the node on this machine refuse every call.
     ///
     /// This works through the node's data directory, so it needs no leader, network or certificate.

@@ -11,6 +11,7 @@ mod call;
 mod cluster;
 mod configuration;
 pub mod context;
+mod detector;
 pub mod development;
 mod emergency_stop;
 mod guard;
@@ -61,6 +62,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Usage(args) => usage::run(args, output).await,
         Command::Prices(command) => prices::run(command, output).await,
         Command::Kill(command) => kill_switch::run(command, output).await,
+        Command::Detector(command) => detector::run(command, output).await,
         Command::EmergencyStop(args) => emergency_stop::run(&args, output),
         Command::Audit(command) => audit::run(command, output).await,
         Command::Explain(args) => audit::explain::run(args, output).await,

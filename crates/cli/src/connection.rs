@@ -163,6 +163,7 @@ paginated! {
     ApprovalsListRequest: approvals of admin::Approval;
     BudgetsListRequest: accounts of admin::Account;
     CredentialsListRequest: credentials of admin::Credential;
+    DetectorsListRequest: requirements of admin::CheckInRequirement;
     TokensListRequest: tokens of admin::ServiceToken;
     GuardsListRequest: guards of admin::Guard;
     HaltsListRequest: halts of admin::Halt;

@@ -69,11 +69,19 @@ pub enum Role {
     Auditor,
     /// Releases halts and manages credentials, in addition to everything that an operator may do.
     Admin,
+    /// Reads the audit log of one organization, and sends reports that can stop its agents.
+    Detector,
 }
 
 impl Role {
     /// Every role.
-    pub const ALL: [Self; 4] = [Self::Approver, Self::Operator, Self::Auditor, Self::Admin];
+    pub const ALL: [Self; 5] = [
+        Self::Approver,
+        Self::Operator,
+        Self::Auditor,
+        Self::Admin,
+        Self::Detector,
+    ];
 
     /// Returns the name of the role as it appears in a SPIFFE URI.
     pub const fn as_str(self) -> &'static str {
@@ -82,6 +90,7 @@ impl Role {
             Self::Operator => "operator",
             Self::Auditor => "auditor",
             Self::Admin => "admin",
+            Self::Detector => "detector",
         }
     }
 
@@ -158,6 +167,7 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
             agents: Vec::new(),
         }),
         ("org", organization, role, name) => user(Some(organization), role, name)?,
+        ("cluster", "detector", ..) => return Err(InvalidUri("a detector must belong to an organization")),
         ("cluster", role, name, "") if path.ends_with(name) => user(None, role, name)?,
         ("node", id, "", "") if path.ends_with(id) => Name::Identity(Identity::Node(node_id(id)?)),
         _ => {

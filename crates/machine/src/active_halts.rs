@@ -30,6 +30,8 @@ pub struct ActiveHalts {
     pub drain: Option<HaltScope>,
     /// The highest halt epoch of all scopes that apply, including those of released halts.
     pub epoch: u64,
+    /// The strictest mode that a detector has engaged in any scope that applies.
+    pub detector_mode: Option<HaltMode>,
 }
 
 impl ActiveHalts {
@@ -85,6 +87,7 @@ impl ActiveHalts {
         if !halt.engaged {
             return;
         }
+        self.detector_mode = self.detector_mode.max(halt.detector_mode);
         // A halt can refuse new sessions in addition to what its mode blocks.
         if halt.drains {
             self.drain.get_or_insert_with(|| kind.clone());

@@ -38,6 +38,7 @@ pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 use crate::row::Guard;
 pub use crate::row::Successor;
 use crate::row::credential::TokenAccess;
+use crate::row::detector::Severity;
 use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
 use crate::row::price::{Quote, Tokens};
@@ -159,6 +160,12 @@ decision::stored! {
         80 IssueToken(IssueToken),
         /// Revokes a service token.
         81 RevokeToken(RevokeToken),
+        /// Records a detector's report, which can pause or halt a scope.
+        160 DetectorReport(DetectorReport),
+        /// Records that a detector is running.
+        161 CheckIn(CheckIn),
+        /// Sets or removes a detector's check-in requirement.
+        162 RequireCheckIn(RequireCheckIn),
     }
 }
 
@@ -187,6 +194,7 @@ macro_rules! impl_caller {
 }
 
 impl_caller! {
+    DetectorReport CheckIn RequireCheckIn
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
@@ -195,6 +203,16 @@ impl_caller! {
     Self::Init(_) | Self::RecordHeartbeats(_) | Self::TouchConsoleSession(_) | Self::AdvanceChannelCursor(_)
         | Self::FireTimers | Self::RegisterKey(_) | Self::Seal(_) | Self::RecordAuthFailure(_)
         | Self::RecordRetention(_)
+}
+
+impl RequireCheckIn {
+    /// Describes the change. This text is signed and written to the audit log.
+    pub(crate) fn describe(&self) -> String {
+        let period = self
+            .period_seconds
+            .map_or("removed".to_owned(), |seconds| format!("every {seconds}s"));
+        format!("{} detector {} {period}", self.scope, self.detector)
+    }
 }
 
 impl Command {
@@ -225,6 +243,42 @@ decision::stored! {
         3 allow_unbudgeted_organizations: bool,
         /// The initial command-signing CAs, if any.
         5 authorities: Option<TrustStore>,
+    }
+
+    /// Records a detector's report, which can pause or halt a scope.
+    pub struct DetectorReport {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The scope that the report is about.
+        1 scope: Scope,
+        /// The severity, which determines the effect.
+        2 severity: Severity,
+        /// What the detector found.
+        3 reason: String,
+        /// The idempotency key.
+        4 request: Request,
+    }
+
+    /// Records that a detector is running.
+    pub struct CheckIn {
+        /// The authenticated detector.
+        0 by: Principal,
+    }
+
+    /// Sets or removes a detector's check-in requirement.
+    pub struct RequireCheckIn {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The name of the detector within the scope's organization.
+        1 detector: AgentId,
+        /// The organization, agent or named guard to pause if the detector is silent.
+        2 scope: Scope,
+        /// The longest time between two check-ins, or `None` to remove the requirement.
+        3 period_seconds: Option<u32>,
+        /// The justification for the audit log.
+        4 justification: String,
+        /// The idempotency key.
+        5 request: Request,
     }
 
     /// Opens or resumes a session.

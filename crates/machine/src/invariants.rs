@@ -10,6 +10,7 @@
 //! kill switch. A nonce is a number that only one allowed call of a session can use, which prevents
 //! replays. A scope state stores the session counts of an organization, agent or named guard.
 
+mod detectors;
 mod guards_and_sessions;
 mod meters;
 mod runs;
@@ -23,7 +24,7 @@ use decision::{
 pub use usage::AuditedUsage;
 
 use crate::row::key::{
-    current_usage_range, pending_action_index_range, pending_action_range, revocation_range,
+    check_in_range, current_usage_range, pending_action_index_range, pending_action_range, revocation_range,
 };
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
@@ -93,6 +94,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         current_usage_range(None, None),
         usage::all_periods(),
         revocation_range(None),
+        check_in_range(None),
         pending_action_range(),
         pending_action_index_range(None),
         (
@@ -141,6 +143,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     // stored amounts.
     check.allocations();
     check.meters();
+    check.detectors();
     check.accounts();
     check.runs();
     check.pending_actions();

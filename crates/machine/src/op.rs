@@ -8,6 +8,7 @@ pub(crate) mod budget;
 pub(crate) mod cluster;
 pub(crate) mod console_session;
 pub(crate) mod decide_approval;
+pub(crate) mod detector;
 pub(crate) mod fire_timers;
 pub(crate) mod kill_switch;
 pub(crate) mod post_exec;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use audit::signed_command::Signature;
+use audit::signed_command::{Signature, TOKEN_SEPARATOR, parse_user};
 use decision::{AgentId, CredentialId, OrganizationId};
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
@@ -80,6 +80,14 @@ impl Principal {
             signature: None,
             certificate_keys: None,
         }
+    }
+
+    /// Returns the organization and the name of a detector, or `None` for any other role. A detector
+    /// that uses a service token has the name of the token.
+    pub fn detector_id(&self) -> Option<(OrganizationId, AgentId)> {
+        parse_user(&self.name).filter(|(_, role)| *role == "detector")?;
+        let name = self.name.rsplit(['/', TOKEN_SEPARATOR]).next()?;
+        Some((self.organization.clone()?, AgentId::parse(name).ok()?))
     }
 
     /// Iterates over the keys whose revocation applies to this principal.

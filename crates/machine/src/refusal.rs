@@ -139,6 +139,8 @@ decision::stored! {
         23 RevokedCaller(String),
         #[error("{0}: only a cluster operator can delete an organization's budget")]
         24 DeletesBudget(AccountId),
+        #[error("the detector {0}: a cluster operator set its check-in requirement, so only a cluster operator can change it")]
+        160 CheckInSetByClusterOperator(String),
         #[error("issuing the service token {0}: a token cannot have a permission that its issuer lacks; choose your own role and organization")]
         80 TokenExceedsIssuer(String),
         #[error("service token {0}: only its issuer or an admin can revoke it")]
@@ -255,6 +257,10 @@ decision::stored! {
         25 TreeTooDeep(GuardScope, usize),
         #[error("a TTL is valid only when the kill switch is engaged in drain mode; a halt or pause lasts until it is released")]
         26 TtlWithoutDrain,
+        #[error("scope must be an organization, an agent or a named guard")]
+        160 CheckInScope,
+        #[error("period_seconds must be between 10 and 86,400 (one day)")]
+        161 CheckInPeriod,
         #[error("cannot reset the circuit breaker for this scope: the scope must be an agent or a named guard")]
         27 LatchScope,
         #[error("an API key can be issued only to an agent, or to a sidecar (a proxy that acts for agents) that lists at least one agent")]
@@ -326,6 +332,8 @@ decision::stored! {
         4 ApiKey(CredentialId),
         #[error("{0} is not halted")]
         5 Halt(Scope),
+        #[error("the detector {0} has no check-in requirement for {1}; run `haltgate detector list` to see the requirements")]
+        160 CheckIn(String, Scope),
         #[error("identity {0} is not revoked")]
         6 Revocation(String),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
@@ -388,6 +396,8 @@ decision::stored! {
         25 LeavesHaltedGuard(Scope),
         #[error("this request_id was already used for a halt on {0}, and that halt has since been released; use a new request_id to engage a new halt")]
         26 HaltAlreadyReleased(Scope),
+        #[error("the organization has reached the limit of {0} check-in requirements; remove some first")]
+        160 TooManyCheckIns(usize),
         #[error("organization {0} has reached the limit of {1} API keys; revoke some first")]
         27 TooManyApiKeys(OrganizationId, usize),
         #[error("{0} has reached the limit of {1} console sessions; end those sessions with `haltgate console revoke`")]
@@ -444,6 +454,8 @@ impl InvalidError {
     pub const fn field(&self) -> Option<&'static str> {
         match self {
             Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
+            Self::CheckInScope => Some("scope"),
+            Self::CheckInPeriod => Some("period_seconds"),
             _ => None,
         }
     }

@@ -20,6 +20,7 @@ mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
+pub mod detector;
 pub mod erasure;
 pub mod guard;
 pub mod halt;
@@ -57,6 +58,7 @@ pub use credential::{
 };
 use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use decision::{HaltMode, Limit};
+pub use detector::{CheckInRequirement, DetectorId};
 pub use erasure::Erasure;
 pub use guard::{
     BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, SharedGuard, ToolLimit, TripPolicy,
@@ -122,6 +124,8 @@ decision::stored! {
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
         18 ChannelCursor(ChannelCursor),
+        /// The requirement that a detector checks in.
+        160 CheckInRequirement(CheckInRequirement),
         /// The usage of one agent, model and tool in the current hour.
         50 UsageTotals(UsageTotals),
         /// The usage of one agent in an hour or a day.
@@ -305,6 +309,7 @@ tables! {
     Actor() by PendingAction: |action| Key::PendingAction(action.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());
     ChannelCursor() by String: |name| Key::Channel(name.clone());
+    CheckInRequirement() by DetectorId: |id| Key::CheckIn(id.clone());
     UsageTotals() by (UsageOwner, UsageName): |(owner, name)| Key::CurrentUsage(owner.clone(), name.clone());
     UsagePeriod() by (Interval, Timestamp, UsageOwner): |(interval, start, owner)| Key::UsagePeriod(*interval, *start, owner.clone());
     UsageAgents() by OrganizationId: |id| Key::UsageAgents(id.clone());

@@ -35,6 +35,12 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
                 .with("scope", &command.scope)
                 .with("incident_id", &command.incident_id)
         }
+        Command::RequireCheckIn(command) => with_request(
+            CommandKind::RequireCheckIn,
+            &command.request,
+            &command.justification,
+        )
+        .with("change", command.describe()),
         Command::SetBudget(set) => with_request(CommandKind::SetBudget, &set.request, &set.justification)
             .with("account", &set.account)
             .with("limit", set.limit),
@@ -157,6 +163,8 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::EndSession(_)
         | Command::FireTimers
         | Command::Engage(_)
+        | Command::DetectorReport(_)
+        | Command::CheckIn(_)
         | Command::RegisterKey(_)
         | Command::RecordRetention(_)
         | Command::Seal(_)

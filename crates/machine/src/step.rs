@@ -8,6 +8,8 @@ pub(crate) mod command_signature;
 pub(crate) mod counters_and_breaker;
 pub(crate) mod credential;
 pub(crate) mod dedup;
+pub(crate) mod detectors;
+pub(crate) mod engage;
 pub(crate) mod facts;
 pub(crate) mod guard_audit;
 pub(crate) mod halts;

@@ -123,7 +123,7 @@ proptest! {
 
 /// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
 /// followed by a space and, for a settlement, by its reason.
-const EXPECTED_OUTCOMES: [&str; 54] = [
+const EXPECTED_OUTCOMES: &[&str] = &[
     "pause carried over",
     "trip carried over",
     "labels carried over",
@@ -171,6 +171,8 @@ const EXPECTED_OUTCOMES: [&str; 54] = [
     "release_requested ",
     "halt_released ",
     "halt_expired ",
+    "detector_report ",
+    "check_in_changed ",
     "ticket_redeemed ",
     "adjustment ",
     "circuit_tripped ",

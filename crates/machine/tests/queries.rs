@@ -70,6 +70,7 @@ fn session(organization: &str, agent_id: &str) -> Session {
 
 fn halt(engaged: bool) -> Row {
     Row::Halt(Halt {
+        detector_mode: None,
         engaged,
         reason: "r".to_owned(),
         incident_id: String::new(),

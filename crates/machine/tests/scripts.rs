@@ -47,6 +47,8 @@ use test_each_file::test_each_path;
 mod approvals;
 #[path = "script_runner/budgets.rs"]
 mod budgets;
+#[path = "script_runner/detectors.rs"]
+mod detectors;
 #[path = "script_runner/labels_and_rules.rs"]
 mod labels_and_rules;
 #[path = "script_runner/output.rs"]
@@ -125,6 +127,7 @@ impl goldenscript::Runner for Script {
             "call-many" => self.send_many_calls(&mut args)?,
             "post-partials" => self.send_partial_reports(&mut args)?,
             "usage" => self.usage(&mut args)?,
+            "integrity" => self.integrity(&mut args)?,
             "seal" => self.seal(&mut args)?,
             name => {
                 let command = self.command(name, &mut args)?;
@@ -191,6 +194,7 @@ impl Script {
                 let by = self.owner(args, &session)?;
                 Command::EndSession(EndSession { by, session })
             }
+            "report" | "check-in" | "require-check-in" => self.detector_command(name, args)?,
             "fire-timers" => Command::FireTimers,
             "budget" | "grant" | "adjust" | "meter" | "allocate" | "return-allocation" | "delete-budget" => {
                 self.budget_command(name, args)?
@@ -393,11 +397,7 @@ impl Script {
 
     fn halt_command(&self, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, ScriptError> {
         let by = operator(args)?;
-        let scope = args.next_pos().ok_or("missing halt scope")?;
-        let scope = match scope.strip_prefix("session/") {
-            Some(session) => machine::Scope::Session(self.session(session)?),
-            None => scope.parse()?,
-        };
+        let scope = self.next_scope(args)?;
         let reason = args.take_key("reason").unwrap_or("runaway").to_owned();
         let request = required(request(args)?, &format!("{name}{}", self.index));
         Ok(if name == "engage" {

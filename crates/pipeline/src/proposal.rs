@@ -1,11 +1,11 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
-    ViewArguments,
+    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
+    EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole,
+    PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn,
+    ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities,
+    SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -75,6 +75,9 @@ proposals! {
     ControlSession  => Session     { Reply::Session(value, at) => (value, at) } -> (SessionStatus, CommitPosition);
     Engage      => Engage      { Reply::Halt(value) => value } -> HaltReply;
     Release     => Release     { Reply::Halt(value) => value } -> HaltReply;
+    DetectorReport => DetectorReport { Reply::Halt(value) => (value.position, Some(value)), Reply::Done(at) => (at, None) } -> (CommitPosition, Option<HaltReply>);
+    CheckIn     => CheckIn     { Reply::Done(value) => value } -> CommitPosition;
+    RequireCheckIn => RequireCheckIn { Reply::Done(value) => value } -> CommitPosition;
     SetBudget   => SetBudget   { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     GrantBudget => GrantBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     AdjustSpend     => AdjustSpend     { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);

@@ -56,6 +56,7 @@ pub(crate) mod table {
     pub const PENDING_ACTION_INDEX: u8 = 102;
     pub const TOKEN_INDEX: u8 = 110;
     pub const ERASURE: u8 = 120;
+    pub const CHECK_IN: u8 = 160;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -153,6 +154,10 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::ConsoleIndex(name, id) => writer.byte(table::CONSOLE_INDEX).text(name).text(id.as_str()),
         Key::Channel(name) => writer.byte(table::CHANNEL).text(name),
+        Key::CheckIn((organization, name)) => writer
+            .byte(table::CHECK_IN)
+            .text(organization.as_str())
+            .text(name.as_str()),
         Key::CurrentUsage(owner, name) => writer
             .byte(table::CURRENT_USAGE)
             .usage_owner(owner)
@@ -206,6 +211,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::CREDENTIAL_INDEX => Key::CredentialIndex(reader.organization()?, reader.credential()?),
         table::CONSOLE_INDEX => Key::ConsoleIndex(reader.text()?, reader.credential()?),
         table::CHANNEL => Key::Channel(reader.text()?),
+        table::CHECK_IN => Key::CheckIn((reader.organization()?, reader.agent()?)),
         table::CURRENT_USAGE => Key::CurrentUsage(reader.usage_owner()?, reader.usage_name()?),
         table::USAGE_PERIOD => Key::UsagePeriod(
             reader.interval()?,
@@ -341,6 +347,9 @@ impl Writer {
             Timer::PeriodEnd(id) => self.byte(14).account(id),
             Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
             Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
+            Timer::CheckInDeadline((organization, name)) => {
+                self.byte(160).text(organization.as_str()).text(name.as_str())
+            }
         }
     }
 }
@@ -506,6 +515,7 @@ impl Reader<'_> {
                 self.interval()?,
                 Timestamp::from_nanos(self.number()?),
             )),
+            160 => Ok(Timer::CheckInDeadline((self.organization()?, self.agent()?))),
             _ => Err(KeyError::Malformed),
         }
     }

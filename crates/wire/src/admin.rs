@@ -15,6 +15,7 @@
 //! needed to undo a halt or a revocation.
 
 pub mod approval;
+pub mod detector;
 pub mod dry_run;
 pub mod effective_guard;
 pub mod guard_bundle;
@@ -141,6 +142,7 @@ pub fn halt(scope: &Scope, halt: &Halt) -> proto::Halt {
             .collect(),
         until_ns: halt.until.map_or(0, nanoseconds),
         two_person: halt.two_person,
+        integrity: detector::integrity(halt.detector_mode).into(),
         release_requested_by: pending_release.map_or(String::new(), |pending| pending.by.clone()),
     }
 }

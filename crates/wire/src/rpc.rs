@@ -48,6 +48,13 @@ macro_rules! rpcs {
                 HaltsList             List                list(HaltsListRequest)                           HaltsListResponse             READ            one
                 HaltsDrill            Drill               drill(HaltsDrillRequest)                         HaltsDrillResponse            CLUSTER_OPERATE one
             }
+            "haltgate.admin.v1.Detectors" = admin_v1::detectors_server::{Detectors, DetectorsServer}, detectors, Urgent {
+                DetectorsReport       Report              report(DetectorsReportRequest)                   DetectorsReportResponse       DETECT          one
+                DetectorsCheckIn      CheckIn             check_in(DetectorsCheckInRequest)                DetectorsCheckInResponse      DETECT          one
+                DetectorsRequire      Require             require(DetectorsRequireRequest)                 DetectorsRequireResponse      RELEASE         one
+                DetectorsList         List                list(DetectorsListRequest)                       DetectorsListResponse         MONITOR         one
+                DetectorsGetIntegrity GetIntegrity        get_integrity(DetectorsGetIntegrityRequest)      DetectorsGetIntegrityResponse MONITOR         one
+            }
             "haltgate.admin.v1.Budgets" = admin_v1::budgets_server::{Budgets, BudgetsServer}, budgets, Urgent {
                 BudgetsSet            Set                 set(BudgetsSetRequest)                           BudgetsSetResponse            OPERATE         one
                 BudgetsGrant          Grant               grant(BudgetsGrantRequest)                       BudgetsGrantResponse          OPERATE         one
@@ -130,9 +137,9 @@ macro_rules! rpcs {
                 AuditGetEntry         GetEntry            get_entry(AuditGetEntryRequest)                  AuditGetEntryResponse         AUDIT           one
                 AuditGetCheckpoint    GetCheckpoint       get_checkpoint(AuditGetCheckpointRequest)        AuditGetCheckpointResponse    AUDIT           one
                 AuditListKeys         ListKeys            list_keys(AuditListKeysRequest)                  AuditListKeysResponse         AUDIT           one
-                AuditSearch           Search              search(AuditSearchRequest)                       AuditSearchResponse           READ            one
-                AuditCountDenials     CountDenials        count_denials(AuditCountDenialsRequest)          AuditCountDenialsResponse     READ            one
-                AuditFindSessions     FindSessions        find_sessions(AuditFindSessionsRequest)          AuditFindSessionsResponse     READ            one
+                AuditSearch           Search              search(AuditSearchRequest)                       AuditSearchResponse           MONITOR         one
+                AuditCountDenials     CountDenials        count_denials(AuditCountDenialsRequest)          AuditCountDenialsResponse     MONITOR         one
+                AuditFindSessions     FindSessions        find_sessions(AuditFindSessionsRequest)          AuditFindSessionsResponse     MONITOR         one
             }
         }
     };
@@ -220,6 +227,7 @@ impl Rpc {
         matches!(
             self,
             Self::HaltsEngage
+                | Self::DetectorsReport
                 | Self::SessionsPause
                 | Self::SessionsTerminate
                 | Self::IdentitiesRevoke

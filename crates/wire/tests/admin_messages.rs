@@ -275,6 +275,7 @@ fn halt_reports_epoch_of_first_engagement() {
         incident_id: String::new(),
     };
     let halt = Halt {
+        detector_mode: None,
         engaged: true,
         reason: "r".to_owned(),
         incident_id: "t".to_owned(),

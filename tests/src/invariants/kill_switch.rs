@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use decision::Verdict;
+use machine::command::{DetectorReport, Engage};
 use machine::{Command, Reply, Scope};
 
 use crate::history::History;
@@ -23,13 +24,17 @@ pub fn no_allow_after_engage_returned(history: &History, organization: &str) -> 
     let mut attempts: Vec<_> = history.attempts.iter().collect();
     attempts.sort_by_key(|attempt| attempt.invoked);
     for attempt in attempts {
-        // An interval starts when an `Engage` succeeds, unless one is already open. It ends when a
-        // `Release` is sent, even without a reply, because that command may have been applied.
+        // An interval starts when an `Engage` or a detector's report succeeds, unless one is already
+        // open. It ends when a `Release` is sent, even without a reply, because that command may
+        // have been applied.
         match (&attempt.command, &attempt.reply) {
-            (Command::Engage(engage), Some(Reply::Halt(halt)))
-                if engage.scope == scope
-                    && halt.engaged
-                    && intervals.last().is_none_or(|(_, end)| *end < Duration::MAX) =>
+            (
+                Command::Engage(Engage { scope: stopped, .. })
+                | Command::DetectorReport(DetectorReport { scope: stopped, .. }),
+                Some(Reply::Halt(halt)),
+            ) if *stopped == scope
+                && halt.engaged
+                && intervals.last().is_none_or(|(_, end)| *end < Duration::MAX) =>
             {
                 intervals.push((attempt.returned, Duration::MAX));
             }

@@ -42,7 +42,7 @@ pub(super) async fn serve_clients(node: Node) -> io::Result<()> {
                 return;
             };
             let priority = match command {
-                Command::Engage(_) | Command::Release(_) => Priority::Urgent,
+                Command::Engage(_) | Command::DetectorReport(_) | Command::Release(_) => Priority::Urgent,
                 _ => Priority::Call,
             };
             if let Ok(reply) = node.propose(command, priority, PROPOSE_TIMEOUT).await {

@@ -393,7 +393,19 @@ pub async fn operator(mut client: Client) -> SimResult {
             ttl: None,
             two_person: false,
         });
-        client.send_with_retry(&engage, FAULT_PHASE).await;
+        let report = Command::DetectorReport(machine::command::DetectorReport {
+            by: by.clone(),
+            scope: scope.clone(),
+            severity: machine::row::detector::Severity::High,
+            reason: "drill".to_owned(),
+            request: request(&mut client)?,
+        });
+        let stop = if client.rng.random_bool(0.5) {
+            engage
+        } else {
+            report
+        };
+        client.send_with_retry(&stop, FAULT_PHASE).await;
         tokio::time::sleep(Duration::from_millis(client.rng.random_range(200..2_000))).await;
         let release = Command::Release(Release {
             by: by.clone(),

@@ -96,7 +96,7 @@ pub struct IssueToken {
     /// Name of the system that will use the token, for the audit log.
     pub name: String,
     /// Role of the token.
-    #[arg(long, default_value = "operator", value_parser = ["operator", "admin", "approver", "auditor"])]
+    #[arg(long, default_value = "operator", value_parser = ["operator", "admin", "approver", "auditor", "detector"])]
     pub role: String,
     /// Limit the token to this organization. The default is your own, if you have one.
     // An empty shell variable must not result in a token for all organizations.

@@ -39,7 +39,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
             "prices",
         ],
     ),
-    ("Emergencies", &["kill", "emergency-stop"]),
+    ("Emergencies", &["kill", "detector", "emergency-stop"]),
     ("Auditing", &["audit", "explain", "witness"]),
     (
         "Identity and access",

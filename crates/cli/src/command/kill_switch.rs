@@ -368,6 +368,7 @@ fn halt_json(halt: &admin::Halt, nodes: &[admin::NodeHaltEpoch]) -> Value {
         "scope": halt.scope, "mode": mode_name(halt.mode()),
         "reason": halt.reason, "incident_id": halt.incident_id, "engaged_by": halt.engaged_by,
         "engaged_at_ns": halt.engaged_at_ns, "epoch": halt.epoch,
+        "integrity": wire::admin::detector::integrity_name(halt.integrity()),
         "history": halt.history.iter().map(|event| json!({
             "engaged": event.engaged, "reason": event.reason, "by": event.by, "at_ns": event.at_ns,
             "epoch": event.epoch, "incident_id": event.incident_id,

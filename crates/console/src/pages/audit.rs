@@ -283,6 +283,8 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::HaltEngaged => "Kill switch engaged",
         Kind::HaltReleased => "Kill switch released",
         Kind::HaltExpired => "Kill switch expired",
+        Kind::DetectorReport => "Detector report",
+        Kind::CheckInChanged => "Check-in requirement changed",
         Kind::ReleaseRequested => "Kill switch release requested",
         Kind::ApprovalShown => "Secret arguments revealed",
         Kind::ApprovalDecided => "Approval decided",

@@ -6,6 +6,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
+use wire::admin::detector::integrity_name;
 use wire::admin::halt_text::{
     RUN_STOP_LIMIT, confirmation_status, describe_mode, engaged_messages, has_confirmed, not_confirmed,
     released_messages, unreachable_message,
@@ -20,9 +21,10 @@ use crate::auth::PageContext;
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, STOP_TITLE};
 use crate::view::format::{self, counted, identity, relative_time};
+use crate::view::table::{Column, table};
 use crate::view::url::url;
 use crate::view::widgets::{
-    PropertyList, Tone, banner, card, collapsible, empty_state, heading, hidden, justification_field,
+    PropertyList, Tone, badge, banner, card, collapsible, empty_state, heading, hidden, justification_field,
     labeled, live_summary, required_field, select, text_field,
 };
 
@@ -195,6 +197,12 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
             p.quiet { "Some halts are not shown. Run " code { "haltgate kill list" } " to see all of them." }
         }
     };
+    // A failure to list the detectors must not hide the stop form.
+    let detectors = ctx
+        .call(admin::DetectorsListRequest::default())
+        .await
+        .map(detectors_card)
+        .unwrap_or_default();
     let description = "The kill switch denies every call in a scope until an admin releases it.";
     Ok(html! {
         (heading(STOP_TITLE, description, Markup::default()))
@@ -202,7 +210,42 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
             (card("Engage the kill switch", Markup::default(), stop_form))
             (card("Active halts", Markup::default(), halts))
         }
+        (detectors)
     })
+}
+
+/// Renders the detectors that must check in, or nothing if there are none.
+fn detectors_card(response: admin::DetectorsListResponse) -> Markup {
+    if response.requirements.is_empty() {
+        return Markup::default();
+    }
+    let columns = [
+        Column::primary("Detector"),
+        Column::badge("Status"),
+        Column::text("Scope"),
+        Column::text("Period"),
+        Column::text("Last check-in"),
+    ];
+    let rows = response.requirements.iter().map(|requirement| {
+        [
+            html! { (requirement.detector) },
+            if requirement.overdue {
+                badge(Tone::Bad, "Overdue")
+            } else {
+                badge(Tone::Good, "On time")
+            },
+            format::scope(&requirement.scope),
+            html! { (counted(requirement.period_seconds, "second")) },
+            relative_time(requirement.checked_in_at_ns),
+        ]
+    });
+    let content = html! {
+        (table(columns, rows, Markup::default()))
+        @if !response.next_page_token.is_empty() {
+            p.quiet { "Run " code { "haltgate detector list" } " to see all detectors." }
+        }
+    };
+    card("Detectors that must check in", Markup::default(), content)
 }
 
 /// Renders the form that engages the kill switch. `impact` describes the sessions that it affects.
@@ -287,6 +330,10 @@ fn active_halt(ctx: &PageContext, halt: &admin::Halt, nodes: &[admin::NodeHaltEp
     let unreachable: Vec<String> = unreachable.map(|node| node.node_id.to_string()).collect();
     let properties = PropertyList::default()
         .row("Reason", &halt.reason)
+        .optional(
+            "Integrity",
+            (halt.integrity() > admin::Integrity::Valid).then(|| integrity_name(halt.integrity())),
+        )
         .row("Engaged by", identity(&halt.engaged_by))
         .row("Engaged", relative_time(halt.engaged_at_ns))
         .row("Incident ID", &halt.incident_id)

@@ -72,7 +72,7 @@ struct AllowedRoles {
     nodes: bool,
 }
 
-use Role::{Admin, Approver, Auditor, Operator};
+use Role::{Admin, Approver, Auditor, Detector, Operator};
 
 const DENY_ALL: AllowedRoles = AllowedRoles {
     agents: false,
@@ -111,8 +111,18 @@ const VIEW_ARGUMENTS: AllowedRoles = all_users(&[Approver, Auditor, Admin]);
 /// Erasing recorded arguments destroys evidence and cannot be undone.
 const ERASE_ARGUMENTS: AllowedRoles = all_users(&[Admin]);
 const AUDIT: AllowedRoles = AllowedRoles {
-    organization: &[Auditor],
+    organization: &[Auditor, Detector],
     ..cluster_users(&[Auditor, Admin])
+};
+/// Sending a detector's reports and check-ins. Admins can send reports to test their effect.
+const DETECT: AllowedRoles = AllowedRoles {
+    organization: &[Detector, Admin],
+    ..cluster_users(&[Admin])
+};
+/// The reads that detectors may perform as well as all users.
+const MONITOR: AllowedRoles = AllowedRoles {
+    organization: &[Operator, Approver, Auditor, Admin, Detector],
+    ..READ
 };
 /// Reading the data of all organizations.
 const CLUSTER_AUDIT: AllowedRoles = cluster_users(&[Auditor, Admin]);
@@ -191,13 +201,14 @@ mod tests {
     use super::{Target, permits};
     use crate::identity::{Identity, Role};
 
-    const CALLERS: [&str; 11] = [
+    const CALLERS: [&str; 12] = [
         "org/acme/agent/bot-1",
         "org/acme/sidecar/s",
         "org/acme/approver/p",
         "org/acme/operator/p",
         "org/acme/auditor/p",
         "org/acme/admin/p",
+        "org/acme/detector/p",
         "cluster/approver/p",
         "cluster/operator/p",
         "cluster/auditor/p",
@@ -302,6 +313,7 @@ mod tests {
         for kind in CommandKind::ALL {
             let rpc = match kind {
                 CommandKind::Release => Rpc::HaltsRelease,
+                CommandKind::RequireCheckIn => Rpc::DetectorsRequire,
                 CommandKind::SetBudget | CommandKind::SetMeter | CommandKind::RemoveMeter => Rpc::BudgetsSet,
                 CommandKind::Grant => Rpc::BudgetsGrant,
                 CommandKind::Adjust => Rpc::BudgetsAdjust,

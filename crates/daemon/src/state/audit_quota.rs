@@ -15,6 +15,7 @@ use std::sync::Arc;
 use cluster::{Clock as _, Node, SystemClock};
 use decision::{OrganizationId, Timestamp};
 use machine::Command;
+use machine::row::detector::Severity;
 use machine::row::{AuditUsage, Fault, Key, Read as _, Row, Rows};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -79,8 +80,14 @@ impl AuditQuota {
     /// # Errors
     /// Fails with RATE_LIMITED if the quota is used up.
     pub fn check(&self, rpc: Rpc, command: &Command) -> Result<Allowance, RpcError> {
-        // A user must be able to sign in to the console in order to engage the kill switch.
-        let is_exempt = rpc.is_stop() || matches!(command, Command::OpenConsole(_));
+        let is_exempt = match command {
+            // A user must be able to sign in to the console in order to engage the kill switch.
+            Command::OpenConsole(_) => true,
+            // A rejected check-in would pause the detector's scope.
+            Command::CheckIn(_) => true,
+            Command::DetectorReport(report) => report.severity != Severity::Low,
+            _ => rpc.is_stop(),
+        };
         let organization = command.by().and_then(|by| by.organization.as_ref());
         let Some(organization) = organization.filter(|_| !is_exempt) else {
             return Ok(Allowance::Propose);

@@ -4,11 +4,11 @@
 //! access check.
 
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
-    ViewArguments,
+    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
+    EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole,
+    PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn,
+    ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities,
+    SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
 use pipeline::proposal::Proposal;
 
@@ -45,6 +45,9 @@ targets! {
     ControlSession   => |_| Target::CheckedLater;
     Engage           => |command| scope_target(&command.scope);
     Release          => |command| scope_target(&command.scope);
+    DetectorReport   => |command| scope_target(&command.scope);
+    CheckIn          => |_| Target::CheckedLater;
+    RequireCheckIn   => |command| scope_target(&command.scope);
     SetBudget        => |command| account_target(&command.account);
     GrantBudget      => |command| account_target(&command.account);
     AdjustSpend      => |command| account_target(&command.account);

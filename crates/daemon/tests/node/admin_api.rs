@@ -152,8 +152,9 @@ async fn token_never_exceeds_its_issuer() {
     let can_call = |user: &str, rpc| permits(&Identity::parse_user(user).unwrap(), rpc, Target::CheckedLater);
     for prefix in ["cluster", "org/acme"] {
         let user = |role: Role| format!("{prefix}/{}/ada", role.as_str());
-        for issuer in Role::ALL.map(user) {
-            for role in Role::ALL {
+        let roles = [Role::Approver, Role::Operator, Role::Auditor, Role::Admin];
+        for issuer in roles.map(user) {
+            for role in roles {
                 let exceeds = Rpc::ALL
                     .iter()
                     .any(|rpc| can_call(&user(role), *rpc) && !can_call(&issuer, *rpc));
@@ -169,6 +170,60 @@ async fn token_never_exceeds_its_issuer() {
             }
         }
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn detector_can_only_stop_its_own_organization() {
+    let node = TestNode::start("").await.unwrap();
+    let request =
+        json!({ "name": "bot", "role": "detector", "organization_id": "acme", "ttl_seconds": 3_600 });
+    // An organization's admin cannot read the audit log, so the token would exceed its issuer.
+    expect(403, &node, "org/acme/admin/ann", "tokens/issue", request.clone()).await;
+    let detector = issue(&node, ROOT, request).await;
+    for (scope, status) in [("global", 403), ("org/globex", 403), ("org/acme", 200)] {
+        let report = json!({ "scope": scope, "severity": "SEVERITY_HIGH", "reason": "test" });
+        expect(status, &node, &detector, "detectors/report", report).await;
+        expect(
+            status,
+            &node,
+            &detector,
+            "detectors/get-integrity",
+            json!({ "scope": scope }),
+        )
+        .await;
+    }
+    let release = json!({ "scope": "org/acme", "justification": "test" });
+    expect(403, &node, &detector, "halts/release", release).await;
+    for (scope, integrity) in [
+        ("org/acme/agent/a", "INTEGRITY_VIOLATED"),
+        ("org/globex", "INTEGRITY_VALID"),
+    ] {
+        let response = expect(
+            200,
+            &node,
+            ROOT,
+            "detectors/get-integrity",
+            json!({ "scope": scope }),
+        )
+        .await;
+        assert_eq!(response["integrity"], integrity);
+    }
+
+    let requirement = json!({ "detector": "bot", "scope": "org/globex", "period_seconds": 3_600 });
+    expect(
+        403,
+        &node,
+        "org/acme/admin/ann",
+        "detectors/require",
+        requirement.clone(),
+    )
+    .await;
+    expect(200, &node, ROOT, "detectors/require", requirement).await;
+    let listed = expect(200, &node, &detector, "detectors/list", json!({})).await;
+    assert_eq!(listed["requirements"], json!([]));
+    let checked_in = expect(200, &node, &detector, "detectors/check-in", json!({})).await;
+    assert_eq!(checked_in["period_seconds"], 0);
     node.stop().await;
 }
 

@@ -175,7 +175,12 @@ const EXEMPT: &[&str] = &[
     "Credentials.List",
     "Credentials.OpenConsole",
     "Credentials.LeaveConsole",
-    // The module `admin_api` tests these three.
+    // The module `admin_api` tests the next two services.
+    "Detectors.Report",
+    "Detectors.CheckIn",
+    "Detectors.Require",
+    "Detectors.List",
+    "Detectors.GetIntegrity",
     "Tokens.Issue",
     "Tokens.List",
     "Tokens.Revoke",

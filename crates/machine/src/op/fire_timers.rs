@@ -14,7 +14,9 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};
-use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters, runs, usage};
+use crate::step::{
+    approval, credential, detectors, guard_audit, halts, hold_expiry, labels, meters, runs, usage,
+};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let first = Key::Timer(Timestamp::ZERO, Timer::first());
@@ -61,6 +63,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
         Timer::RunExpiry(id) => runs::expire(ctx, &id)?,
         Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
+        Timer::CheckInDeadline(id) => detectors::handle_deadline(ctx, &id)?,
         Timer::RequestExpiry(requester, request) => ctx.remove::<IdempotencyRecord>(&(requester, request)),
         Timer::CredentialExpiry(id) => credential::expire(ctx, &id)?,
     }

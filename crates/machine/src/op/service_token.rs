@@ -63,7 +63,7 @@ impl IssueToken {
 fn may_delegate(issuer: &str, role: &str) -> bool {
     parse_user(issuer).is_some_and(|(organization, own_role)| match (own_role, role) {
         ("admin", "operator") => true,
-        ("admin", "auditor") => organization.is_none(),
+        ("admin", "auditor" | "detector") => organization.is_none(),
         _ => own_role == role,
     })
 }

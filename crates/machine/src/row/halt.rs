@@ -46,6 +46,8 @@ decision::stored! {
         /// The identity of the first cluster operator who engaged this halt, if any did. A tenant
         /// cannot release such a halt, even if the tenant engaged it first.
         12 cluster_operator: Option<String>,
+        /// The strictest mode that a detector has engaged, which determines the scope's integrity.
+        13 detector_mode: Option<HaltMode>,
     }
 }
 

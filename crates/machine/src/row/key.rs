@@ -9,6 +9,7 @@
 use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 
 use crate::principal::Principal;
+use crate::row::detector::DetectorId;
 use crate::row::pending_action::PendingAction;
 use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
@@ -89,6 +90,8 @@ decision::stored! {
         80 TokenIndex(String, CredentialId),
         /// The tombstone of erased arguments, by the ID of its scope.
         40 Erasure(String),
+        /// The check-in requirement of a detector.
+        160 CheckIn(DetectorId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -134,6 +137,8 @@ decision::stored! {
         20 UsageHourEnd(UsageOwner),
         /// Deletes the usage rows of the period that starts at this time.
         21 UsageExpiry(Interval, Timestamp),
+        /// Pauses the scope of a detector that has not checked in.
+        160 CheckInDeadline(DetectorId),
     }
 }
 
@@ -169,6 +174,16 @@ pub(crate) fn usage_period_range(
     let (first, until) = UsageOwner::range(organization, agent);
     let key = |owner| Key::UsagePeriod(interval, start, owner);
     (key(first), key(until))
+}
+
+/// Returns the bounds for scanning the check-in requirements of one or all organizations.
+pub(crate) fn check_in_range(organization: Option<&OrganizationId>) -> (Key, Key) {
+    let first = organization.cloned().unwrap_or_else(OrganizationId::below_all);
+    let last = organization.cloned().unwrap_or_else(OrganizationId::above_all);
+    (
+        Key::CheckIn((first, AgentId::below_all())),
+        Key::CheckIn((last, AgentId::above_all())),
+    )
 }
 
 /// Returns the bounds for scanning all pending actions.

@@ -127,6 +127,7 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
             AdminCommand::new(CommandKind::ChangeMembers).with("change", &entry.detail)
         }
         Kind::AuthoritiesSet => with_request(CommandKind::SetAuthorities),
+        Kind::CheckInChanged => with_request(CommandKind::RequireCheckIn).with("change", &entry.detail),
         Kind::ConsoleSignedIn => AdminCommand::new(CommandKind::OpenConsole),
         _ => return None,
     })

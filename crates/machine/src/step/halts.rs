@@ -51,6 +51,7 @@ pub(crate) fn disengage(
     halt.drains = false;
     halt.two_person = false;
     halt.cluster_operator = None;
+    halt.detector_mode = None;
     cancel_release_request(ctx, halt)?;
     record_change(ctx, halt, by, reason, incident_id);
     ctx.emit(Event::Released {

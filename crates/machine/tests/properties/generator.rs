@@ -257,6 +257,9 @@ impl Generator {
                 })
             }
             Step::Engage { .. } | Step::Release { .. } => self.halt(rows, step)?,
+            Step::Detector(kind, scope, id) => {
+                super::sample_values::detector_command(*kind, self.scope(*scope)?, *id)
+            }
             Step::ControlSession {
                 session,
                 action,

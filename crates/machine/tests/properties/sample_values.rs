@@ -306,6 +306,32 @@ fn rules() -> Vec<policy::Rule> {
     ]
 }
 
+/// Returns a command about a detector of acme. The kinds 0 to 2 are reports, 3 is a check-in, 4 sets
+/// the check-in requirement, and the others remove it.
+pub fn detector_command(kind: usize, scope: machine::Scope, id: u16) -> Command {
+    use machine::command::{CheckIn, DetectorReport, RequireCheckIn};
+    let by = principal("org/acme/detector/spend", Some("acme"));
+    let request = admin_request(id, &format!("detector {kind} {scope}"));
+    match machine::row::detector::Severity::ALL.get(kind) {
+        Some(&severity) => Command::DetectorReport(DetectorReport {
+            by,
+            scope,
+            severity,
+            reason: "stop".into(),
+            request,
+        }),
+        None if kind == 3 => Command::CheckIn(CheckIn { by }),
+        None => Command::RequireCheckIn(RequireCheckIn {
+            by: user(0),
+            detector: AgentId::parse("spend").unwrap(),
+            scope,
+            period_seconds: (kind == 4).then_some(60),
+            justification: String::new(),
+            request,
+        }),
+    }
+}
+
 /// Returns a command that sets the Nth test meter or, if `amount` is zero, removes it.
 pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Command {
     let name = decision::MeterName::parse(&format!("m{index}")).unwrap();

@@ -139,6 +139,8 @@ pub enum Step {
     RecordMembership,
     /// Records an authorization failure in the audit log.
     RecordAuthFailure,
+    /// A report, a check-in or a change to a check-in requirement: the kind, scope and request.
+    Detector(usize, usize, u16),
     Init,
 }
 
@@ -208,6 +210,7 @@ pub fn step() -> impl Strategy<Value = Step> {
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
             .prop_map(|(scope, guard, stale, request)| Step::Guard { scope, guard, stale, request }),
         2 => engage_steps(),
+        1 => (0..8_usize, 0..SCOPES.len() + SESSIONS, request()).prop_map(|(kind, scope, request)| Step::Detector(kind, scope, request)),
         6 => (0..USERS, 0..SCOPES.len() + SESSIONS, request())
             .prop_map(|(by, scope, request)| Step::Release { by, scope, request }),
         5 => (session(), action(), request()).prop_map(|(session, action, request)| Step::ControlSession { session, action, request }),

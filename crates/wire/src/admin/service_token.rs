@@ -26,15 +26,21 @@ pub fn issue(
         (false, false) => TokenAccess::Standard,
     };
     let role = match message.role.as_str() {
-        "approver" | "auditor" if access != TokenAccess::Standard => {
+        "approver" | "auditor" | "detector" if access != TokenAccess::Standard => {
             return reject(
                 "role",
                 "must be operator or admin to engage halts or issue API keys",
             );
         }
-        role @ ("operator" | "admin" | "approver" | "auditor") => role,
+        "detector" if message.organization_id.is_empty() => {
+            return reject(
+                "organization_id",
+                "is required for a detector; in the CLI, add `--org`",
+            );
+        }
+        role @ ("operator" | "admin" | "approver" | "auditor" | "detector") => role,
         "" => "operator",
-        _ => return reject("role", "must be operator, admin, approver or auditor"),
+        _ => return reject("role", "must be operator, admin, approver, auditor or detector"),
     };
     let organization = match message.organization_id.as_str() {
         "" => None,

@@ -54,6 +54,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
     };
     match_request! {
         HaltsReleaseRequest: |request| to_signable(admin::release(request, caller()).map(Command::Release));
+        DetectorsRequireRequest: |request| to_signable(admin::detector::require(request, caller()).map(Command::RequireCheckIn));
         BudgetsSetRequest: |request| to_signable(match admin::set_meter(request, caller()).transpose() {
             Some(meter) => meter.map(Command::SetMeter),
             None => admin::set_budget(request, caller()).map(Command::SetBudget),

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster::{MemberReport, Node};
-use machine::query;
+use machine::reply::HaltReply;
 use machine::row::Read as _;
+use machine::{Scope, query};
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{RpcError, admin};
@@ -42,6 +43,16 @@ pub async fn engage(
     let engage = admin::engage(&message, ctx.principal())?;
     let scope = engage.scope.clone();
     let reply = state.propose(ctx, engage).await?;
+    confirm_engaged(state, ctx, scope, reply).await
+}
+
+/// Waits for the nodes to confirm a halt that was just engaged, and builds the response.
+pub async fn confirm_engaged(
+    state: &ServerState,
+    ctx: &RequestContext,
+    scope: Scope,
+    reply: HaltReply,
+) -> Result<proto::HaltsEngageResponse, RpcError> {
     let nodes = confirm(&state.node, ctx, ctx.arrived, reply.position.halt_epoch).await;
     let latency = &state.metrics.halt_confirm_seconds;
     latency.observe(ctx.arrived.elapsed().as_secs_f64());

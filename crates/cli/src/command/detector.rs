@@ -1,0 +1,124 @@
+//! `haltgate detector`: sends reports and check-ins, and manages check-in requirements.
+
+use std::time::Duration;
+
+use client::request_id;
+use serde_json::{Value, json};
+use wire::admin::detector::integrity_name;
+use wire::admin::halt_text::describe_mode;
+use wire::proto::haltgate::admin::v1 as admin;
+
+use crate::args::{Detector, Output, Requirement, Severity};
+use crate::connection::Remote;
+use crate::error::{CliError, ExitStatus};
+
+pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
+    match command {
+        Detector::Report {
+            remote,
+            scope,
+            severity,
+            reason,
+        } => report(&remote.connect()?, &scope, severity, reason, output).await?,
+        Detector::CheckIn(remote) => {
+            let seconds = remote
+                .connect()?
+                .call(admin::DetectorsCheckInRequest {})
+                .await?
+                .period_seconds;
+            let message = match seconds {
+                0 => "this identity is not a detector that must check in".to_owned(),
+                _ => format!("checked in; the next check-in is due within {}", period(seconds)),
+            };
+            output.summary(json!({ "period_seconds": seconds }), message);
+        }
+        Detector::Require { requirement, every } => require(requirement, Some(every), output).await?,
+        Detector::Remove(requirement) => require(requirement, None, output).await?,
+        Detector::List(remote) => {
+            let requirements = remote
+                .connect()?
+                .list(admin::DetectorsListRequest::default())
+                .await?;
+            let rows = Vec::from_iter(requirements.iter().map(row));
+            output.list(&rows, "detector scope every overdue checked_in_at");
+        }
+        Detector::Integrity { remote, scope } => {
+            let response = remote
+                .connect()?
+                .call(admin::DetectorsGetIntegrityRequest { scope })
+                .await?;
+            let integrity = integrity_name(response.integrity());
+            output.summary(json!({ "integrity": integrity }), integrity);
+        }
+    }
+    Ok(())
+}
+
+async fn report(
+    remote: &Remote,
+    scope: &str,
+    severity: Severity,
+    reason: String,
+    output: Output,
+) -> Result<(), CliError> {
+    let severity = match severity {
+        Severity::Low => admin::Severity::Low,
+        Severity::Medium => admin::Severity::Medium,
+        Severity::High => admin::Severity::High,
+    };
+    let request = admin::DetectorsReportRequest {
+        request_id: request_id(),
+        scope: scope.to_owned(),
+        severity: severity.into(),
+        reason,
+    };
+    let response = remote.call(request).await?;
+    let engaged = response.engaged.unwrap_or_default();
+    if engaged.scope_not_found {
+        let message = format!("the report was recorded, but {scope} matches no session, account or guard");
+        return Err(CliError::new(ExitStatus::ScopeNotFound, message).with_hint("check the spelling"));
+    }
+    let state = match engaged.halt.map(|halt| describe_mode(halt.mode())) {
+        Some([_, state, _]) => state,
+        None => "unchanged",
+    };
+    let value = json!({ "scope": scope, "state": state, "log_index": response.log_index });
+    output.summary(value, format!("the report was recorded, and {scope} is {state}"));
+    Ok(())
+}
+
+/// Sets a check-in requirement, or removes it if `every` is `None`.
+async fn require(args: Requirement, every: Option<Duration>, output: Output) -> Result<(), CliError> {
+    let (detector, scope) = (args.detector, args.scope);
+    let period_seconds = u32::try_from(every.unwrap_or_default().as_secs()).unwrap_or(u32::MAX);
+    let message = match every {
+        Some(_) => format!(
+            "{scope} will be paused if the detector {detector} does not check in for {}",
+            period(period_seconds)
+        ),
+        None => format!("the detector {detector} no longer has to check in"),
+    };
+    let request = admin::DetectorsRequireRequest {
+        request_id: request_id(),
+        detector,
+        scope,
+        period_seconds,
+        remove: every.is_none(),
+        justification: args.justification.unwrap_or_default(),
+    };
+    let response = args.remote.connect()?.call(request).await?;
+    output.summary(json!({ "log_index": response.log_index }), message);
+    Ok(())
+}
+
+fn row(requirement: &admin::CheckInRequirement) -> Value {
+    json!({
+        "detector": requirement.detector, "scope": requirement.scope,
+        "every": period(requirement.period_seconds), "period_seconds": requirement.period_seconds,
+        "overdue": requirement.overdue, "checked_in_at_ns": requirement.checked_in_at_ns,
+    })
+}
+
+fn period(seconds: u32) -> String {
+    humantime::format_duration(Duration::from_secs(seconds.into())).to_string()
+}
