@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from decimal import Decimal
 from email.message import Message
 from http.client import HTTPSConnection
@@ -154,6 +154,16 @@ class ThreeNodeCluster(ClusterAdmin):
         )
         self.cli("budget", "set", "org/acme", "5.00")
         self.api_key = self.cli("api-key", "issue", "org/acme/agent/bot-1")["key"]
+
+    def post(self, node: int, path: str, body: Any, token: str = "") -> Any:
+        """Sends a request to the node with this index, and returns the body of its response."""
+        tls = ssl.create_default_context(cafile=self.ca)
+        headers = {"authorization": f"Bearer {token or self.api_key}"}
+        with closing(HTTPSConnection(self.https[node], context=tls, timeout=60)) as connection:
+            connection.request("POST", path, json.dumps(body), headers)
+            response = connection.getresponse()
+            assert response.status == 200, response.read()
+            return json.load(response)
 
     def kill_leader(self) -> int:
         """Kills the leader and returns its zero-based index."""
