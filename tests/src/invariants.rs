@@ -15,6 +15,7 @@ mod linearizability;
 mod log_time;
 mod state_agreement;
 mod stopped_runs;
+mod unresolved_calls;
 mod violation;
 
 pub use at_most_once::{calls_without_id_are_not_resent, no_nonce_is_allowed_twice, retries_agree};
@@ -30,4 +31,5 @@ pub use linearizability::{history_is_linearizable, reads_use_current_time};
 pub use log_time::log_time_is_bounded;
 pub use state_agreement::StateAgreement;
 pub use stopped_runs::no_allow_in_a_stopped_run;
+pub use unresolved_calls::no_allow_while_unresolved;
 pub use violation::Violation;

@@ -316,6 +316,14 @@ decision::string_enum! {
         110 TokenIssued "token_issued",
         /// A service token was revoked. `detail` contains its ID and identity.
         111 TokenRevoked "token_revoked",
+        /// The outcome of a call with side effects is unknown. `reason` is the cause.
+        130 CallUnresolved "call_unresolved",
+        /// An operator established the outcome of a call. `detail` contains the outcome.
+        131 CallReconciled "call_reconciled",
+        /// An operator or a deadline aborted a call.
+        132 CallAborted "call_aborted",
+        /// The attempt that ran an unresolved call reported its outcome after all.
+        133 CallResolved "call_resolved",
     }
 }
 

@@ -232,6 +232,7 @@ impl Detail {
             | Kind::LegalHoldPlaced
             | Kind::LegalHoldReleased
             | Kind::LatchReset
+            | Kind::CallReconciled
             | Kind::IdentityRevoked
             | Kind::IdentityReinstated
             | Kind::ReinstateRequested

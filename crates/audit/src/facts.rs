@@ -142,6 +142,18 @@ decision::string_enum! {
         1 NotStarted "not_started",
         /// The tool suspended itself and will be called again.
         2 Paused "paused",
+        /// The tool was canceled while it was running.
+        3 Aborted "aborted",
+        /// The tool started, and the agent cannot tell whether it had its effect.
+        4 Unknown "unknown",
+    }
+}
+
+impl Execution {
+    /// Returns whether the tool started and will not be resumed, so that the call is charged and
+    /// counts as a success or a failure.
+    pub const fn has_run(self) -> bool {
+        matches!(self, Self::Completed | Self::Aborted | Self::Unknown)
     }
 }
 
@@ -243,6 +255,7 @@ maps! {
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
         39 type_not_allowed, 40 operation_not_allowed, 41 model_not_allowed,
         48 meter,
+        64 outcome_block,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,

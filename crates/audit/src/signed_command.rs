@@ -84,6 +84,8 @@ decision::string_enum! {
         23 EraseArguments "erase_arguments",
         /// Issues a service token.
         80 IssueToken "issue_token",
+        /// Records the outcome of an unresolved call.
+        150 ReconcileCall "reconcile_call",
     }
 }
 
@@ -112,6 +114,7 @@ impl CommandKind {
             | Self::PutGuards
             | Self::ResetCircuit
             | Self::ResetLatch
+            | Self::ReconcileCall
             | Self::Resume
             | Self::ClearLabels
             | Self::IssueKey => is_operator,

@@ -169,6 +169,7 @@ paginated! {
     IdentitiesListRequest: identities of admin::RevokedIdentity;
     SessionsListRequest: sessions of SessionState;
     SessionsListRunsRequest: runs of admin::Run;
+    SessionsListCallsRequest: calls of admin::OpenCall;
 }
 
 /// Parses a positive amount of US dollars, and returns it in nano-USD for use in a request.

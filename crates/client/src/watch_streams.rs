@@ -116,6 +116,8 @@ async fn publish_stops(
             sp::ControlKind::Ready | sp::ControlKind::Resume => Stop::lift(stop),
             // A pause lets running tools finish. It affects only the verdict of the next call.
             sp::ControlKind::Pause | sp::ControlKind::Approval | sp::ControlKind::Unspecified => {}
+            // This client cancels tools only if their whole session stops.
+            sp::ControlKind::AbortCall => {}
         }
     }
 }

@@ -34,7 +34,9 @@ pub use pages::sign_in::{
 };
 
 use crate::pages::{agents, api_keys, approval_detail, approvals, audit, audit_entry, budgets, cluster};
-use crate::pages::{guard_editor, guards, kill_switch, overview, session_detail, sessions, sign_in};
+use crate::pages::{
+    guard_editor, guards, kill_switch, open_calls, overview, session_detail, sessions, sign_in,
+};
 
 /// The size limit of a form. It leaves space for edited arguments after percent-encoding.
 const FORM_BYTES_MAX: usize = 4 << 20;
@@ -72,6 +74,7 @@ pub fn router(client: RpcClient) -> Router {
         )
         .route("/console/stop", get(kill_switch::show).post(kill_switch::submit))
         .route("/console/sessions", get(sessions::list))
+        .route("/console/unresolved", get(open_calls::list).post(open_calls::reconcile))
         .route(
             "/console/sessions/{id}",
             get(session_detail::show).post(session_detail::submit),

@@ -14,6 +14,7 @@ pub(crate) mod cluster;
 pub(crate) mod guard_editor;
 pub(crate) mod guards;
 pub(crate) mod kill_switch;
+pub(crate) mod open_calls;
 pub(crate) mod overview;
 pub(crate) mod session_detail;
 pub(crate) mod sessions;

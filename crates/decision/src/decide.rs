@@ -20,7 +20,7 @@
 
 use crate::breaker::session_limits;
 use crate::builtin_rule::{Rule, RuleSet};
-use crate::facts::{Facts, HitlRule, HumanDecision, Mode, Shortfall, Status, Transition};
+use crate::facts::{Facts, HitlRule, HumanDecision, Mode, OutcomeBlock, Shortfall, Status, Transition};
 use crate::verdict::{Reason, Verdict};
 
 /// Decides whether a call is allowed, is denied or requires approval.
@@ -91,6 +91,13 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     }
     if facts.call_limit_exceeded {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
+    }
+    // U1: the call could repeat or build on an effect that is unknown. No approval overrides this.
+    match facts.outcome_block {
+        Some(OutcomeBlock::Unresolved) => builder.deny(Rule::U1, Reason::UnresolvedExecution),
+        Some(OutcomeBlock::Pending) => builder.deny(Rule::U1, Reason::OutcomePending),
+        Some(OutcomeBlock::Aborted) => builder.deny(Rule::U1, Reason::CallAborted),
+        None => {}
     }
     if session_limits_apply && !facts.budget_off {
         // Both the total budget and the meters (limits per calendar period) must cover the call.

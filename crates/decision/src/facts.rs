@@ -59,6 +59,8 @@ pub struct Facts<'a> {
     pub call_limit_exceeded: bool,
     /// P3: the guard requires the arguments, but the request does not contain them.
     pub params_missing: bool,
+    /// U1: set if an unknown outcome or an abort prevents the call.
+    pub outcome_block: Option<OutcomeBlock>,
     /// R5, R5b, R8, X: the account's balance, or `None` if there is no account.
     pub budget: Option<BudgetFacts>,
     /// R5, R5b: skips the two budget checks although `budget` is set. Only SP/1.0 test vectors need
@@ -192,6 +194,16 @@ crate::string_enum! {
         0 Overrun "overrun",
         /// The remaining amount is zero or negative, which blocks even a free call.
         1 Exhausted "exhausted",
+    }
+
+    /// The reason why rule U1 denies a call.
+    pub enum OutcomeBlock {
+        /// An earlier call of the agent is unresolved.
+        0 Unresolved "unresolved",
+        /// A conflicting call of the agent has not been reported yet.
+        1 Pending "pending",
+        /// This call was allowed and then aborted.
+        2 Aborted "aborted",
     }
 
     /// A final state of an approval, in which it can no longer allow the original call.

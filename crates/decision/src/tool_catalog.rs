@@ -121,7 +121,7 @@ crate::stored! {
         8 level: u32,
         /// The arguments to inspect.
         9 inspect: Vec<Inspect>,
-        /// Whether the tool only reads. This is stored but does not affect the verdict.
+        /// Whether the tool only reads, so that an unknown outcome does not affect it.
         10 read_only: bool,
     }
 

@@ -242,6 +242,13 @@ reasons! {
     43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has reached its token limit.";
     44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has reached its cost limit.";
     45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many consecutive calls were denied.";
+    // Unknown outcomes and aborts
+    64 UnresolvedExecution: "unresolved_execution", PolicyViolation,
+        "The outcome of an earlier call is unknown, so only read-only tools can run until an operator \
+         reconciles it. The operator can find it with `haltgate session unresolved`.";
+    65 OutcomePending: "outcome_pending", PolicyViolation,
+        "This call must wait until the outcome of an earlier call has been reported.";
+    66 CallAborted: "call_aborted", PolicyViolation, "The call was aborted by an operator or by its deadline.";
     // The per-call cost limit
     46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
         "The estimated cost exceeds the limit for a single call.";

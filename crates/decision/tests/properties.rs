@@ -257,6 +257,7 @@ impl Call {
             policy_denied: flag(7).then_some("p1"),
             call_limit_exceeded: false,
             params_missing: flag(8),
+            outcome_block: (flag(8) && flag(17)).then_some(decision::facts::OutcomeBlock::Unresolved),
             budget: self.budget,
             budget_off: flag(9),
             estimate: self.estimate,

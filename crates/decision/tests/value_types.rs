@@ -360,6 +360,13 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
             DenyReason::PolicyViolation,
         ),
         (
+            Reason::UnresolvedExecution,
+            "unresolved_execution",
+            D::PolicyViolation,
+        ),
+        (Reason::OutcomePending, "outcome_pending", D::PolicyViolation),
+        (Reason::CallAborted, "call_aborted", D::PolicyViolation),
+        (
             Reason::OperationNotAllowed,
             "escalation:operation_not_allowed",
             D::PolicyViolation,

@@ -201,7 +201,10 @@ impl State {
                     }
                     self.approvals_changed.send_replace(());
                 }
-                Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => {}
+                Event::Settled { .. }
+                | Event::HoldExpired
+                | Event::CallAborted { .. }
+                | Event::SessionOpened => {}
             }
         }
     }

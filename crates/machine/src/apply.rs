@@ -152,6 +152,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::EraseArguments(erase) => op::recorded_arguments::erase(ctx, erase),
         Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
         Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
+        Command::AbortCall(command) => op::open_call::abort(ctx, command),
+        Command::ReconcileCall(command) => op::open_call::reconcile(ctx, command),
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
         Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
         Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),

@@ -40,6 +40,7 @@ pub use crate::row::Successor;
 use crate::row::credential::TokenAccess;
 use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
+use crate::row::outcome::ReconciledOutcome;
 use crate::row::price::{Quote, Tokens};
 use crate::scope::{AccountId, GuardScope, Scope};
 
@@ -149,6 +150,10 @@ decision::stored! {
         50 RevealSecrets(RevealSecrets),
         /// Extends the budget holds for calls that are still running.
         51 RenewHolds(RenewHolds),
+        /// Tells an agent to stop one call.
+        150 AbortCall(AbortCall),
+        /// Records the real outcome of a tracked call.
+        151 ReconcileCall(ReconcileCall),
         /// Records that a user requested recorded arguments.
         60 ViewArguments(ViewArguments),
         /// Erases recorded arguments.
@@ -187,6 +192,7 @@ macro_rules! impl_caller {
 }
 
 impl_caller! {
+    AbortCall ReconcileCall
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
@@ -726,6 +732,41 @@ decision::stored! {
         3 justification: String,
         /// The idempotency key.
         4 request: Request,
+    }
+
+    /// Tells an agent to stop one call.
+    pub struct AbortCall {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The session that made the call.
+        1 session: SessionId,
+        /// The number of the call.
+        2 call_number: u64,
+        /// The caller's justification, for the audit log.
+        3 justification: String,
+        /// The idempotency key.
+        4 request: Request,
+    }
+
+    /// Records the real outcome of a tracked call. It names the agent, because the session may have
+    /// been deleted.
+    pub struct ReconcileCall {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The session that made the call.
+        1 session: SessionId,
+        /// The number of the call.
+        2 call_number: u64,
+        /// The caller's justification, for the audit log.
+        3 justification: String,
+        /// The idempotency key.
+        4 request: Request,
+        /// The agent's organization.
+        5 organization: OrganizationId,
+        /// The agent that made the call.
+        6 agent: AgentId,
+        /// What really happened.
+        7 outcome: ReconciledOutcome,
     }
 
     /// An operator's action on a session.

@@ -32,6 +32,11 @@ pub enum Event {
         /// The session that was reset.
         session: SessionId,
     },
+    /// One call of a session was aborted.
+    CallAborted {
+        /// The session that made the call.
+        session: SessionId,
+    },
     /// A halt was engaged.
     Engaged {
         /// The scope of the halt.
@@ -74,6 +79,7 @@ impl Event {
         match self {
             Self::Tripped { .. }
             | Self::CircuitReset { .. }
+            | Self::CallAborted { .. }
             | Self::ApplicableHaltsChanged
             | Self::Engaged { .. }
             | Self::Released { .. }

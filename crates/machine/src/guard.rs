@@ -9,3 +9,4 @@ mod inheritance;
 pub(crate) mod model_cost;
 pub mod model_price;
 pub mod run_limits;
+pub(crate) mod unresolved;

@@ -12,6 +12,7 @@
 
 mod guards_and_sessions;
 mod meters;
+mod outcomes;
 mod runs;
 mod usage;
 
@@ -25,6 +26,7 @@ pub use usage::AuditedUsage;
 use crate::row::key::{
     current_usage_range, pending_action_index_range, pending_action_range, revocation_range,
 };
+use crate::row::outcome::TrackedCalls;
 use crate::row::{
     Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
     Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
@@ -92,6 +94,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         ),
         current_usage_range(None, None),
         usage::all_periods(),
+        TrackedCalls::range(None),
         revocation_range(None),
         pending_action_range(),
         pending_action_index_range(None),
@@ -141,6 +144,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     // stored amounts.
     check.allocations();
     check.meters();
+    check.outcomes();
     check.accounts();
     check.runs();
     check.pending_actions();

@@ -10,6 +10,7 @@ pub(crate) mod console_session;
 pub(crate) mod decide_approval;
 pub(crate) mod fire_timers;
 pub(crate) mod kill_switch;
+pub(crate) mod open_call;
 pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
 pub(crate) mod put_guard;

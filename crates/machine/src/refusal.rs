@@ -328,6 +328,8 @@ decision::stored! {
         5 Halt(Scope),
         #[error("identity {0} is not revoked")]
         6 Revocation(String),
+        #[error("call {0} of this session does not need to be reconciled; run `haltgate session unresolved` to see the calls that do")]
+        150 TrackedCall(u64),
         #[error("this session has not received the call that the report describes; retry the report if the call may still be in flight")]
         7 Call,
         #[error("service token {0} not found; run `haltgate token list` to see the IDs")]
@@ -352,6 +354,8 @@ decision::stored! {
         5 SessionEnded,
         #[error("the session's circuit breaker is not tripped")]
         6 NotTripped,
+        #[error("call {0} is not a running tool call; run `haltgate session calls` to see the calls that can be aborted")]
+        150 CallNotRunning(u64),
         #[error("the session is not paused")]
         8 NotPaused,
         #[error("the session has no labels")]

@@ -27,6 +27,7 @@ pub mod idempotency;
 pub mod key;
 pub mod meter;
 pub mod nonces;
+pub mod outcome;
 pub mod pending_action;
 pub mod price;
 pub mod reply;
@@ -55,7 +56,7 @@ pub use credential::{
     CONSOLE_TOUCH_INTERVAL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, ConsoleSession,
     Credential, RevokedCredential, TOKENS_MAX, TokenAccess,
 };
-use decision::{ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
+use decision::{AgentId, ApprovalId, CredentialId, OrganizationId, RequestId, SessionId, Timestamp};
 pub use decision::{HaltMode, Limit};
 pub use erasure::Erasure;
 pub use guard::{
@@ -66,6 +67,7 @@ pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROV
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
 pub use key::{Key, Requester, Timer};
 pub use nonces::Nonces;
+use outcome::TrackedCalls;
 pub use pending_action::{Actor, PendingAction};
 pub use revocation::{REVOCATION_KEY_BYTES_MAX, REVOKED_MAX, REVOKED_PER_ORGANIZATION_MAX, Revoked};
 pub use run::{Run, RunHalt, RunPause};
@@ -118,6 +120,8 @@ decision::stored! {
         15 Revoked(Revoked),
         /// The stops and labels of a run.
         16 Run(Box<Run>),
+        /// The calls of an agent whose outcome is not known.
+        150 TrackedCalls(TrackedCalls),
         /// An API key, console link or console session.
         17 Credential(Credential),
         /// The delivery progress of a notification channel.
@@ -301,6 +305,7 @@ tables! {
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());
     Run(boxed) by RunId: |id| Key::Run(id.clone());
+    TrackedCalls() by (OrganizationId, AgentId): |(organization, agent)| Key::TrackedCalls(organization.clone(), agent.clone());
     RunId() by SessionId: |id| Key::RunIndex(id.clone());
     Actor() by PendingAction: |action| Key::PendingAction(action.clone());
     Credential() by CredentialId: |id| Key::Credential(id.clone());

@@ -95,6 +95,14 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(CommandKind::ResetLatch, &command.request, &command.justification)
                 .with("scope", &command.scope)
         }
+        Command::ReconcileCall(command) => with_request(
+            CommandKind::ReconcileCall,
+            &command.request,
+            &command.justification,
+        )
+        .with("session", &command.session)
+        .with("call_number", command.call_number)
+        .with("outcome", command.outcome),
         Command::ClearLabels(command) => {
             with_request(CommandKind::ClearLabels, &command.request, &command.justification)
                 .with("session", &command.session)
@@ -160,6 +168,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::RegisterKey(_)
         | Command::RecordRetention(_)
         | Command::Seal(_)
+        | Command::AbortCall(_)
         | Command::RecordMembership(_)
         | Command::RecordAuthFailure(_)
         | Command::Redeem(_)

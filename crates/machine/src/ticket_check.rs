@@ -6,6 +6,7 @@ use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 
 use crate::active_halts::ActiveHalts;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::unresolved::check_allowed_call;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
 
 /// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.
@@ -39,6 +40,10 @@ pub fn rejection_reason(
         circuit_tripped: session.trip.is_some(),
         // `decide` denies with the name in this field, so it also serves for a failed ticket check.
         delegation_failed: failed,
+        outcome_block: match call {
+            Some(call) => check_allowed_call(rows, session, &path, call)?,
+            None => None,
+        },
         ..Facts::default()
     });
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))

@@ -49,6 +49,8 @@ mod approvals;
 mod budgets;
 #[path = "script_runner/labels_and_rules.rs"]
 mod labels_and_rules;
+#[path = "script_runner/outcomes.rs"]
+mod outcomes;
 #[path = "script_runner/output.rs"]
 mod output;
 #[path = "script_runner/parse.rs"]
@@ -183,6 +185,7 @@ impl Script {
                 self.policy_command(name, args)?
             }
             "post" => Command::PostExec(self.post_exec(args)?),
+            "abort" | "reconcile" => self.open_call_command(name, args)?,
             "heartbeat" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
             }),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use decision::{ApprovalId, HaltScope, Reason, SessionId};
 use machine::query;
+use machine::row::outcome::AbortedCall;
 use machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session, SessionStatus};
 use wire::admin::approval;
 use wire::proto::shackle::v1 as proto;
@@ -20,6 +21,8 @@ pub struct SessionControlState {
     abort: Option<Reason>,
     /// The status of each approval request that the stream has seen open.
     approvals: BTreeMap<ApprovalId, ApprovalStatus>,
+    /// The single calls that the agent must stop.
+    aborted_calls: Vec<AbortedCall>,
 }
 
 impl SessionControlState {
@@ -41,6 +44,7 @@ impl SessionControlState {
                 (SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale, None) => None,
             },
             approvals: approvals(rows, &session, sent)?,
+            aborted_calls: session.aborted_calls.unwrap_or_default(),
         })
     }
 
@@ -84,6 +88,18 @@ impl SessionControlState {
             && (self.stop.is_some() || self.abort.is_some())
         {
             push(proto::ControlKind::Resume, String::new(), String::new());
+        }
+        for call in current
+            .aborted_calls
+            .iter()
+            .filter(|call| !self.aborted_calls.contains(call))
+        {
+            changes.push(proto::WatchControlResponse {
+                kind: proto::ControlKind::AbortCall.into(),
+                reason: call.cause.to_string(),
+                aborted_call: Some(wire::agent::session::aborted_call(call)),
+                ..Default::default()
+            });
         }
         for (id, status) in &current.approvals {
             if self.approvals.get(id) != Some(status) {

@@ -1,5 +1,6 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
+use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
     Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
@@ -83,6 +84,8 @@ proposals! {
     ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition);
     DeleteBudget => DeleteBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition;
+    AbortCall   => AbortCall   { Reply::Done(value) => value } -> CommitPosition;
+    ReconcileCall => ReconcileCall { Reply::Done(value) => value } -> CommitPosition;
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition);
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition;

@@ -63,6 +63,7 @@ impl AllowedCall {
         result_hash: Option<Digest>,
     ) -> impl Future<Output = bool> + use<> {
         if let Some(report) = &mut self.report.report {
+            report.set_execution(Execution::Completed);
             report.success = error.is_none();
             report.error_message = truncate(error.unwrap_or_default());
             report.result_hash = result_hash

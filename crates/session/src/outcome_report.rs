@@ -67,19 +67,20 @@ impl OutcomeReport {
     }
 
     /// Records that the tool is starting. If the report is dropped from now on, it says that the
-    /// call failed at an unknown cost.
+    /// call was aborted at an unknown cost.
     pub fn start(&mut self) {
         self.is_resubmitting = false;
         if let Some(report) = &mut self.report {
-            report.set_execution(sp::Execution::Completed);
+            report.set_execution(sp::Execution::Aborted);
             "the tool was canceled".clone_into(&mut report.error_message);
         }
     }
 
     /// Reports the tool's outcome or error, and waits until the report has been delivered or has
     /// failed. Dropping this future does not cancel the delivery.
-    pub async fn finish(mut self, result: Result<Outcome, String>) {
+    pub async fn finish(mut self, execution: sp::Execution, result: Result<Outcome, String>) {
         if let Some(report) = &mut self.report {
+            report.set_execution(execution);
             report.success = result.is_ok();
             match result {
                 Ok(outcome) => {

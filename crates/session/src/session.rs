@@ -116,8 +116,12 @@ impl GuardedSession {
             reason = allowed.stopped() => Err(RunError::Aborted { reason }),
             outcome = tool(params) => outcome.map_err(RunError::Tool),
         };
+        let execution = match outcome {
+            Err(RunError::Aborted { .. }) => sp::Execution::Aborted,
+            _ => sp::Execution::Completed,
+        };
         let reported = outcome.as_ref().map(|output| output.outcome.clone());
-        allowed.report.finish(reported.map_err(ToString::to_string)).await;
+        allowed.report.finish(execution, reported.map_err(ToString::to_string)).await;
         outcome.map(|output| output.value)
     }
 

@@ -56,6 +56,7 @@ pub(crate) mod table {
     pub const PENDING_ACTION_INDEX: u8 = 102;
     pub const TOKEN_INDEX: u8 = 110;
     pub const ERASURE: u8 = 120;
+    pub const TRACKED_CALLS: u8 = 150;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -140,6 +141,10 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
         Key::ScopeState(account) => writer.byte(table::SCOPE_STATE).account(account),
         Key::Revoked(revocation_key) => writer.byte(table::REVOKED).text(revocation_key),
         Key::Run(id) => writer.byte(table::RUN).run(id),
+        Key::TrackedCalls(organization, agent) => writer
+            .byte(table::TRACKED_CALLS)
+            .text(organization.as_str())
+            .text(agent.as_str()),
         Key::RunIndex(id) => writer.byte(table::RUN_INDEX).text(id.as_str()),
         Key::PendingAction(action) => writer.byte(table::PENDING_ACTION).pending_action(action),
         Key::PendingActionIndex(user, action) => writer
@@ -199,6 +204,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::SCOPE_STATE => Key::ScopeState(reader.account()?),
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(reader.run()?),
+        table::TRACKED_CALLS => Key::TrackedCalls(reader.organization()?, reader.agent()?),
         table::RUN_INDEX => Key::RunIndex(reader.session()?),
         table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
         table::PENDING_ACTION_INDEX => Key::PendingActionIndex(reader.text()?, reader.pending_action()?),
@@ -325,6 +331,7 @@ impl Writer {
     fn timer(&mut self, timer: &Timer) -> &mut Self {
         match timer {
             Timer::HoldExpiry(id, number) => self.byte(0).text(id.as_str()).number(*number),
+            Timer::CallDeadline(id, number) => self.byte(150).text(id.as_str()).number(*number),
             Timer::SessionIdle(id) => self.byte(1).text(id.as_str()),
             Timer::SessionEnd(id) => self.byte(2).text(id.as_str()),
             Timer::SessionRemoval(id) => self.byte(3).text(id.as_str()),
@@ -489,6 +496,7 @@ impl Reader<'_> {
     fn timer(&mut self) -> Result<Timer, KeyError> {
         match self.byte()? {
             0 => Ok(Timer::HoldExpiry(self.session()?, self.number()?)),
+            150 => Ok(Timer::CallDeadline(self.session()?, self.number()?)),
             1 => Ok(Timer::SessionIdle(self.session()?)),
             2 => Ok(Timer::SessionEnd(self.session()?)),
             3 => Ok(Timer::SessionRemoval(self.session()?)),

@@ -630,7 +630,7 @@ pub(crate) fn digest_bytes(digest: Option<Digest>) -> Vec<u8> {
     digest.map_or(Vec::new(), |digest| digest.as_bytes().to_vec())
 }
 
-fn above_zero(field: &'static str, value: u64) -> Result<(), ValidationError> {
+pub(crate) fn above_zero(field: &'static str, value: u64) -> Result<(), ValidationError> {
     match value {
         0 => reject(field, "must be 1 or more"),
         _ => Ok(()),

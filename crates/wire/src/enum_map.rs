@@ -5,6 +5,7 @@
 
 use decision::DenyReason;
 use decision::facts::Mode;
+use machine::row::outcome::UnresolvedPolicy;
 use machine::row::{RecordArguments, SessionStatus};
 use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
 
@@ -58,6 +59,7 @@ map_enums! {
     trip_policy read_trip_policy TripPolicy TripPolicy { Behavior = Behavior, EveryDenial = EveryDenial, Never = Never }
     pause_scope read_pause_scope PauseScope PauseScope { Session = Session, Call = Call }
     latch_scope read_latch_scope LatchScope LatchScope { Session = Session, Agent = Agent }
+    unresolved read_unresolved UnresolvedPolicy UnresolvedPolicy { Ignore = Ignore, Block = Block, Serialize = Serialize }
     record_arguments read_record_arguments RecordArguments RecordArguments {
         None = None, Approvals = Approvals, Denials = Denials, All = All
     }

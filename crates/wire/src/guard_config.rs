@@ -159,6 +159,8 @@ settings! {
     tool_limits = tool_overrides;
     on_deny_rules = on_deny_rules;
     latch_scope = latch_scope;
+    unresolved = unresolved;
+    call_deadline = call_deadline_seconds;
     max_agent_sessions = max_sessions_per_agent;
     max_organization_sessions = max_sessions_per_organization;
     ticket_ttl = ticket_ttl_seconds;

@@ -90,6 +90,9 @@ macro_rules! rpcs {
                 SessionsResume        Resume              resume(SessionsResumeRequest)                    SessionsResumeResponse        OPERATE         one
                 SessionsTerminate     Terminate           terminate(SessionsTerminateRequest)              SessionsTerminateResponse     OPERATE         one
                 SessionsClearLabels   ClearLabels         clear_labels(SessionsClearLabelsRequest)         SessionsClearLabelsResponse   OPERATE         one
+                SessionsListCalls     ListCalls           list_calls(SessionsListCallsRequest)             SessionsListCallsResponse     READ            one
+                SessionsAbortCall     AbortCall           abort_call(SessionsAbortCallRequest)             SessionsAbortCallResponse     OPERATE         one
+                SessionsReconcileCall ReconcileCall       reconcile_call(SessionsReconcileCallRequest)     SessionsReconcileCallResponse OPERATE         one
             }
             "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one
@@ -222,6 +225,7 @@ impl Rpc {
             Self::HaltsEngage
                 | Self::SessionsPause
                 | Self::SessionsTerminate
+                | Self::SessionsAbortCall
                 | Self::IdentitiesRevoke
                 | Self::CredentialsRevoke
                 | Self::TokensRevoke

@@ -120,6 +120,8 @@ fn values(key: &str) -> (Combination, Value) {
         "trip_policy" => (Tighter, json!(["never", "behavior", "every_denial"])),
         "pause_scope" => (Tighter, json!(["call", "session"])),
         "latch_scope" => (Tighter, json!(["session", "agent"])),
+        "unresolved" => (Tighter, json!(["ignore", "block", "serialize"])),
+        "call_deadline_seconds" => (Tighter, json!([0, 60, 30])),
         "record_arguments" => (Tighter, json!(["none", "approvals", "denials", "all"])),
         "argument_retention_days" => (Tighter, json!([1, 30, 400])),
         "on_deny_rules" => (Tighter, json!([["R5", "R6"], ["R6"], []])),

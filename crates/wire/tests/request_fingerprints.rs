@@ -123,6 +123,7 @@ fn fingerprint_covers_every_relevant_field() {
     let mut unchecked = requests_with_id();
     check_agent_requests(&mut unchecked);
     check_session_commands(&mut unchecked);
+    check_open_call_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
     check_allocation_commands(&mut unchecked);
     check_other_admin_commands(&mut unchecked);
@@ -1035,6 +1036,64 @@ fn check_other_admin_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>
             ("without_params", Unchanged, |message| {
                 message.without_params = true
             }),
+        ],
+    );
+}
+
+fn check_open_call_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::SessionsAbortCallRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        call_number: 1,
+        justification: text("test"),
+    };
+    let request = |message: &_| wire::admin::open_call::abort(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "SessionsAbortCallRequest",
+        &base,
+        request,
+        &[
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
+            ("call_number", Changed, |message| message.call_number = 2),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+        ],
+    );
+
+    let base = admin::SessionsReconcileCallRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        call_number: 1,
+        justification: text("test"),
+        agent: text("org/acme/agent/a"),
+        outcome: text("failed"),
+    };
+    let request = |message: &_| {
+        wire::admin::open_call::reconcile(message, caller())
+            .unwrap()
+            .request
+    };
+    check_fields(
+        unchecked,
+        "SessionsReconcileCallRequest",
+        &base,
+        request,
+        &[
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
+            ("call_number", Changed, |message| message.call_number = 2),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
+            ("agent", Changed, |message| {
+                message.agent = text("org/acme/agent/b")
+            }),
+            ("outcome", Changed, |message| message.outcome = text("executed")),
         ],
     );
 }

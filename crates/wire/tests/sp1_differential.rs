@@ -490,6 +490,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         labels_added: false,
         attempt: None,
         allowed_under: None,
+        supervision: None,
     };
     rows.insert(Key::Call(session_id(), 1), Row::Call(Box::new(stored)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

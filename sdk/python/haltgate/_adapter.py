@@ -175,12 +175,12 @@ class Authorizer:
     async def call_async(
         self, tool: str, arguments: Arguments | Mapping[str, Any], origin: Origin = _NO_ORIGIN
     ) -> AsyncIterator[Execution | Denied]:
-        """Works like `call`, and also cancels the block if the session is halted."""
+        """Works like `call`, and also cancels the block after a halt or an abort."""
         execution = await self.begin_async(tool, arguments, origin)
         if isinstance(execution, Denied):
             yield execution
             return
-        with self.stopping(), execution.running():
+        with self.stopping(), execution.running(), execution._call._abortable():
             async with cancel_on_halt(self.session):
                 yield execution
 

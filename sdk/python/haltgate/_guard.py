@@ -270,7 +270,7 @@ def _wrap_coroutine(prepare: _Prepare) -> Callable[..., Any]:
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         invocation = prepare(args, kwargs)
         call = await invocation.call._begin_async()
-        with invocation.reporting(), call._span.current():
+        with invocation.reporting(), call._span.current(), call._abortable():
             result = await invocation.run()
             call.done(result=result)
             return result

@@ -25,6 +25,9 @@ _MAX_MODEL_BYTES = 256
 _MAX_TOKENS = 2**53 - 1
 _MAX_COST = Decimal(9_000_000_000)
 
+CANCELED = "cancelled"
+"""The error message of a tool that was canceled or interrupted."""
+
 
 def build_outcome(
     ok: object,
@@ -81,7 +84,7 @@ def describe_error(error: BaseException) -> str:
     """Returns the error message to report for an exception that a tool raised."""
     # KeyboardInterrupt and CancelledError are not subclasses of Exception.
     if not isinstance(error, Exception):
-        return "cancelled"
+        return CANCELED
     return _text("".join(traceback.format_exception_only(error)).strip(), _MAX_ERROR_BYTES)
 
 

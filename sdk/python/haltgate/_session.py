@@ -21,14 +21,16 @@ rules in the cluster.
 from __future__ import annotations
 
 import copy
+import json
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
+from haltgate._abort import Aborts
 from haltgate._client_logic import (
     Money,
     Steps,
@@ -46,7 +48,7 @@ from haltgate._edits import apply_edit
 from haltgate._http import Request, log
 from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, OpenStreams
 from haltgate._outbox import Report
-from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
+from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
 from haltgate._requests import (
     CallRequest,
@@ -92,6 +94,9 @@ class BaseSession(Generic[CallType]):
         # Functions that send their last reports before this object stops using the session.
         self._exit_listeners: list[Callable[[], object]] = []
         self._halt_listeners: list[Callable[[str], object]] = []
+        self._aborts = Aborts()
+        # Whether the guard has made a call wait for the outcome of an earlier one.
+        self._reports_first = False
         # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
         self._watcher = Watcher(transport, "", self)
         # The request always has a session key, so that repeating it finds the same session.
@@ -106,7 +111,7 @@ class BaseSession(Generic[CallType]):
         self._lost_attempts: dict[tuple[int, str], tuple[CallRequest, Report]] = {}
         # The IDs of the calls that are waiting for approval.
         self._pending_ids: set[str] = set()
-        # Reports with labels that the cluster may not have accepted yet, by session and call ID.
+        # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._label_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
         self._open_streams = OpenStreams()
@@ -356,9 +361,9 @@ class BaseSession(Generic[CallType]):
         self._watcher.notify(listener)
 
     def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
-        """Queues an outcome report. One with labels is also kept for `_deliver_labels`."""
+        """Queues an outcome report. `_deliver_labels` also gets one that restricts the session."""
         request = outcome_request(session_id, call_id, outcome)
-        if outcome.get("labels"):
+        if outcome.get("labels") or outcome.get("execution") in ("aborted", "unknown"):
             self._label_reports[session_id, call_id] = request
         self._transport._outbox.put(request)
 
@@ -411,11 +416,15 @@ class BaseSession(Generic[CallType]):
         # The key still refers to a session whose end request is in the outbox. End that session
         # now and register a new one, so that the session does not end in the middle of this run.
         self._transport._outbox.retry_now(id)
+        yield from self._wait_for_reports(id)
+        yield from send(end_request(id), lambda body: None)
+        return (yield from send(self._register_request, _parse_session_id))
+
+    def _wait_for_reports(self, id: str) -> Steps[None]:
+        """Waits until the session's reports are delivered, or for the client's timeout."""
         deadline = monotonic() + self._transport._cluster.timeout
         while self._transport._outbox.has_outcomes(id) and monotonic() < deadline:
             yield 0.005
-        yield from send(end_request(id), lambda body: None)
-        return (yield from send(self._register_request, _parse_session_id))
 
     def _new_request(
         self,
@@ -455,10 +464,16 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         yield from self._deliver_labels()
+        if self._reports_first:
+            yield from self._wait_for_reports(self.id)
         # Remember the current watcher. If another thread reopens the session during the request,
         # the code below must stop this watcher and not the new one.
         watcher = self._watcher
         verdict = yield from self._decide(call, wait)
+        if verdict.reason == "outcome_pending" and not self._reports_first:
+            # The call may have overtaken the report of the previous one.
+            self._reports_first = True
+            return (yield from self._request(call, wait))
         if verdict.reason != "session_stale":
             return verdict
         # The session missed its heartbeats, for example while this machine was suspended. Stopping
@@ -468,7 +483,7 @@ class BaseSession(Generic[CallType]):
         return (yield from self._decide(call, wait))
 
     def _deliver_labels(self) -> Steps[None]:
-        """Sends the reports that have labels, so that no call is evaluated without them.
+        """Sends the reports with labels or an unknown outcome before another call is evaluated.
 
         The outbox also sends these reports, but the cluster ignores duplicates.
         """
@@ -477,7 +492,14 @@ class BaseSession(Generic[CallType]):
                 if not report.is_accepted:
                     yield from self._transport._report_steps(report)
             except Unavailable as error:
-                if error.reason != "SESSION_NOT_FOUND":
+                # If the cluster refuses an unknown outcome, the call's hold expires instead.
+                has_labels = bool(json.loads(report.body or b"{}").get("labels"))
+                if not has_labels and error.reason.lower() in (
+                    "daemon_unavailable",
+                    "rate_limited",
+                ):
+                    raise
+                if has_labels and error.reason != "SESSION_NOT_FOUND":
                     detail = (
                         f"the session cannot continue without the labels of call {call_id}, "
                         f"whose report failed: {str(error).removesuffix(f' ({error.reason})')}"
@@ -565,11 +587,28 @@ class BaseCall:
         self._expected = self._encoded.values
         # The request that the cluster allowed, until its outcome has been reported.
         self._allowed: CallRequest | None = None
+        self._is_unknown = False
         # This is held from the start of authorization, and is released only if that fails.
         self._in_use = threading.Lock()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._fields['tool']}>"
+
+    @property
+    def aborted(self) -> str | None:
+        """The reason why this running call was aborted, or `None` if it may continue.
+
+        The reason is `aborted_by_operator` or `deadline_exceeded`. An async tool is canceled
+        automatically. A synchronous tool must check this property, and raise an exception to stop.
+        """
+        return self._session._aborts.reasons.get(self._abort_key())
+
+    def _abort_key(self) -> tuple[str, str]:
+        return session_path(self._session.id), self.id
+
+    def _abortable(self) -> AbstractContextManager[None]:
+        """Returns a context manager that cancels an async block if this call is aborted."""
+        return self._session._aborts.canceling(self._abort_key())
 
     def done(
         self,
@@ -610,6 +649,15 @@ class BaseCall:
             "cost": self._outcome.get("cost") if cost is None else report_cost(cost),
             "labels": self._outcome.get("labels"),
         }
+
+    def unknown(self) -> None:
+        """Records that the tool may or may not have had its effect, for example after a timeout.
+
+        This is reported when the `with` block exits, together with any cost from `done`. If the
+        guard sets `unresolved`, the agent can then use only read-only tools until an operator
+        reconciles the call.
+        """
+        self._is_unknown = True
 
     def not_started(self) -> None:
         """Records that the tool was allowed but did not start, so that the call is not charged.
@@ -720,17 +768,24 @@ class BaseCall:
         fields = {**self._outcome, "attempt": allowed.attempt}
         if "execution" not in fields and fields.get("cost") is None:
             fields["cost"] = self._edited_estimate
+        if self._is_unknown:
+            return fields | {"execution": "unknown", "ok": False}
+        # A tool that fails after it was told to stop may have had a part of its effect.
+        if fields.get("ok") is False and (
+            fields.get("error") == CANCELED or self.aborted or self._session.halted
+        ):
+            fields["execution"] = "aborted"
         return fields
 
     def _write_ahead(self) -> None:
-        """Stores a failure report in the journal, if there is one.
+        """Stores an unknown outcome in the journal, if there is one.
 
         The real report replaces it, so the next process sends it only if this process exits while
         the tool is running.
         """
         if (allowed := self._allowed) and self._session._transport._journal:
             crashed = {"ok": False, "error": "the process exited while the tool was running"}
-            outcome = self._report_fields(allowed) | crashed
+            outcome = self._report_fields(allowed) | crashed | {"execution": "unknown"}
             self._session._transport._outbox.write_ahead(
                 outcome_request(allowed.session_id, self.id, outcome)
             )

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import Any, Protocol
 
+from haltgate._abort import Aborts
 from haltgate._http import Connection, HttpProtocol, Request, RetryableError
 from haltgate._transport import Transport
 from haltgate.verdict import Unavailable
@@ -41,6 +42,7 @@ Listener = Callable[[str], object]
 
 class _HasListeners(Protocol):
     _halt_listeners: list[Listener]
+    _aborts: Aborts
 
 
 class Watcher:
@@ -54,6 +56,7 @@ class Watcher:
         # The reference is weak so that an abandoned session is garbage collected, even if its own
         # listeners refer to it.
         self._session = weakref.ref(session)
+        self._aborts = session._aborts
         # The listeners that have been called for the current halt, keyed by their `id()`.
         self._notified: dict[int, object] = {}
         self._next_poll = 0.0
@@ -128,8 +131,11 @@ class Watcher:
         halted = aborted = None
         has_ended = False
         while not self.stopped:
-            for event, reason in _take_events(connection.http):
-                if event == "halt":
+            for event, data in _take_events(connection.http):
+                reason = data.get("reason")
+                if event == "abort_call":
+                    self._aborts.add((self._path, data["call"]), reason or event)
+                elif event == "halt":
                     halted = reason or event
                 elif event == "abort":
                     aborted = reason or event
@@ -159,6 +165,8 @@ class Watcher:
     def _poll(self) -> str | None:
         """Returns the same reason to stop that the event stream would give, or `None`."""
         state = self._request("GET", self._path)
+        for call_id, reason in state.get("aborted_calls", {}).items():
+            self._aborts.add((self._path, call_id), reason)
         if state.get("status") == "TERMINATED":
             return "session_terminated"
         scope, halted = state.get("halted_by"), None
@@ -194,12 +202,12 @@ def _has_event(http: HttpProtocol) -> bool:
     return b"event:" in http.body
 
 
-def _take_events(http: HttpProtocol) -> Iterator[tuple[str, str | None]]:
-    """Removes the complete events from the response buffer, and yields their names and reasons."""
+def _take_events(http: HttpProtocol) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Removes the complete events from the response buffer, and yields their names and data."""
     while (end := http.body.find(b"\n\n")) >= 0:
         # `splitlines` would also split at the Unicode line separators in an operator's note.
         lines = http.body[:end].decode().split("\n")
         del http.body[: end + 2]
         fields = dict(line.split(": ", 1) for line in lines if not line.startswith(":"))
         if fields:
-            yield fields["event"], json.loads(fields["data"]).get("reason")
+            yield fields["event"], json.loads(fields["data"])

@@ -167,11 +167,19 @@ class AsyncCall(BaseCall):
     async def __aenter__(self) -> Self:
         await self._begin_async()
         self._enter_span()
+        self._abort_scope = self._abortable()
+        self._abort_scope.__enter__()
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._exit(error)
-        self._exit_span()
+        try:
+            if error is None:
+                self._abort_scope.__exit__(None, None, None)
+            else:
+                self._abort_scope.__exit__(type(error), error, error.__traceback__)
+        finally:
+            self._exit(error)
+            self._exit_span()
 
 
 class AsyncSession(BaseSession[AsyncCall]):

@@ -28,6 +28,7 @@ from langgraph.types import Command
 from pydantic import PrivateAttr
 
 from haltgate import _auto_metering
+from haltgate._abort import CallAborted
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin, refusal
 from haltgate._arguments import (
     Arguments,
@@ -309,15 +310,18 @@ class _GuardedTool(BaseTool):
             return await BaseTool.ainvoke(self._failing(error), input, config, **kwargs)
         authorizer = self._middleware._authorizer
         origin = self._origin(config)
-        async with authorizer.call_async(call.name, call.arguments, origin) as execution:
-            if isinstance(execution, Denied):
-                return self._handle_denial(call, execution)
-            tool, input = call.bind(execution, self)
-            with _recording_pauses(execution):
-                result = await tool.ainvoke(input, self._step.tool_config(config), **kwargs)
-            execution.done(**_outcome(result))
-            _add_edit_notice(execution, result, call.id)
-            return result
+        try:
+            async with authorizer.call_async(call.name, call.arguments, origin) as execution:
+                if isinstance(execution, Denied):
+                    return self._handle_denial(call, execution)
+                tool, input = call.bind(execution, self)
+                with _recording_pauses(execution):
+                    result = await tool.ainvoke(input, self._step.tool_config(config), **kwargs)
+                execution.done(**_outcome(result))
+                _add_edit_notice(execution, result, call.id)
+                return result
+        except CallAborted as aborted:
+            return self._handle_denial(call, aborted)
 
     def _run(self, *args: Any, **kwargs: Any) -> Any:
         raise NotImplementedError(f"call {self.name} with invoke or ainvoke, which Haltgate guards")

@@ -41,6 +41,7 @@ from agents.tool_context import ToolContext
 from pydantic import ValidationError
 
 from haltgate import _adapter
+from haltgate._abort import CallAborted
 from haltgate._adapter import AnySession, Estimate, Origin
 from haltgate._arguments import Arguments, opaque_defaults, schema_validator, tool_name
 from haltgate._client_logic import Wait
@@ -338,6 +339,8 @@ class _GuardedInvoker:
             # The SDK would convert the exception to a result. `_finish_tool_call` raises it.
             setattr(context, _STOP_ATTRIBUTE, stop)
             return _error(context, stop.model_message)
+        except CallAborted as aborted:
+            return _error(context, aborted.model_message)
 
     async def _authorize_and_invoke(self, context: ToolContext[Any], input: str) -> Any:
         try:

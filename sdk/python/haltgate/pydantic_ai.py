@@ -19,6 +19,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
 from pydantic_ai.toolsets.function import FunctionToolsetTool
 
+from haltgate._abort import CallAborted
 from haltgate._adapter import AnySession, Authorizer, Estimate, Execution, Origin
 from haltgate._arguments import (
     Arguments,
@@ -207,7 +208,8 @@ class _GuardedToolset(WrapperToolset[Any]):
         async def authorize(
             arguments: Arguments, run: Callable[[Execution], Awaitable[Any]]
         ) -> Any:
-            async with self.authorizer.call_async(full_name, arguments, origin) as execution:
+            call = self.authorizer.call_async(full_name, arguments, origin)
+            async with _failing_if_aborted(), call as execution:
                 if isinstance(execution, Denied):
                     if self.suspend and isinstance(execution, ApprovalPending):
                         self.suspensions.add(ctx)
@@ -331,6 +333,15 @@ def _wrap_function(
         changes: dict[str, Any] = {"source_tool": _wrap_function(source, wrap)}
         return replace(tool, **changes)
     return tool
+
+
+@asynccontextmanager
+async def _failing_if_aborted() -> AsyncIterator[None]:
+    """Shows an abort to the model as a failure of the tool, so that the run continues."""
+    try:
+        yield
+    except CallAborted as aborted:
+        raise ToolFailed(aborted.model_message) from aborted
 
 
 def _full_name(name: str, tool: ToolsetTool[Any]) -> str:

@@ -127,7 +127,7 @@ def test_every_exit_from_the_block_is_reported(node: FakeNode, session: Session)
         "0.500000000",
         "OSError: ?",
     )
-    assert reported["stopped"] == {"ok": False, "error": "cancelled"}
+    assert reported["stopped"] == {"ok": False, "error": "cancelled", "execution": "aborted"}
 
 
 def test_canceled_task_is_reported_and_stays_canceled(node: FakeNode) -> None:
@@ -150,7 +150,7 @@ def test_canceled_task_is_reported_and_stays_canceled(node: FakeNode) -> None:
                 await task
 
     asyncio.run(main())
-    assert outcomes(node)["call_1"] == {"ok": False, "error": "cancelled"}
+    assert outcomes(node)["call_1"] == {"ok": False, "error": "cancelled", "execution": "aborted"}
 
 
 def test_wait_polls_until_the_call_is_approved(node: FakeNode, session: Session) -> None:
@@ -475,7 +475,11 @@ def test_journal_delivers_outcomes_after_a_crash(node: FakeNode, tmp_path: Path)
         until(lambda: "interrupted" in outcomes(node))
     assert outcomes(node) == {
         "completed": {"ok": True},
-        "interrupted": {"ok": False, "error": "the process exited while the tool was running"},
+        "interrupted": {
+            "ok": False,
+            "error": "the process exited while the tool was running",
+            "execution": "unknown",
+        },
     }
     assert sum(path.stat().st_size for path in journal.iterdir()) == 0
 

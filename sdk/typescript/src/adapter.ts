@@ -249,7 +249,7 @@ export class Execution {
   /**
    * Calls `tool`, and reports its result or its error unless `tool` has reported the call itself.
    *
-   * @throws RunStopped as soon as the session is halted, even if the tool ignores `signal`.
+   * @throws Denied as soon as a halt or an abort stops the call, even if the tool ignores `signal`.
    */
   async run<T>(tool: () => T | PromiseLike<T>): Promise<T> {
     try {
@@ -272,7 +272,7 @@ export class Execution {
     let onAbort = () => {};
     try {
       return await new Promise<T>((resolve, reject) => {
-        onAbort = () => signal.reason instanceof RunStopped && reject(signal.reason);
+        onAbort = () => signal.reason instanceof Denied && reject(signal.reason);
         signal.addEventListener("abort", onAbort);
         running.run(context, async () => this.call.enter(part)).then(resolve, reject);
       });

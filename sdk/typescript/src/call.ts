@@ -79,13 +79,17 @@ export function currentCall(): Call<object> | undefined {
 export class Call<P extends object = Record<string, unknown>> {
   /** The call's ID. If an approver edited the parameters, it is that of the replacement call. */
   readonly id: string;
-  /** Aborted with a `RunStopped` when the session is halted or ends. Pass it to the tool's I/O. */
+  /**
+   * Aborted with a `RunStopped` when the session is halted or ends, and with a `Denied` when an
+   * operator or a deadline aborts only this call. Pass it to the tool's I/O.
+   */
   readonly signal: AbortSignal;
   readonly #channel: Channel;
   readonly #attempt: Attempt;
   readonly #cleanUp: () => void;
   #outcome: ReportFields = { ok: true };
   #defaultCost: string | undefined;
+  #isUnknown = false;
   #state: "open" | "running" | "reported" = "open";
 
   private constructor(
@@ -99,7 +103,7 @@ export class Call<P extends object = Record<string, unknown>> {
   ) {
     const { channel, attempt, signal } = context;
     const controller = new AbortController();
-    const untrack = channel.track(controller);
+    const untrack = channel.track(controller, attempt.id);
     const cancel = () => controller.abort(signal?.reason);
     signal?.addEventListener("abort", cancel);
     if (signal?.aborted) cancel();
@@ -173,6 +177,16 @@ export class Call<P extends object = Record<string, unknown>> {
   paused({ cost }: { cost?: Money | undefined } = {}): void {
     const { cost: earlierCost, labels } = this.#outcome;
     this.#set({ execution: "paused", cost: reportCost(cost) ?? earlierCost, labels });
+  }
+
+  /**
+   * Records that the tool may or may not have had its effect, for example after a timeout. If the
+   * guard sets `unresolved`, the agent can then use only read-only tools until an operator
+   * reconciles the call.
+   */
+  unknown(): void {
+    this.#isUnknown = true;
+    this.#set(this.#outcome);
   }
 
   /** Records that the tool did not start, so that the call is not charged. */
@@ -292,6 +306,10 @@ export class Call<P extends object = Record<string, unknown>> {
     this.#state = "reported";
     this.#cleanUp();
     if (!this.#outcome.execution) this.#outcome.cost ??= this.#defaultCost;
+    // A tool that fails after it was told to stop may have had a part of its effect.
+    const wasStopped = this.signal.aborted || this.#outcome.error === "cancelled";
+    if (this.#isUnknown) Object.assign(this.#outcome, { execution: "unknown", ok: false });
+    else if (this.#outcome.ok === false && wasStopped) this.#outcome.execution = "aborted";
     this.#channel.report(this.#attempt, this.#outcome);
   }
 }

@@ -7,7 +7,7 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { Denied, isTemporary, notify, stoppedError, unavailable } from "./errors.js";
+import { abortedError, Denied, isTemporary, notify, stoppedError, unavailable } from "./errors.js";
 import { dumpJson, type JsonObject } from "./json.js";
 import { type Outbox, type Report } from "./outbox.js";
 import type { ReportFields } from "./outcome.js";
@@ -79,11 +79,16 @@ export class Channel {
   readonly #key: string;
   readonly #registration: string;
   readonly #onApproval: ((approval: PendingApproval) => unknown) | undefined;
-  readonly #running = new Set<AbortController>();
+  /** The running calls, with their IDs if they are tool calls. */
+  readonly #running = new Map<AbortController, string | undefined>();
+  /** The reasons of aborts by call ID, because an abort can overtake the ALLOW of its call. */
+  readonly #aborts = new Map<string, string>();
   /** The attempts whose verdict was lost, with their delayed reports, by call ID. */
   readonly #lostAttempts = new Map<string, [Attempt, Report]>();
   /** The reports with labels that the cluster may not have accepted yet. */
   readonly #labelReports = new Set<Report>();
+  /** The reports of unknown outcomes that the cluster may not have accepted yet. */
+  readonly #unknownReports = new Set<Report>();
   #watcher: Watcher | undefined;
   #opening: Promise<void> | undefined;
   #isRegistered = false;
@@ -159,8 +164,10 @@ export class Channel {
   }
 
   /** Aborts `controller` with `RunStopped` on a halt, until the returned function is called. */
-  track(controller: AbortController): () => void {
-    this.#running.add(controller);
+  track(controller: AbortController, id?: string): () => void {
+    this.#running.set(controller, id);
+    const abortReason = id && this.#aborts.get(id);
+    if (abortReason) controller.abort(abortedError(abortReason));
     // An ALLOW suggests that the halt was released, although the session still shows it.
     const recheck = () => this.halted && controller.abort(stoppedError(this.halted));
     const timer = this.halted ? setTimeout(recheck, RELEASE_DELAY_MS).unref() : undefined;
@@ -171,8 +178,17 @@ export class Channel {
     };
   }
 
+  /** Aborts one call, without affecting the others. */
+  abortCall(id: string, reason: string): void {
+    if (this.#aborts.size >= MAX_REMEMBERED_IDS) this.#aborts.clear();
+    this.#aborts.set(id, reason);
+    for (const [controller, running] of this.#running) {
+      if (running === id) controller.abort(abortedError(reason));
+    }
+  }
+
   #abortRunning(reason: string): void {
-    for (const controller of this.#running) controller.abort(stoppedError(reason));
+    for (const controller of this.#running.keys()) controller.abort(stoppedError(reason));
     this.#running.clear();
   }
 
@@ -234,6 +250,8 @@ export class Channel {
       attempt: attempt.token,
     });
     if (fields.labels) this.#labelReports.add(report);
+    else if (fields.execution === "unknown" || fields.execution === "aborted")
+      this.#unknownReports.add(report);
     return report;
   }
 
@@ -261,6 +279,15 @@ export class Channel {
     if (fresh.length > 0) {
       const tried = Promise.all(fresh.map((report) => report.tried));
       await resolvesWithin(tried, this.transport.timeoutMs / 4);
+    }
+    // An unknown outcome can block the next call. If the cluster refuses it, its hold expires.
+    for (const report of this.#unknownReports) {
+      try {
+        if (!report.isAccepted) await this.outbox.send(report, { signal });
+      } catch (error) {
+        if (!(error instanceof Denied) || isTemporary(error)) throw error;
+      }
+      this.#unknownReports.delete(report);
     }
     // Labels restrict the session, so no call is evaluated without them.
     for (const report of this.#labelReports) {

@@ -124,6 +124,14 @@ export function stoppedError(reason: string): RunStopped {
   return new RunStopped(message, { reason, modelMessage: `${message}.` });
 }
 
+/** Returns the error for a single call that an operator or its deadline has aborted. */
+export function abortedError(cause: string): Denied {
+  const message =
+    `Haltgate aborted this call while it was running (${cause}). It may have partly completed. ` +
+    "Do not repeat it; tell the user.";
+  return new Denied(message, { reason: "call_aborted", modelMessage: message });
+}
+
 /** Returns an `Unavailable` with the standard message for the model. */
 export function unavailable(reason: string, detail: string): Unavailable {
   // A call that is only too large is not forbidden, so the model may try smaller ones.

@@ -29,6 +29,8 @@ let pollingCount = 0;
 export interface HaltListener {
   /** Receives the reason to stop, or `undefined` if tools may run. */
   setHalted(reason: string | undefined): void;
+  /** Receives the ID of a single call that must stop. */
+  abortCall(id: string, reason: string): void;
 }
 
 /** Follows one session until it is stopped or its listener is garbage collected. */
@@ -95,10 +97,11 @@ export class Watcher {
       // A halt comes from the kill switch, and a later pause replaces it, because a pause lets
       // running tools continue. An abort stops only this session, and a pause does not clear it.
       let halted, aborted;
-      for await (const { event, reason } of readEvents(response)) {
+      for await (const { event, reason, call } of readEvents(response)) {
         if (this.isStopped) return;
         if (event === "halt") halted = reason;
         if (event === "abort") aborted = reason;
+        if (event === "abort_call") this.#listener.deref()?.abortCall(call, reason);
         if (event === "pause" || event === "resume") halted = undefined;
         if (event === "resume") aborted = undefined;
         if (event) {
@@ -148,7 +151,10 @@ export class Watcher {
   async #poll(): Promise<string | undefined> {
     const send = (method: "GET" | "POST", path: string) =>
       this.#transport.send({ method, path, ...this.#background }, (body) => body);
-    const { status, circuit, halted_by: scope } = await send("GET", this.#path);
+    const { status, circuit, halted_by: scope, aborted_calls } = await send("GET", this.#path);
+    for (const [id, reason] of Object.entries(aborted_calls ?? {})) {
+      this.#listener.deref()?.abortCall(id, String(reason));
+    }
     if (status === "TERMINATED") return "session_terminated";
     let reason;
     // `halted_by` is also set by a pause, which only the heartbeat distinguishes from a halt.
@@ -162,7 +168,9 @@ export class Watcher {
 }
 
 /** Yields the events of a stream. The name of a keep-alive comment is empty. */
-async function* readEvents(response: Response): AsyncGenerator<{ event: string; reason: string }> {
+async function* readEvents(
+  response: Response,
+): AsyncGenerator<{ event: string; reason: string; call: string }> {
   const decoder = new TextDecoder();
   let buffer = "";
   for await (const chunk of response.body as AsyncIterable<Uint8Array>) {
@@ -175,7 +183,8 @@ async function* readEvents(response: Response): AsyncGenerator<{ event: string; 
       const field = (name: string) =>
         lines.find((line) => line.startsWith(name))?.slice(name.length);
       const event = field("event:")?.trim() ?? "";
-      yield { event, reason: String(JSON.parse(field("data:") ?? "{}").reason || event) };
+      const { reason, call } = JSON.parse(field("data:") ?? "{}");
+      yield { event, reason: String(reason || event), call: String(call ?? "") };
     }
   }
 }

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { after, before, test } from "node:test";
 import { currentCall } from "../src/call.js";
@@ -137,4 +137,25 @@ test("the kill switch aborts a running tool and denies the next call", async () 
   await assert.rejects(crawl, { name: "RunStopped", reason: "run_halted:session" });
   await assert.rejects(waiting.reconfirm(), RunStopped);
   await assert.rejects(session.call("search", {}, mustNotRun), RunStopped);
+});
+
+test("an abort cancels one call, whose outcome must then be reconciled", async () => {
+  const file = join(dirname(cluster.socket), "payments.toml");
+  writeFileSync(file, 'agents = ["*"]\nunresolved = "block"');
+  await cluster.cli("admin", "guard", "put", "org/acme/guard/payments", file);
+  await using session = client.session({ guard: "payments" });
+  const operate = (command: string, ...args: string[]) =>
+    cluster.cli("admin", "session", command, session.id, ...args, "--justification=test");
+  const other = await session.begin("mail", {});
+  const payment = session.call("pay", {}, async ({ signal }) => {
+    await Promise.all([once(signal, "abort"), operate("abort", "2")]);
+    signal.throwIfAborted();
+  });
+  await assert.rejects(payment, { name: "Denied", reason: "call_aborted" });
+  assert.equal(other.signal.aborted, false);
+  other.done();
+  await assert.rejects(session.call("pay", {}, mustNotRun), { reason: "unresolved_execution" });
+  await operate("reconcile", "2", "--outcome=failed");
+  await session.call("pay", {}, (call) => call.unknown());
+  await assert.rejects(session.call("mail", {}, mustNotRun), { reason: "unresolved_execution" });
 });

@@ -27,8 +27,8 @@ use tests::sim::{Sim, SimResult};
 
 use crate::random_client::random_client;
 use crate::scripted_clients::{
-    BUSY_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE, LIMIT, ORGANIZATION, PRICE, agent,
-    breaker_evading_agent, busy_agent, operator, restarting_agent,
+    BUSY_ORGANIZATION, CRASHING_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE, LIMIT, ORGANIZATION, PRICE,
+    agent, breaker_evading_agent, busy_agent, crashing_agent, operator, restarting_agent,
 };
 
 const AGENTS: usize = 3;
@@ -76,6 +76,7 @@ impl Run {
         sim.client(seed, AGENTS + 1, random_client);
         sim.client(seed, AGENTS + 2, breaker_evading_agent);
         sim.client(seed, AGENTS + 3, restarting_agent);
+        sim.client(seed, AGENTS + 4, crashing_agent);
         Self {
             fault_injector: FaultInjector::new(seed, &mut sim),
             sim,
@@ -227,6 +228,10 @@ impl Run {
                 invariants::no_allow_in_a_stopped_run(history, chain)?,
             ),
             ("reads", invariants::history_is_linearizable(history)?),
+            (
+                "unresolved",
+                invariants::no_allow_while_unresolved(chain, CRASHING_ORGANIZATION)?,
+            ),
             (
                 "latched",
                 invariants::no_allow_after_agent_breaker_trips(chain, EVADING_ORGANIZATION)?,

@@ -16,10 +16,11 @@ use decision::{
     AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
 };
 use machine::command::{
-    ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, Register, Release,
-    Request, SessionAction, SetBudget,
+    ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, ReconcileCall,
+    Register, Release, Request, SessionAction, SetBudget,
 };
 use machine::row::HaltMode;
+use machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
 use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
@@ -30,6 +31,8 @@ pub const ORGANIZATION: &str = "initech";
 pub const BUSY_ORGANIZATION: &str = "hooli";
 /// The organization of [`breaker_evading_agent`].
 pub const EVADING_ORGANIZATION: &str = "umbrella";
+/// The organization of [`crashing_agent`].
+pub const CRASHING_ORGANIZATION: &str = "tyrell";
 /// The budget of [`ORGANIZATION`].
 pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
 /// The estimated cost of every call.
@@ -240,6 +243,65 @@ pub async fn restarting_agent(mut client: Client) -> SimResult {
             .await;
         tokio::time::sleep(Duration::from_millis(client.rng.random_range(200..1_000))).await;
     }
+}
+
+/// An agent that never reports its call, and then starts a new session. The client also acts as the
+/// operator, who reconciles the calls from time to time.
+pub async fn crashing_agent(mut client: Client) -> SimResult {
+    let (organization, agent) = (
+        OrganizationId::parse(CRASHING_ORGANIZATION)?,
+        AgentId::parse("bot")?,
+    );
+    let (by, operator) = (
+        Principal::agent(&organization, &agent),
+        Principal::cluster_wide("cluster/admin/op"),
+    );
+    fund(&mut client, &organization, Limit::Unlimited).await?;
+    let put = Command::PutGuard(PutGuard {
+        by: operator.clone(),
+        scope: GuardScope::Organization(organization.clone()),
+        guard: Guard {
+            unresolved: UnresolvedPolicy::Block,
+            call_deadline: Some(decision::DurationNs::from_secs(1)),
+            ..Guard::default()
+        },
+        request: request(&mut client)?,
+        justification: String::new(),
+    });
+    client.send_with_retry(&put, FAULT_PHASE).await;
+    let mut unreported = Vec::new();
+    for number in 1..=u64::MAX {
+        let register = Command::Register(registration(&mut client, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
+            break;
+        };
+        client
+            .attempt(&Command::PreExec(call_without_id(
+                &by,
+                &registered.session,
+                number,
+            )?))
+            .await;
+        unreported.push((registered.session, number));
+        tokio::time::sleep(Duration::from_millis(client.rng.random_range(1_000..3_000))).await;
+        if client.rng.random_bool(0.7) {
+            continue;
+        }
+        for (session, call_number) in std::mem::take(&mut unreported) {
+            let reconcile = Command::ReconcileCall(ReconcileCall {
+                by: operator.clone(),
+                session,
+                call_number,
+                justification: "checked".to_owned(),
+                request: request(&mut client)?,
+                organization: organization.clone(),
+                agent: agent.clone(),
+                outcome: ReconciledOutcome::Executed,
+            });
+            client.send_with_retry(&reconcile, FAULT_PHASE).await;
+        }
+    }
+    Ok(())
 }
 
 /// Halts, pauses or trips a session, and returns the command that lifts that stop.

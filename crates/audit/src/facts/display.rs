@@ -3,7 +3,7 @@
 //! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
 //! The `describe!` table below covers each type that a fact can have.
 
-use decision::facts::{Mode, Shortfall};
+use decision::facts::{Mode, OutcomeBlock, Shortfall};
 use decision::policy::{Hits, RULES_MAX, RuleMask};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
@@ -43,7 +43,7 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
-    CostSource, Execution => |value| value;
+    CostSource, Execution, OutcomeBlock => |value| value;
     // The policy rules that matched, followed by those whose conditions could not be decided.
     Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
         .into_iter()

@@ -30,7 +30,10 @@ pub enum Kill {
     /// This needs the admin role. It exits with status 3 if a second person must also run it.
     #[command(after_help = examples!["haltgate kill release org/acme --justification 'agent fixed'"])]
     Release(ReleaseKill),
-    /// List the active halts and show whether every node has applied them.
+    /// List the active halts and the open circuit breakers.
+    ///
+    /// For each halt, the list shows whether every node has applied it. In JSON output, an open
+    /// circuit breaker has the state `circuit_open`.
     #[command(after_help = examples!["haltgate kill list"])]
     List(RemoteArgs),
     /// Test the kill switch without affecting any agent.

@@ -74,6 +74,39 @@ pub enum Session {
     /// Its outstanding budget reservations are settled as its guard specifies.
     #[command(after_help = examples!["haltgate session terminate SESSION --justification 'runaway agent'"])]
     Terminate(SessionAction),
+    /// List a session's tool calls that have not been reported yet.
+    #[command(after_help = examples!["haltgate session calls ticket-4707"])]
+    Calls(SessionArgs),
+    /// Abort one running tool call.
+    ///
+    /// The Python and TypeScript SDKs cancel the tool. The session and its other calls continue.
+    #[command(after_help = examples!["haltgate session abort SESSION 7 --justification 'wrong recipient'"])]
+    Abort(CallAction),
+    /// List the calls with side effects whose outcome is not known.
+    ///
+    /// Calls are listed only if their guard sets `unresolved`. A call in any state other than
+    /// `running` blocks its agent until you reconcile it.
+    #[command(after_help = examples!["haltgate session unresolved", "haltgate session unresolved org/acme"])]
+    Unresolved {
+        #[command(flatten)]
+        remote: RemoteArgs,
+        /// `org/ORG` or `org/ORG/agent/AGENT`. By default, all calls that you may access are listed.
+        #[arg(default_value = "", hide_default_value = true)]
+        scope: String,
+    },
+    /// Record the real outcome of an unresolved call, so that its agent can continue.
+    ///
+    /// This does not change what the call was charged. Use `haltgate budget adjust` for a refund.
+    #[command(after_help = examples![
+        "haltgate session reconcile SESSION 7 --outcome executed --justification 'the bank confirms it'",
+    ])]
+    Reconcile {
+        #[command(flatten)]
+        call: CallAction,
+        /// What really happened.
+        #[arg(long, value_parser = ["executed", "failed", "not_started"])]
+        outcome: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -147,6 +180,17 @@ pub struct SessionAction {
     pub remote: RemoteArgs,
     /// Session name, ID or ID prefix, or `org/ORG/agent/AGENT/run/KEY`.
     pub session: String,
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT", alias = "reason")]
+    pub justification: String,
+}
+
+#[derive(Debug, Args)]
+pub struct CallAction {
+    #[command(flatten)]
+    pub target: SessionArgs,
+    /// Number of the call.
+    pub call: u64,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT", alias = "reason")]
     pub justification: String,

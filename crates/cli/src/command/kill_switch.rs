@@ -8,6 +8,7 @@
 //! have confirmed.
 
 mod all_contexts;
+mod circuits;
 
 use std::time::Duration;
 
@@ -197,12 +198,23 @@ async fn list(remote: &Remote, output: Output) -> Result<(), CliError> {
     for page in remote.pages(admin::HaltsListRequest::default()).await? {
         rows.extend(page.halts.iter().map(|halt| halt_json(halt, &page.nodes)));
     }
-    if output == Output::Table && rows.is_empty() {
-        output::headline(Style::Good, "no active halts");
+    let columns = "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
+    if output == Output::Json {
+        rows.extend(circuits::fetch(remote).await?);
+        output.list(&rows, columns);
         return Ok(());
     }
-    let columns = "scope state not_confirmed_by reason incident_id engaged_by engaged_at until two_person release_requested_by";
-    output.list(&rows, columns);
+    // The halts are printed first, because finding the circuit breakers can be slow or fail.
+    match rows.is_empty() {
+        true => output::headline(Style::Good, "no active halts"),
+        false => output.list(&rows, columns),
+    }
+    let circuits = circuits::fetch(remote).await?;
+    if !circuits.is_empty() {
+        output::headline(Style::Bad, "open circuit breakers");
+        output.list(&circuits, "scope reason session tripped_at");
+        output::hint("close a circuit breaker with `haltgate session reset`");
+    }
     Ok(())
 }
 

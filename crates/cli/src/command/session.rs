@@ -7,6 +7,7 @@
 //! A session's circuit breaker trips if the agent loops. The trip can also latch the agent or a
 //! guard, which blocks other sessions until an operator resets it.
 
+mod calls;
 mod runs;
 
 use client::{Registration, request_id};
@@ -72,6 +73,10 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
         Session::List { remote, scope } => list(&remote.connect()?, &scope, output).await?,
         Session::Runs(args) => runs::list(args, output).await?,
         Session::ClearRuns(args) => runs::clear(args, output).await?,
+        Session::Calls(args) => calls::list_unreported(args, output).await?,
+        Session::Abort(args) => calls::abort(args, output).await?,
+        Session::Unresolved { remote, scope } => calls::list(&remote.connect()?, scope, output).await?,
+        Session::Reconcile { call, outcome } => calls::reconcile(call, outcome, output).await?,
         Session::Show(args) => {
             let remote = args.remote.connect()?;
             let state = fetch(

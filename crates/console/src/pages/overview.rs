@@ -20,6 +20,7 @@ use crate::layout::Refresh;
 use crate::pages::approvals;
 use crate::pages::budgets::overdraft_warning;
 use crate::pages::kill_switch::halt_banner;
+use crate::pages::open_calls::unresolved_banner;
 use crate::view::format::{counted, dollars, number, relative_time};
 use crate::view::table::{Column, table};
 use crate::view::url::url;
@@ -39,13 +40,14 @@ pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
 async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError> {
     let range = TimeRange::from_query(query)?;
     let search = url("/console/audit");
-    let (usage, budgets, denials, pending, halts, cluster) = futures::join!(
+    let (usage, budgets, denials, pending, halts, cluster, unresolved) = futures::join!(
         UsageReport::load(ctx, "", range).boxed(),
         budgets::load(ctx, "", String::new()).boxed(),
         denial_reasons(ctx, "", range, &search).boxed(),
         approvals::load_pending(ctx, "", ROWS_MAX).boxed(),
         ctx.call(admin::HaltsListRequest::default()).boxed(),
         cluster_tile(ctx).boxed(),
+        unresolved_banner(ctx, "").boxed(),
     );
     let from_usage = |render: fn(&UsageReport) -> Markup| or_unavailable(usage.as_ref().map(render));
     let budgets = budgets.map(|(budgets, _)| budgets);
@@ -63,6 +65,7 @@ async fn body(ctx: &PageContext, query: &QueryParams) -> Result<Markup, RpcError
         (heading("Overview", description, range.picker(&url("/console"))))
         @if let Ok(halts) = &halts { @for halt in halts.halts.iter().take(ROWS_MAX) { (halt_banner(ctx, halt)) } }
         @if let Ok(budgets) = &budgets { (overdraft_warning(ctx, budgets)) }
+        (unresolved)
         div.tiles {
             @if let Ok(usage) = &usage { (usage.tiles(&search)) }
             @if let Ok(pending) = &pending { (pending_tile(pending)) }

@@ -22,6 +22,7 @@ use crate::data::arguments::RecordedArguments;
 use crate::data::search::{index_warning, rule_messages};
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, incomplete_response};
+use crate::pages::open_calls::{call_number, unreported_card, unresolved_banner};
 use crate::pages::sessions::status_badges;
 use crate::view::chart::bar;
 use crate::view::format::{
@@ -88,6 +89,16 @@ async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<
             ctx.call(request).await?;
             Ok("The session was terminated permanently.")
         }
+        "abort" => {
+            let request = admin::SessionsAbortCallRequest {
+                request_id,
+                session_id,
+                justification,
+                call_number: call_number(fields)?,
+            };
+            ctx.call(request).await?;
+            Ok("The abort was requested. The call stays in the list until the agent reports it.")
+        }
         "clear" => {
             let request = admin::SessionsClearLabelsRequest {
                 request_id,
@@ -147,6 +158,11 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
         }
     };
     let scope = format!("org/{}/agent/{}", summary.organization_id, summary.agent_id);
+    let unresolved = unresolved_banner(ctx, &scope).boxed().await;
+    let unreported = match &state {
+        Some(state) if state.status() != SessionStatus::Terminated => unreported_card(ctx, id).boxed().await,
+        Some(_) | None => Markup::default(),
+    };
     let links = html! {
         a.button href=(url("/console/audit").query("session", &summary.session_id)) { "View audit entries" }
         @if ctx.can_call(Rpc::HaltsEngage) {
@@ -157,11 +173,13 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
         (breadcrumb(&url("/console/sessions"), "All sessions"))
         (heading(session_label(&summary.name, &summary.session_id), description, links))
         @if let Some(state) = &state { (restrictions(state)) }
+        (unresolved)
         @if summary.first_activity_ns > 0 { (tiles(&summary)) }
         @if let Some(state) = state.as_ref().filter(|state| ctx.can_call(Rpc::SessionsPause) && !is_over(state)) {
             (actions_form(ctx, state))
         }
         (card("Timeline", html! { span.quiet { "Times are in UTC" } }, or_unavailable(timeline.as_ref().cloned())))
+        (unreported)
         (card("Details", Markup::default(), details(&summary, state.as_ref())))
     })
 }

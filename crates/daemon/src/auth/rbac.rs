@@ -313,6 +313,7 @@ mod tests {
                 CommandKind::ResetCircuit | CommandKind::ResetLatch => Rpc::SessionsResetCircuit,
                 CommandKind::Resume => Rpc::SessionsResume,
                 CommandKind::ClearLabels => Rpc::SessionsClearLabels,
+                CommandKind::ReconcileCall => Rpc::SessionsReconcileCall,
                 CommandKind::EraseArguments => Rpc::ArgumentsErase,
                 CommandKind::IssueToken => Rpc::TokensIssue,
                 CommandKind::IssueKey => Rpc::CredentialsIssue,

@@ -3,6 +3,7 @@
 //! Handlers can propose only types that implement [`TargetedProposal`], so they cannot skip the
 //! access check.
 
+use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
     AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
     Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
@@ -53,6 +54,8 @@ targets! {
     ReturnAllocation => |command| account_target(&command.account);
     DeleteBudget     => |command| account_target(&command.account);
     ResetLatch       => |command| account_target(&command.scope);
+    AbortCall        => |_| Target::CheckedLater;
+    ReconcileCall    => |_| Target::CheckedLater;
     ClearLabels      => |_| Target::CheckedLater;
     PutBundle        => |_| Target::CheckedLater;
     RetireKey        => |_| Target::Cluster;

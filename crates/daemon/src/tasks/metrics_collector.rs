@@ -274,7 +274,10 @@ pub async fn run(state: &ServerState) {
 /// for an allowed call, and it is settled when the agent reports the actual cost.
 fn count(metrics: &Metrics, event: &Event) {
     match event {
-        Event::Approval { .. } | Event::CircuitReset { .. } | Event::ApplicableHaltsChanged => {}
+        Event::Approval { .. }
+        | Event::CircuitReset { .. }
+        | Event::CallAborted { .. }
+        | Event::ApplicableHaltsChanged => {}
         Event::Settled {
             uncharged,
             is_fallback,

@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 46] = [
+const LOOKUPS: [&str; 49] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -110,6 +110,9 @@ const LOOKUPS: [&str; 46] = [
     "Sessions.Resume",
     "Sessions.Terminate",
     "Sessions.ClearLabels",
+    "Sessions.ListCalls",
+    "Sessions.AbortCall",
+    "Sessions.ReconcileCall",
     "Sessions.ResetCircuit",
     "Sessions.ResetCircuit, scope",
     "Budgets.Get",
@@ -302,13 +305,31 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             };
             sessions.pause(pause).await.map(drop)
         }
-        "Sessions.List" | "Sessions.ListRuns" => {
+        "Sessions.List" | "Sessions.ListRuns" | "Sessions.ListCalls" | "Sessions.ReconcileCall" => {
             // These RPCs take an organization, so use `org/acme` or the nonexistent `org/none`.
             let organization = match scope.split_once("/guard/") {
                 Some((_, "none")) => "org/none",
                 Some((organization, _)) => organization,
                 None => &scope,
             };
+            if lookup == "Sessions.ListCalls" {
+                let list = admin::SessionsListCallsRequest {
+                    scope: organization.to_owned(),
+                    ..Default::default()
+                };
+                return sessions.list_calls(list).await.map(drop);
+            }
+            if lookup == "Sessions.ReconcileCall" {
+                let reconcile = admin::SessionsReconcileCallRequest {
+                    request_id,
+                    session_id,
+                    call_number: 1,
+                    justification,
+                    agent: format!("{organization}/agent/bot-1"),
+                    outcome: "failed".to_owned(),
+                };
+                return sessions.reconcile_call(reconcile).await.map(drop);
+            }
             if lookup == "Sessions.ListRuns" {
                 let list = admin::SessionsListRunsRequest {
                     scope: organization.to_owned(),
@@ -329,6 +350,15 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 justification,
             };
             sessions.resume(resume).await.map(drop)
+        }
+        "Sessions.AbortCall" => {
+            let abort = admin::SessionsAbortCallRequest {
+                request_id,
+                session_id,
+                call_number: 1,
+                justification,
+            };
+            sessions.abort_call(abort).await.map(drop)
         }
         "Sessions.ClearLabels" => {
             let clear = admin::SessionsClearLabelsRequest {

@@ -29,12 +29,15 @@ pub struct Control {
     note: Option<String>,
     approval: Option<String>,
     status: Option<&'static str>,
+    /// For `abort_call`, the `request_id` of the call to stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    call: Option<String>,
 }
 
 /// Watch a session's control events
 ///
 /// Sends an event for each condition that currently applies, followed by `ready`. It then sends
-/// `halt`, `pause`, `resume`, `abort` and `approval` events as they occur.
+/// `halt`, `pause`, `resume`, `abort`, `abort_call` and `approval` events as they occur.
 #[utoipa::path(
     get, path = "/v1/sessions/{session}/events", params(("session" = String, Path)),
     responses((status = OK, body = Control, content_type = "text/event-stream"),
@@ -62,6 +65,7 @@ fn event(update: proto::WatchControlResponse) -> Option<Event> {
         proto::ControlKind::Pause => "pause",
         proto::ControlKind::Resume => "resume",
         proto::ControlKind::Abort => "abort",
+        proto::ControlKind::AbortCall => "abort_call",
         proto::ControlKind::Approval => "approval",
     };
     let control = Control {
@@ -70,6 +74,7 @@ fn event(update: proto::WatchControlResponse) -> Option<Event> {
         reason: non_empty(update.reason),
         note: non_empty(update.note),
         approval: non_empty(update.approval_id),
+        call: update.aborted_call.map(|call| call.request_id),
     };
     Event::default().event(name).json_data(control).ok()
 }

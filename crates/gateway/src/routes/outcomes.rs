@@ -45,9 +45,11 @@ const RENAMED_FIELDS: [(&str, &str); 4] = [
 #[derive(Debug, ToSchema)]
 pub struct Outcome {
     /// How far the tool ran: `completed` (the default), `not_started`, or `paused` if it suspended
-    /// itself and will be called again. A call that was not completed is charged only its `cost`,
+    /// itself and will be called again. A paused or unstarted call is charged only its `cost`,
     /// unless the guard sets `settle_at_least_hold` or its ticket was redeemed. It is not a
-    /// success, a failure or a repeat.
+    /// success, a failure or a repeat. Use `aborted` if the tool was canceled while it was running,
+    /// and `unknown` if you cannot tell whether it had its effect. Both count as failures, and make
+    /// the call unresolved if the guard sets `unresolved`.
     execution: Option<String>,
     /// The `attempt` of the call. If another attempt received the `ALLOW`, a `not_started` or
     /// `paused` report changes nothing.
@@ -240,8 +242,10 @@ impl Outcome {
             None | Some("completed") => proto::Execution::Completed,
             Some("not_started") => proto::Execution::NotStarted,
             Some("paused") => proto::Execution::Paused,
+            Some("aborted") => proto::Execution::Aborted,
+            Some("unknown") => proto::Execution::Unknown,
             Some(_) => {
-                let warning = "execution: ignored, because it is not completed, not_started or paused";
+                let warning = "execution: ignored, because it is not completed, not_started, paused, aborted or unknown";
                 warnings.push(warning.to_owned());
                 proto::Execution::Completed
             }

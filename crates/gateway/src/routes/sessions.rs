@@ -68,6 +68,8 @@ pub struct SessionState {
     circuit: Option<String>,
     /// The halt or pause that blocks the session's calls, if any.
     halted_by: Option<String>,
+    /// The calls that the agent must stop, as a map from `request_id` to the reason.
+    aborted_calls: BTreeMap<String, String>,
     /// The session's labels, with the number of times that each was added.
     labels: BTreeMap<String, u32>,
     /// The limits that were supplied for the session's run. All of them apply.
@@ -179,6 +181,11 @@ pub async fn get_session(
         total_calls: Uint64String(state.total_calls),
         circuit: non_empty(state.circuit_trip_reason),
         halted_by: non_empty(state.halted_by),
+        aborted_calls: state
+            .aborted_calls
+            .into_iter()
+            .map(|call| (call.request_id, call.reason))
+            .collect(),
         labels: state.labels.into_iter().collect(),
         limits: state.limits,
     }))

@@ -20,6 +20,7 @@ use decision::{HitlRule, NanoUsd, Rule, RuleSet};
 use crate::row::guard::{
     BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, SharedGuard, Unsettled,
 };
+use crate::row::outcome::UnresolvedPolicy;
 use crate::scope::GuardScope;
 
 /// The settings that select and open the session's own account.
@@ -170,6 +171,10 @@ fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     {
         protected.insert(&Setting::unsettled);
         protected.insert(&Setting::max_overdraft);
+    }
+    // A longer hold would delay the moment at which an unreported call becomes unresolved.
+    if guard.unresolved != UnresolvedPolicy::Ignore {
+        protected.insert(&Setting::hold_ttl);
     }
     if guard.budget.is_some() && scope.named().is_none() {
         protected.insert(&Setting::budget_scope);

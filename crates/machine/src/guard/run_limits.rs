@@ -33,6 +33,7 @@ const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::max_tokens,
     Setting::max_total_calls,
     Setting::timeout,
+    Setting::call_deadline,
     Setting::max_repeat_calls,
     Setting::error_amplification,
     Setting::error_signals_in_params,

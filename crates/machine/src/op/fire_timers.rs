@@ -13,6 +13,7 @@ use decision::Timestamp;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
+use crate::step::outcomes::enforce_deadline;
 use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};
 use crate::step::{approval, credential, guard_audit, halts, hold_expiry, labels, meters, runs, usage};
 
@@ -56,6 +57,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
             // Each meter of the hold may add an audit entry.
             return Ok(metered.charges.iter().map(|(_, charges)| charges.len()).sum());
         }
+        Timer::CallDeadline(id, number) => enforce_deadline(ctx, &id, number)?,
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
         Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,

@@ -43,7 +43,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters, usage};
+use crate::step::{labels, meters, outcomes, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -139,7 +139,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
                 Execution::NotStarted => Ok(Some(unchanged)),
-                Execution::Completed | Execution::Paused => {
+                Execution::Completed | Execution::Paused | Execution::Aborted | Execution::Unknown => {
                     Err(PreconditionError::CallNotAllowed(number).into())
                 }
             }
@@ -165,7 +165,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
 /// received the ALLOW. The tool may be running elsewhere. A completed report is always applied,
 /// because its cost and labels must not be lost.
 fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
-    report.execution != Execution::Completed && report.attempt != call.attempt
+    !report.execution.has_run() && report.attempt != call.attempt
 }
 
 /// Applies a report to its call. This charges the accounts and meters, updates the session, which
@@ -201,7 +201,7 @@ fn settle_call(
     let kind = match (report.partial, charge.is_late, report.execution) {
         (true, _, _) => "partial",
         (false, true, _) => "late",
-        (false, false, Execution::Completed) => "settled",
+        (false, false, execution) if execution.has_run() => "settled",
         (false, false, execution) => execution.as_str(),
     };
     let request = report.request.as_ref();
@@ -236,6 +236,7 @@ fn settle_call(
     if let Phase::Expired(charged_at_expiry) = &mut call.phase {
         *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
     }
+    outcomes::record_report(ctx, &mut session, &call, report)?;
     save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
     Ok(settled)
@@ -337,7 +338,7 @@ fn charge_accounts_and_meters<'r>(
     let usage = Usage {
         basis: Some(charge.source),
         labels: Vec::new(),
-        success: (is_completed && !report.partial).then_some(report.success),
+        success: (report.execution.has_run() && !report.partial).then_some(report.success && is_completed),
         model,
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
@@ -408,7 +409,7 @@ fn update_session(
         _ if report.partial => {}
         // The detectors examine only tool calls.
         _ if call.tool.is_model_call() => {}
-        Execution::Completed => record_outcome(session, report),
+        Execution::Completed | Execution::Aborted | Execution::Unknown => record_outcome(session, report),
         Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
     }
 }
@@ -452,9 +453,9 @@ impl<'p> Charge<'p> {
             .ticket
             .as_ref()
             .is_some_and(|ticket| ticket.redeemed_by.is_some());
-        let is_completed = report.execution == Execution::Completed;
-        let at_least = hold.at_least || (is_redeemed && !is_completed);
-        let is_released = !is_completed && !at_least;
+        let has_run = report.execution.has_run();
+        let at_least = hold.at_least || (is_redeemed && !has_run);
+        let is_released = !has_run && !at_least;
         let reported = report.actual.map(|actual| (actual, CostSource::Reported));
         let priced = usage_cost(path, report, hold);
         let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));

@@ -28,13 +28,14 @@
 use audit::Entry;
 use audit::facts::Bytes;
 use decision::policy::Denied;
-use decision::{ApprovalId, Decision, NanoUsd, Reason, Rule, Verdict};
+use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, Rule, Verdict};
 
 use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::reply::{Reply, VerdictReply, Warning};
@@ -52,7 +53,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels, usage};
+use crate::step::{approval, labels, outcomes, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
@@ -103,6 +104,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         evaluation,
         halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
+        outcome_block: check_new_call(&*ctx.rows, &session, &path, call)?,
         now: ctx.now(),
         random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
@@ -296,6 +298,10 @@ impl UnappliedDecision<'_> {
                 labels_added,
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
+                supervision: match verdict {
+                    Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,
+                    Verdict::Deny | Verdict::Hitl => None,
+                },
             };
             if is_number_free {
                 store_call(ctx, call, row);
@@ -492,6 +498,7 @@ impl UnappliedDecision<'_> {
         let meter = accounts.denying_meter(&decision.reason);
         let retry_delay = || match meter {
             Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
+            None if decision.reason == Reason::OutcomePending => Some(DurationNs::from_secs(1)),
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
         let is_allowed = decision.verdict == Verdict::Allow;
@@ -562,6 +569,7 @@ impl UnappliedDecision<'_> {
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
+            Reason::UnresolvedExecution | Reason::OutcomePending => true,
             reason if accounts.denying_meter(reason).is_some() => true,
             Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_is_blocked_by_holds(),
             Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
@@ -607,9 +615,10 @@ impl UnappliedDecision<'_> {
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request (rule R3) is not misbehavior, and neither is a call that
-            // arrives while another one is pending.
+            // arrives while another one is pending or unresolved (U1).
             TripPolicy::EveryDenial
-                if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused =>
+                if matches!(decision.rule, Rule::R3 | Rule::U1)
+                    || decision.reason == Reason::SessionPaused =>
             {
                 false
             }

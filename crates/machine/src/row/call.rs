@@ -9,6 +9,7 @@
 
 use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
+use crate::row::outcome::Supervision;
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
 
@@ -52,6 +53,8 @@ decision::stored! {
         /// The digest of the guards that allowed the call. A retry is checked against the policy
         /// rules again if the guards have changed. It is set only while the hold is open.
         11 allowed_under: Option<Digest>,
+        /// The call's tracking, deadline and abort, if it has any of them.
+        12 supervision: Option<Box<Supervision>>,
     }
 
     /// The stage of a call's life cycle.

@@ -32,6 +32,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
 use crate::refusal::InvalidError;
+use crate::row::outcome::UnresolvedPolicy;
 use crate::row::price::{Prices, TokenPrice};
 
 /// The maximum length of a list in a guard. Guards are read for every call.
@@ -289,6 +290,10 @@ guard! {
     100 record_arguments: RecordArguments = RecordArguments::Approvals, larger;
     /// The number of days for which recorded arguments are stored.
     101 argument_retention_days: u32 = 30, larger, valid_retention;
+    /// What happens if the outcome of a call with side effects is unknown.
+    93 unresolved: UnresolvedPolicy = UnresolvedPolicy::Ignore, larger;
+    /// The time after which a tool call that has not been reported is aborted.
+    94 call_deadline: Option<DurationNs> = None, min_limit;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     63 deleted: bool = false, not_merged;

@@ -89,6 +89,8 @@ decision::stored! {
         80 TokenIndex(String, CredentialId),
         /// The tombstone of erased arguments, by the ID of its scope.
         40 Erasure(String),
+        /// The calls of an agent whose outcome is not known.
+        150 TrackedCalls(OrganizationId, AgentId),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -134,6 +136,8 @@ decision::stored! {
         20 UsageHourEnd(UsageOwner),
         /// Deletes the usage rows of the period that starts at this time.
         21 UsageExpiry(Interval, Timestamp),
+        /// Aborts a call that has not been reported by its deadline.
+        150 CallDeadline(SessionId, u64),
     }
 }
 

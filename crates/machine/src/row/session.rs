@@ -20,6 +20,7 @@ use decision::{
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::guard::BudgetScope;
+use crate::row::outcome::AbortedCall;
 use crate::scope::AccountId;
 
 /// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0
@@ -109,6 +110,8 @@ decision::stored! {
         24 tickets_void_to: u64,
         /// The cluster operator who paused the session. If this is set, a tenant cannot resume it.
         25 paused_by_cluster_operator: Option<String>,
+        /// The aborted calls that the agent has not reported yet, oldest first.
+        26 aborted_calls: Option<Vec<AbortedCall>>,
         /// The number of calls that were reported as paused or not started since the last completed
         /// call. See [`INCOMPLETE_CALLS_MAX`].
         27 incomplete_calls: u32,
@@ -172,6 +175,7 @@ impl Session {
             tickets_void_to: 0,
             paused_by_cluster_operator: None,
             incomplete_calls: 0,
+            aborted_calls: None,
             predecessors: None,
             limit_layers: None,
             blocks_key: false,

@@ -99,6 +99,10 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         Kind::CircuitReset => with_session(CommandKind::ResetCircuit),
         Kind::SessionUnpaused => with_session(CommandKind::Resume),
         Kind::LabelsCleared => with_session(CommandKind::ClearLabels),
+        // The detail is "<outcome>".
+        Kind::CallReconciled => with_session(CommandKind::ReconcileCall)
+            .with("call_number", entry.call_number)
+            .with("outcome", detail_word(0)),
         // The detail is "<scope> older_than_seconds <number>".
         Kind::ArgumentsErased => with_request(CommandKind::EraseArguments)
             .with("scope", detail_word(0))

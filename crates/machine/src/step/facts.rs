@@ -15,7 +15,7 @@
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::session_limits::{timed_out, total_calls_reached};
-use decision::facts::Mode;
+use decision::facts::{Mode, OutcomeBlock};
 use decision::policy::{Denied, Matched};
 use decision::{
     ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, ProbabilisticDraw,
@@ -314,6 +314,7 @@ pub(crate) struct CallFacts<'a> {
     pub model: Option<&'a ModelPlan>,
     pub halts: ActiveHalts,
     pub nonces: &'a Nonces,
+    pub outcome_block: Option<OutcomeBlock>,
     pub now: Timestamp,
     /// A random value for probabilistic denial.
     pub random_draw: u32,
@@ -416,6 +417,7 @@ impl CallFacts<'_> {
             nonce: Some(call.nonce),
             digest: self.approval.digest(call, accounts),
             nonce_seen: self.nonces.has(call.nonce),
+            outcome_block: self.outcome_block,
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             model_not_allowed: self.path.refuses_model(call, mode),

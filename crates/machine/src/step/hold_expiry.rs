@@ -14,7 +14,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{meters, usage};
+use crate::step::{meters, outcomes, usage};
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
 /// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
@@ -80,6 +80,7 @@ pub(crate) fn expire_hold(
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
     trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    outcomes::record_expiry(ctx, &mut session, &call)?;
     call.phase = Phase::Expired(charged);
     call.allowed_under = None;
     // The hold stays for a late report, and is deleted with its call.

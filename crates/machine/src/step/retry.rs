@@ -20,6 +20,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::guard::unresolved::check_allowed_call;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::{BlockingAccounts, own_available};
@@ -47,6 +48,7 @@ pub(crate) fn answer_retry(
         blocking = BlockingAccounts::find(ctx, session, &path)?;
         enforced.ancestor_denied = blocking.ancestor.as_deref();
         enforced.organization_exceeded = blocking.organization;
+        enforced.outcome_block = check_allowed_call(&*ctx.rows, session, &path, &earlier)?;
         // Unchanged rules are not evaluated again, because the labels that the call itself added
         // could make them match.
         if earlier.allowed_under != Some(path.digest()) {

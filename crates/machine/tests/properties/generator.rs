@@ -50,6 +50,31 @@ pub struct Generator {
 /// The number of recent commands that are kept for resending.
 const MAX_RECENT_COMMANDS: usize = 64;
 
+/// Returns a command that reconciles each tracked call.
+pub fn reconcile_commands(rows: &Rows) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for entry in rows {
+        let (machine::row::Key::TrackedCalls(organization, agent), machine::row::Row::TrackedCalls(tracked)) =
+            entry
+        else {
+            continue;
+        };
+        commands.extend(tracked.calls.iter().map(|call| {
+            Command::ReconcileCall(machine::command::ReconcileCall {
+                by: root(),
+                session: call.session.clone(),
+                call_number: call.number,
+                justification: "test".into(),
+                request: request(&format!("reconcile-{}-{}", call.session, call.number), ""),
+                organization: organization.clone(),
+                agent: agent.clone(),
+                outcome: machine::row::outcome::ReconciledOutcome::Executed,
+            })
+        }));
+    }
+    commands
+}
+
 impl Generator {
     /// Returns the commands that initialize a cluster with the given default guard, budgets for two
     /// organizations, a guard tree and three sessions.
@@ -268,6 +293,8 @@ impl Generator {
                 justification: "test".into(),
                 request: admin_request(*request, &format!("{action:?} {session}")),
             }),
+            Step::AbortCall(session, hold, request) => self.abort_call(rows, *session, *hold, *request)?,
+            Step::ReconcileCall(index) => reconcile_commands(rows).into_iter().nth(*index)?,
             Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
@@ -437,6 +464,18 @@ impl Generator {
         Some(call)
     }
 
+    fn abort_call(&self, rows: &Rows, session: usize, hold: usize, request: u16) -> Option<Command> {
+        let session = self.session_at(session)?.0.clone();
+        let call_number = hold_at(rows, &session, hold)?;
+        Some(Command::AbortCall(machine::command::AbortCall {
+            by: root(),
+            request: admin_request(request, &format!("abort {session} {call_number}")),
+            session,
+            call_number,
+            justification: "test".into(),
+        }))
+    }
+
     fn post_exec(&self, rows: &Rows, report: &Report) -> Option<PostExec> {
         let (session, agent) = self.session_at(report.session)?.clone();
         let number = match report.hold {
@@ -464,7 +503,11 @@ impl Generator {
             }),
             tokens_in: *tokens,
             tokens_out: 0,
-            execution: machine::command::Execution::Completed,
+            execution: match (success, partial, number % 3) {
+                (false, false, 1) => machine::command::Execution::Unknown,
+                (false, false, 2) => machine::command::Execution::Aborted,
+                _ => machine::command::Execution::Completed,
+            },
             attempt: None,
             // Only reports with ten or more tokens name a model, so that both cases occur.
             model: (*tokens > 9).then(|| "model-1".to_owned()),

@@ -121,6 +121,10 @@ impl Harness {
                 justification: String::new(),
             })])?;
         }
+        // Reconcile the unresolved calls, which never expire.
+        for command in super::generator::reconcile_commands(&self.rows) {
+            self.commit(vec![command])?;
+        }
         // Advance log time by 75 hours several times, so that every timer fires, including timers
         // that earlier ones schedule.
         for _ in 0..16 {
@@ -142,7 +146,7 @@ impl Harness {
                 | (Key::Session(_) | Key::SessionIndex(..) | Key::Call(..) | Key::Hold(..), _)
                 | (Key::Nonces(..) | Key::Request(..) | Key::Timer(..) | Key::ScopeState(_), _)
                 | (Key::Run(_) | Key::RunIndex(_) | Key::Halt(Scope::Run(_)) | Key::PendingAction(_), _)
-                | (Key::CurrentUsage(..) | Key::UsagePeriod(..), _)
+                | (Key::CurrentUsage(..) | Key::UsagePeriod(..) | Key::TrackedCalls(..), _)
                 | (Key::Approval(_) | Key::ApprovalIndex(..), _) => {
                     return Err(format!("row {key:?} was never deleted"));
                 }

@@ -21,6 +21,7 @@ use machine::command::{
     AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
 };
 use machine::row::meter::{Meter, Unit};
+use machine::row::outcome::UnresolvedPolicy;
 use machine::{
     AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
     Unsettled, Window,
@@ -157,6 +158,7 @@ pub fn guards(index: usize) -> Guard {
         },
         3 => Guard {
             max_total_calls: Some(3),
+            unresolved: UnresolvedPolicy::Serialize,
             ..guard
         },
         4 => Guard {
@@ -193,6 +195,12 @@ pub fn guards(index: usize) -> Guard {
             ticket_ttl: Some(DurationNs::from_secs(60)),
             pause_scope: PauseScope::Call,
             warn_at: Some(PerBillion::ZERO),
+            unresolved: if index == 10 {
+                UnresolvedPolicy::Block
+            } else {
+                UnresolvedPolicy::Ignore
+            },
+            call_deadline: Some(DurationNs::from_secs(45)),
             ..Guard::unlimited()
         },
         11 => Guard {

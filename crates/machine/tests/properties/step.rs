@@ -107,6 +107,10 @@ pub enum Step {
     },
     /// Clears the labels of a session. The fields are the session index and the request ID.
     ClearLabels(usize, u16),
+    /// Aborts a call. The fields are the session index, the index of a hold, and the request ID.
+    AbortCall(usize, usize, u16),
+    /// Reconciles a call. The field is the index of a tracked call.
+    ReconcileCall(usize),
     ControlSession {
         session: usize,
         action: SessionAction,
@@ -201,6 +205,8 @@ pub fn step() -> impl Strategy<Value = Step> {
         6 => follow_steps(),
         9 => reports().prop_map(Step::Report),
         1 => session().prop_map(Step::Heartbeat),
+        1 => (session(), 0..2_usize, request()).prop_map(|(session, hold, request)| Step::AbortCall(session, hold, request)),
+        1 => (0..2_usize).prop_map(Step::ReconcileCall),
         1 => session().prop_map(Step::End),
         2 => session().prop_map(Step::Restart),
         4 => Just(Step::FireTimers),

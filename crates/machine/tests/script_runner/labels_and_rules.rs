@@ -141,6 +141,7 @@ fn catalog_entry<'p>(
         match key {
             "type" => entry.tool_type = Some(Keyword::parse(value)?),
             "operation" => entry.operation = Some(Keyword::parse(value)?),
+            "read_only" => entry.read_only = value.parse()?,
             "adds_labels" => entry.adds_labels = parse_keywords(value)?,
             "sinks" => entry.sinks.push(Sink::from_name(value).unwrap()),
             "target" => entry.target.push(value.to_owned()),

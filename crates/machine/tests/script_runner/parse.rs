@@ -16,6 +16,7 @@ use decision::{
 };
 use goldenscript::ArgumentConsumer;
 use machine::command::{AgentPattern, Principal, Request};
+use machine::row::outcome::UnresolvedPolicy;
 use machine::row::price::{ModelPrice, TokenPrice, ToolPrice};
 use machine::{
     BudgetScope, Guard, LatchScope, PauseScope, Setting, SettingSet, ToolLimit, TripPolicy, Unsettled, Window,
@@ -169,6 +170,9 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 }
             }
             "ttl" => guard.hold_ttl = parse_duration(value)?,
+            "deadline" => guard.call_deadline = Some(parse_duration(value)?),
+            "unresolved" if value == "block" => guard.unresolved = UnresolvedPolicy::Block,
+            "unresolved" if value == "serialize" => guard.unresolved = UnresolvedPolicy::Serialize,
             "unsettled" => {
                 guard.unsettled = match value {
                     "charge" => Unsettled::Charge,

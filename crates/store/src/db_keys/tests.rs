@@ -80,6 +80,7 @@ fn usage_period() -> impl Strategy<Value = (Interval, Timestamp)> {
 fn timer() -> impl Strategy<Value = Timer> {
     prop_oneof![
         (session(), number()).prop_map(|(id, number)| Timer::HoldExpiry(id, number)),
+        (session(), number()).prop_map(|(id, number)| Timer::CallDeadline(id, number)),
         session().prop_map(Timer::SessionIdle),
         session().prop_map(Timer::SessionEnd),
         session().prop_map(Timer::SessionRemoval),
@@ -119,6 +120,7 @@ fn key() -> impl Strategy<Value = Key> {
         (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
+        (organization(), agent()).prop_map(|(org, agent)| Key::TrackedCalls(org, agent)),
         (usage_owner(), label(), label())
             .prop_map(|(owner, model, tool)| Key::CurrentUsage(owner, UsageName { model, tool })),
         (usage_period(), usage_owner())

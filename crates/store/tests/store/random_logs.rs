@@ -283,6 +283,8 @@ fn kind(command: &Command) -> &'static str {
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",
+        Command::AbortCall(_) => "AbortCall",
+        Command::ReconcileCall(_) => "ReconcileCall",
         Command::RetireKey(_) => "RetireKey",
         Command::SetRevocation(_) => "SetRevocation",
         Command::IssueCredential(_) => "IssueCredential",

@@ -75,6 +75,7 @@ pub fn for_request(message: &dyn Any) -> Option<AdminCommand> {
         };
         SessionsResumeRequest: |request| for_session(SessionAction::Resume, &request.request_id, &request.session_id, &request.justification);
         SessionsClearLabelsRequest: |request| to_signable(admin::clear_labels(request, caller()).map(Command::ClearLabels));
+        SessionsReconcileCallRequest: |request| to_signable(admin::open_call::reconcile(request, caller()).map(Command::ReconcileCall));
         ArgumentsEraseRequest: |request| to_signable(recorded_arguments::erase(request, caller()).map(Command::EraseArguments));
         IdentitiesReinstateRequest: |request| to_signable(admin::reinstate(request, caller()).map(Command::SetRevocation));
         IdentitiesSetAuthoritiesRequest: |request| to_signable(set_authorities(request, caller()).map(Command::SetAuthorities));

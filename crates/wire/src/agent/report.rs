@@ -94,7 +94,7 @@ pub fn parse(
     }
     let execution = execution(message, &mut warnings);
     let attempt = match optional("attempt", &message.attempt, AttemptToken::parse) {
-        parsed if execution == Execution::Completed => warnings.ignore_invalid(parsed).flatten(),
+        parsed if execution.has_run() => warnings.ignore_invalid(parsed).flatten(),
         parsed => parsed?,
     };
     let details = price_details(message, &mut warnings);
@@ -107,7 +107,7 @@ pub fn parse(
         session,
         call_number: if call.is_some() { 0 } else { message.call_number },
         actual,
-        success: message.success,
+        success: message.success && !matches!(execution, Execution::Aborted | Execution::Unknown),
         error_signal: has_error_signal(message.error_message.get(..error_end).unwrap_or_default()),
         partial: message.partial,
         request: None,
@@ -198,6 +198,8 @@ fn execution(message: &proto::PostExecNotification, warnings: &mut Warnings) -> 
         }
         Some(proto::Execution::NotStarted) => Execution::NotStarted,
         Some(proto::Execution::Paused) => Execution::Paused,
+        Some(proto::Execution::Aborted) => Execution::Aborted,
+        Some(proto::Execution::Unknown) => Execution::Unknown,
     }
 }
 

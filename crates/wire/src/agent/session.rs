@@ -11,6 +11,7 @@ use decision::{Timestamp, ToolName};
 use machine::Guard;
 use machine::query::SessionView;
 use machine::row::Session;
+use machine::row::outcome::AbortedCall;
 
 use crate::agent::{digest_bytes, labels, nanoseconds, text_or_empty};
 use crate::enum_map;
@@ -85,6 +86,7 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         paused_by_operator: session.paused_by_operator,
         repeat_counts: HashMap::new(),
         window_counts: HashMap::new(),
+        aborted_calls: Vec::new(),
         metadata: HashMap::new(),
         limits: Vec::new(),
     };
@@ -99,8 +101,18 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         };
         state.limits = limits.iter().map(without_version).collect();
         state.metadata = HashMap::from_iter(session.metadata.clone());
+        state.aborted_calls = session.aborted_calls.iter().flatten().map(aborted_call).collect();
     }
     state
+}
+
+/// Converts an aborted call to a message.
+pub fn aborted_call(call: &AbortedCall) -> proto::AbortedCall {
+    proto::AbortedCall {
+        call_number: call.number,
+        request_id: text_or_empty(call.request.as_ref()),
+        reason: call.cause.to_string(),
+    }
 }
 
 /// Returns the tools whose call window is open at `now`, with their windows. The message has room

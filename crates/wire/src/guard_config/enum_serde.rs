@@ -54,6 +54,7 @@ string_enum! {
     pause_scope PauseScope "PAUSE_SCOPE_", optional;
     guard_mode GuardMode "GUARD_MODE_", optional;
     latch_scope LatchScope "LATCH_SCOPE_", optional;
+    unresolved_policy UnresolvedPolicy "UNRESOLVED_POLICY_", optional;
     record_arguments RecordArguments "RECORD_ARGUMENTS_", optional;
     rule_effect RuleEffect "RULE_EFFECT_";
     predicate_op PredicateOp "PREDICATE_OP_";

@@ -101,7 +101,7 @@ export class Cluster {
   }
 
   /** Runs a CLI command with the certificate of `user`. */
-  private async cli(user: "admin" | "approver", ...args: string[]): Promise<void> {
+  async cli(user: "admin" | "approver", ...args: string[]): Promise<void> {
     const script = await readFile(join(this.directory, "env"), "utf8");
     const settings = [...script.matchAll(/(HALTGATE_\w+)='?([^'\n]*)/g)];
     const env = {

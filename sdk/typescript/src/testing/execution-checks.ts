@@ -221,7 +221,7 @@ async function runAskingTool(
 }
 
 function isCharged(execution: unknown): boolean {
-  return (execution ?? "completed") === "completed";
+  return (execution ?? "completed") === "completed" || execution === "aborted";
 }
 
 /** Fails the check unless every allowed call is reported as not started. */

@@ -178,6 +178,7 @@ async fn stream_control(
             Event::ApplicableHaltsChanged => true,
             Event::Tripped { session }
             | Event::CircuitReset { session }
+            | Event::CallAborted { session }
             | Event::SessionClosed { session }
             | Event::Approval { session, .. } => ids.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,

@@ -111,6 +111,49 @@ pub async fn clear_labels(
     Ok(proto::SessionsClearLabelsResponse { log_index })
 }
 
+pub async fn list_calls(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsListCallsRequest,
+) -> Result<proto::SessionsListCallsResponse, RpcError> {
+    let filter = admin::open_call::filter(&message)?;
+    if let Some(scope) = &filter.scope {
+        state.admission.check_role(ctx, rbac::scope_target(scope))?;
+    }
+    let principal = ctx.principal();
+    let (listed, log_index) = state
+        .cluster
+        .read_at(ctx, |view, _| query::open_calls(view, &principal, &filter))
+        .await?;
+    Ok(proto::SessionsListCallsResponse {
+        calls: listed.map_items(admin::open_call::to_proto),
+        next_page_token: listed.next.map(|next| next.to_string()).unwrap_or_default(),
+        log_index,
+    })
+}
+
+pub async fn abort_call(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsAbortCallRequest,
+) -> Result<proto::SessionsAbortCallResponse, RpcError> {
+    let command = admin::open_call::abort(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::SessionsAbortCallResponse { log_index })
+}
+
+pub async fn reconcile_call(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::SessionsReconcileCallRequest,
+) -> Result<proto::SessionsReconcileCallResponse, RpcError> {
+    let command = admin::open_call::reconcile(&message, ctx.principal())?;
+    let log_index = state.propose(ctx, command).await?.log_index;
+    state.cluster.wait_applied(ctx, log_index).await;
+    Ok(proto::SessionsReconcileCallResponse { log_index })
+}
+
 /// Generates the handlers of the four session actions, whose messages have the same fields.
 macro_rules! session_actions {
     ($($function:ident($request:ident) -> $response:ident: $action:ident;)*) => {

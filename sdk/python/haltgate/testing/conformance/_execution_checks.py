@@ -287,7 +287,9 @@ def check_cancel(target: Target) -> None:
     with target.trial() as trial:
         trial.run(("free", SLOW_AMOUNT), while_running=trial.cancel)
     kinds = trial.reported("execution")
-    require(kinds in ([None], ["completed"]), f"a running tool was reported as {kinds}")
+    require(
+        kinds in ([None], ["completed"], ["aborted"]), f"a running tool was reported as {kinds}"
+    )
 
 
 def cancel_during_request(target: Target, is_allowed_first: bool) -> None:
