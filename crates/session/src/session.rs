@@ -121,7 +121,10 @@ impl GuardedSession {
             _ => sp::Execution::Completed,
         };
         let reported = outcome.as_ref().map(|output| output.outcome.clone());
-        allowed.report.finish(execution, reported.map_err(ToString::to_string)).await;
+        allowed
+            .report
+            .finish(execution, reported.map_err(ToString::to_string))
+            .await;
         outcome.map(|output| output.value)
     }
 
