@@ -123,7 +123,7 @@ proptest! {
 
 /// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
 /// followed by a space and, for a settlement, by its reason.
-const EXPECTED_OUTCOMES: [&str; 54] = [
+const EXPECTED_OUTCOMES: &[&str] = &[
     "pause carried over",
     "trip carried over",
     "labels carried over",
@@ -147,6 +147,10 @@ const EXPECTED_OUTCOMES: [&str; 54] = [
     "settlement partial",
     "settlement late",
     "hold_expired ",
+    "unresolved_execution",
+    "outcome_pending",
+    "call_aborted ",
+    "call_reconciled ",
     "session_resumed ",
     "session_ended ",
     "circuit_reset ",

@@ -158,7 +158,6 @@ pub fn guards(index: usize) -> Guard {
         },
         3 => Guard {
             max_total_calls: Some(3),
-            unresolved: UnresolvedPolicy::Serialize,
             ..guard
         },
         4 => Guard {
@@ -285,6 +284,7 @@ pub fn guards(index: usize) -> Guard {
         },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
+            unresolved: UnresolvedPolicy::Serialize,
             ..guard
         },
     }

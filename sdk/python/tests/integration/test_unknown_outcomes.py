@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -88,6 +89,10 @@ def test_killed_payment_blocks_writes_on_every_node(cluster: ThreeNodeCluster) -
     reconcile(cluster)
     for index, address in enumerate(cluster.https):
         assert on_node(address, f"pay{index}") == ["ran"]
+    export, keys = cluster.directory / "audit.jsonl", cluster.directory / "keys.json"
+    keys.write_text(json.dumps(cluster.cli("audit", "key", "list")))
+    until(lambda: cluster.cli("audit", "export", f"--to={export}") and "pay1" in export.read_text())
+    subprocess.run([BINARY, "audit", "verify", export, f"--keys={keys}", "--replay"], check=True)
 
 
 @pytest.mark.parametrize(("mode", "other"), [("block", "ran"), ("serialize", "outcome_pending")])
