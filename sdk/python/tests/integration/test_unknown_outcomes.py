@@ -179,3 +179,16 @@ def test_kill_list_shows_an_open_circuit_until_it_is_reset(dev: DevNode) -> None
     assert (row["scope"], row["state"]) == ("org/acme/agent/bot-1/run/job", "circuit_open")
     dev.cli("session", "reset", row["session"], "--justification=fixed")
     assert dev.cli("kill", "list") == []
+
+
+def test_delegation_does_not_evade_the_block(dev: DevNode) -> None:
+    dev.put_guard(GUARD)
+    with Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
+        parent = client.session()
+        with parent.delegate(tools=["pay"], ttl="10m") as child:
+            assert child.ask("pay", {}).allowed
+        until(lambda: states(dev) == ["not_reported"])
+        assert attempt(parent, "mail") == "unresolved_execution"
+        with parent.delegate(tools=["pay", "balance"], ttl="10m") as child:
+            assert attempt(child, "pay") == "unresolved_execution"
+            assert attempt(child, "balance") == "ran"
