@@ -164,7 +164,11 @@ impl ServerState {
     /// but rejecting the request here saves a log entry.
     pub async fn check_session_owner(&self, ctx: &RequestContext, id: &SessionId) -> Result<(), RpcError> {
         // The name of an authenticated caller's quota key is its identity path, already formatted.
-        let key = (ctx.caller.quota_key.name(), id.clone());
+        // A worker has the identity of its agent but fewer rights, so it needs its own cache entries.
+        let key = match &ctx.caller.credential {
+            PresentedCredential::Delegation(key_id, _) => (key_id.as_str().into(), id.clone()),
+            _ => (ctx.caller.quota_key.name(), id.clone()),
+        };
         if self.session_owners.contains(&key) {
             return Ok(());
         }

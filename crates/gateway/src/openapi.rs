@@ -213,6 +213,7 @@ pub fn documented_routes() -> OpenApiRouter<RpcClient> {
         .routes(routes!(sessions::get_session))
         .routes(routes!(sessions::heartbeat))
         .routes(routes!(sessions::end_session))
+        .routes(routes!(sessions::delegate))
         .routes(routes!(events::watch_session))
         .routes(routes!(approvals::get_approval))
         .routes(routes!(tickets::redeem_ticket))

@@ -18,6 +18,7 @@ use crate::command::{Command, Register};
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::{GuardScope, Scope};
+use crate::session_tree;
 
 /// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -65,6 +66,13 @@ impl ActiveHalts {
                 halts.add(kind, &halt);
             }
         }
+        for ancestor in path.ancestors() {
+            if let Some(scope) = stored_scope(&HaltScope::Session, ancestor, Some(&ancestor.id))
+                && let Some(halt) = rows.halt(&scope)?
+            {
+                halts.add(HaltScope::Session, &halt);
+            }
+        }
         // The halt of a named guard that is not on the path also applies if the agent has had an
         // open session under that guard at any time since the halt was engaged.
         let agent = rows.scope_state(&session.agent_scope())?.unwrap_or_default();
@@ -103,6 +111,32 @@ impl ActiveHalts {
     }
 }
 
+/// Returns the halt that blocks a delegated session, if it was engaged for one of its ancestors.
+pub(crate) fn ancestor_halt(
+    rows: &(impl Rows + ?Sized),
+    session: &Session,
+    halts: &ActiveHalts,
+) -> Result<Option<(Scope, Halt)>, Fault> {
+    if halts.blocking_scope() != Some(&HaltScope::Session) {
+        return Ok(None);
+    }
+    let mode = if halts.halt.is_some() {
+        HaltMode::Halt
+    } else {
+        HaltMode::Pause
+    };
+    for ancestor in session_tree::ancestors(rows, session)?.into_iter().rev() {
+        if let Some(scope) = stored_scope(&HaltScope::Session, &ancestor, Some(&ancestor.id))
+            && let Some(halt) = rows
+                .halt(&scope)?
+                .filter(|halt| halt.engaged && halt.mode == mode)
+        {
+            return Ok(Some((Scope::Session(ancestor.id), halt)));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns whether a command is an agent's request for a halted session, or for a new session of a
 /// halted agent. A pause or a drain does not count.
 ///
@@ -111,6 +145,7 @@ impl ActiveHalts {
 pub fn is_from_halted_agent(rows: &(impl Rows + ?Sized), command: &Command) -> Result<bool, Fault> {
     let id = match command {
         Command::PreExec(call) => &call.session,
+        Command::Delegate(delegate) => &delegate.parent,
         Command::PostExec(report) => &report.session,
         Command::EndSession(end) => &end.session,
         Command::Redeem(redeem) => &redeem.session,

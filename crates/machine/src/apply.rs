@@ -121,6 +121,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         // All other commands require an initialized cluster.
         _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
         Command::Register(register) => op::register_session::apply(ctx, register),
+        Command::Delegate(delegate) => op::register_session::delegate::apply(ctx, delegate),
         Command::PreExec(call) => op::pre_exec::apply(ctx, call),
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),

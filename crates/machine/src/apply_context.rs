@@ -290,11 +290,9 @@ impl<'t> ApplyContext<'t> {
         Ok(session.ok_or(Refusal::SessionNotFound)?)
     }
 
-    /// Loads a session, and checks that the caller may act as its agent.
+    /// Loads a session, and checks that the caller may make requests for it.
     pub fn session_for_agent(&mut self, by: &Principal, id: &SessionId) -> ApplyResult<Record<Session>> {
-        self.session_where(by, id, |session| {
-            by.may_act_as(&session.organization, &session.agent)
-        })
+        self.session_where(by, id, |session| session.is_usable_by(id, by))
     }
 
     /// Loads a session, and checks that the caller may access its organization.

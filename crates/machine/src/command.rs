@@ -30,6 +30,7 @@ use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName,
     NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
+    ToolPattern,
 };
 pub use decision::{HaltMode, Limit};
 use minicbor::bytes::ByteArray;
@@ -149,6 +150,8 @@ decision::stored! {
         50 RevealSecrets(RevealSecrets),
         /// Extends the budget holds for calls that are still running.
         51 RenewHolds(RenewHolds),
+        /// Opens a child session with a part of its parent's rights.
+        140 Delegate(Delegate),
         /// Records that a user requested recorded arguments.
         60 ViewArguments(ViewArguments),
         /// Erases recorded arguments.
@@ -187,6 +190,7 @@ macro_rules! impl_caller {
 }
 
 impl_caller! {
+    Delegate
     Register PreExec PostExec EndSession SetBudget GrantBudget SetMeter AllocateBudget ReturnAllocation
     AdjustSpend PutGuard PutBundle ClearLabels Engage Release Session Decide Redeem RecordMembership
     ActivateVersion ResetLatch RetireKey SetRevocation IssueCredential RevokeCredential OpenConsole
@@ -203,6 +207,7 @@ impl Command {
         matches!(
             self,
             Self::Register(_)
+                | Self::Delegate(_)
                 | Self::PreExec(_)
                 | Self::PostExec(_)
                 | Self::EndSession(_)
@@ -256,6 +261,26 @@ decision::stored! {
         10 renew_daily: bool,
         /// Limits that the caller imposes on its own run. They require a session key.
         11 limits: Option<Box<Guard>>,
+    }
+
+    /// Opens a child session with a part of its parent's rights.
+    pub struct Delegate {
+        /// The authenticated caller.
+        0 by: Principal,
+        /// The session that delegates.
+        1 parent: SessionId,
+        /// The idempotency key.
+        2 request: Request,
+        /// The tools that the child may call, or `None` for all tools of the parent.
+        3 tools: Option<Vec<ToolPattern>>,
+        /// The most that the child and its descendants may spend.
+        4 budget: Option<NanoUsd>,
+        /// The lifetime of the child, or `None` for the default.
+        5 ttl: Option<DurationNs>,
+        /// The highest approval level of the child's calls.
+        6 max_level: Option<u32>,
+        /// The SHA-256 digest of the secret of the child's credential, if it gets one.
+        7 secret: Option<Digest>,
     }
 
     /// The idempotency key of a command, with a digest that a retry must match.

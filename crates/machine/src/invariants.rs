@@ -10,6 +10,7 @@
 //! kill switch. A nonce is a number that only one allowed call of a session can use, which prevents
 //! replays. A scope state stores the session counts of an organization, agent or named guard.
 
+mod delegation;
 mod guards_and_sessions;
 mod meters;
 mod runs;
@@ -140,6 +141,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     // The order matters. `allocations` adds to `held`, which `accounts` then compares with the
     // stored amounts.
     check.allocations();
+    check.delegations();
     check.meters();
     check.accounts();
     check.runs();

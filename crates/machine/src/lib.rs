@@ -52,6 +52,7 @@ pub mod row;
 mod row_overlay;
 mod scope;
 mod session_lookup;
+pub mod session_tree;
 pub mod signed_command;
 mod step;
 pub mod ticket_check;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use audit::signed_command::Signature;
-use decision::{AgentId, CredentialId, OrganizationId};
+use decision::{AgentId, CredentialId, OrganizationId, SessionId};
 
 /// The reserved organization in which kill switch drills run. No certificate belongs to it.
 pub const PROBE_ORGANIZATION: &str = "haltgate.probe";
@@ -34,6 +34,9 @@ decision::stored! {
         0 Exact(AgentId),
         /// All agents whose IDs start with this prefix.
         1 Prefix(String),
+        /// No agent. The caller may use only this delegated session and its descendants, so every
+        /// check that asks only for an agent fails.
+        140 Delegated(SessionId),
     }
 }
 
@@ -42,6 +45,7 @@ impl AgentPattern {
     pub fn matches(&self, agent: &AgentId) -> bool {
         match self {
             AgentPattern::Exact(id) => id == agent,
+            AgentPattern::Delegated(_) => false,
             AgentPattern::Prefix(prefix) => agent.as_str().starts_with(prefix.as_str()),
         }
     }
@@ -52,6 +56,7 @@ impl fmt::Display for AgentPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AgentPattern::Exact(id) => id.fmt(f),
+            AgentPattern::Delegated(id) => write!(f, "session/{id}"),
             AgentPattern::Prefix(prefix) => write!(f, "{prefix}*"),
         }
     }
@@ -85,6 +90,14 @@ impl Principal {
     /// Iterates over the keys whose revocation applies to this principal.
     pub fn revocation_keys(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.name).chain(self.certificate_keys.iter().flatten())
+    }
+
+    /// Returns the delegated session whose credential the caller presented, if it did.
+    pub fn delegated_session(&self) -> Option<&SessionId> {
+        match self.agents.as_slice() {
+            [AgentPattern::Delegated(id)] => Some(id),
+            _ => None,
+        }
     }
 
     /// Returns whether this principal may act as the agent.

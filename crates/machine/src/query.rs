@@ -31,7 +31,7 @@ pub use usage::{
     Dimension, UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage,
 };
 
-use crate::active_halts::{ActiveHalts, full_scope, stored_scope};
+use crate::active_halts::{ActiveHalts, ancestor_halt, full_scope, stored_scope};
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
@@ -305,15 +305,21 @@ fn build_view<R: Rows>(
     session: Session,
     log_index: u64,
 ) -> Result<SessionView, Fault> {
-    let session = runs::with_run_state(rows, session)?;
+    let mut session = runs::with_run_state(rows, session)?;
     let path = GuardPath::for_session(rows, &session)?;
+    if session.trip.is_none() {
+        session.trip = path.ancestors().iter().find_map(|ancestor| ancestor.trip.clone());
+    }
     let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
     let scopes = path.guards().iter().map(|(scope, _)| scope);
     Ok(SessionView {
-        halted_by: halts
-            .blocking_scope()
-            .and_then(|kind| full_scope(kind, &session, Some(&id))),
+        halted_by: match ancestor_halt(rows, &session, &halts)? {
+            Some((scope, _)) => Some(scope),
+            None => halts
+                .blocking_scope()
+                .and_then(|kind| full_scope(kind, &session, Some(&id))),
+        },
         account: runs::session_account(rows, &id, &session, &path)?,
         guard: path.effective().clone(),
         guard_path: scopes.filter(|scope| !scope.is_run()).cloned().collect(),
@@ -377,6 +383,9 @@ pub fn halted<R: Rows>(
     let Some(kind) = halts.blocking_scope().cloned() else {
         return Ok(None);
     };
+    if let Some((_, halt)) = ancestor_halt(rows, session, &halts)? {
+        return Ok(Some((kind, halt)));
+    }
     let halt = match stored_scope(&kind, session, Some(id)) {
         Some(scope) => rows.halt(&scope)?,
         None => None,

@@ -289,6 +289,12 @@ decision::stored! {
         61 LimitsWithoutSessionKey,
         #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
         100 ArgumentRetention(u32),
+        #[error("tools: cannot delegate {0}, because the parent session may not call it; remove it from the list")]
+        140 DelegatedTool(String),
+        #[error("ttl_seconds must be from 1 to {0}; choose a shorter TTL, or raise the guard's max_delegation_ttl_seconds")]
+        141 DelegationTtl(u64),
+        #[error("{0} must be at most {1}")]
+        142 AboveMaximum(String, u32),
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -436,6 +442,18 @@ decision::stored! {
         70 TooManyErasures(usize),
         #[error("the limit of {0} service tokens has been reached; revoke some first")]
         80 TooManyTokens(usize),
+        #[error("cannot delegate, because {0}")]
+        140 DelegatorStopped(String),
+        #[error("cannot delegate, because the guard's max_delegation_depth is {0}; make the calls in this session, or raise the limit")]
+        141 DelegationDepth(u32),
+        #[error("cannot delegate, because the guard's max_delegation_fanout is {0}; end a child of this session first")]
+        142 DelegationFanout(u32),
+        #[error("cannot delegate, because a delegation tree can have at most {0} open sessions; end one of them first")]
+        143 DelegationTreeSize(usize),
+        #[error("budget: cannot delegate {0} USD, because the parent session has {1} USD available; delegate less, or end another child")]
+        144 DelegatedBudget(NanoUsd, NanoUsd),
+        #[error("cannot change account {0}, because its budget was delegated; terminate the session to return the budget")]
+        145 IsDelegatedBudget(AccountId),
     }
 }
 

@@ -20,6 +20,7 @@ mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
 pub mod credential;
+pub mod delegation;
 pub mod erasure;
 pub mod guard;
 pub mod halt;

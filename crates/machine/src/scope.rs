@@ -67,6 +67,8 @@ decision::stored! {
         /// One of the guards that store the limits that a caller supplied for its run, by its
         /// index. Only a registration writes these, so no text is parsed as this scope.
         5 Run(RunId, u8),
+        /// The restrictions of a delegated session. No text is parsed as this scope either.
+        140 Delegation(OrganizationId, SessionId),
         /// The cluster operator's guard. Its non-default settings apply to every session, whatever
         /// guards the tenants set.
         4 Ceiling,
@@ -161,6 +163,7 @@ impl From<GuardScope> for Scope {
             GuardScope::Agent(organization, agent) => Self::Agent(organization, agent),
             GuardScope::Named(organization, guard) => Self::Guard(organization, guard),
             GuardScope::Run(run, _) => Self::Run(run),
+            GuardScope::Delegation(_, session) => Self::Session(session),
         }
     }
 }
@@ -184,6 +187,7 @@ impl GuardScope {
             Self::Run(run, _) => Some(&run.organization),
             Self::Organization(organization)
             | Self::Agent(organization, _)
+            | Self::Delegation(organization, _)
             | Self::Named(organization, _) => Some(organization),
         }
     }
@@ -192,13 +196,19 @@ impl GuardScope {
     pub fn named(&self) -> Option<&GuardId> {
         match self {
             Self::Named(_, id) => Some(id),
-            Self::Ceiling | Self::Default | Self::Organization(_) | Self::Agent(..) | Self::Run(..) => None,
+            Self::Ceiling
+            | Self::Default
+            | Self::Organization(_)
+            | Self::Agent(..)
+            | Self::Run(..)
+            | Self::Delegation(..) => None,
         }
     }
 
-    /// Returns whether this is the scope of limits that a caller supplied for its run.
+    /// Returns whether this is the scope of limits that a caller supplied for its run, or for a
+    /// delegated session within that run.
     pub fn is_run(&self) -> bool {
-        matches!(self, Self::Run(..))
+        matches!(self, Self::Run(..) | Self::Delegation(..))
     }
 }
 

@@ -151,6 +151,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)
+        | Command::Delegate(_)
         | Command::PreExec(_)
         | Command::PostExec(_)
         | Command::RecordHeartbeats(_)

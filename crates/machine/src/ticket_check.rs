@@ -7,6 +7,7 @@ use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
 use crate::active_halts::ActiveHalts;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
+use crate::session_tree::add_inherited_stops;
 
 /// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.
 ///
@@ -25,7 +26,7 @@ pub fn rejection_reason(
     let failed = failed_check(now, &path, session, halts.epoch, call, ticket_id);
     // Reuse the rules for calls, so that a halt, a pause or a tripped circuit breaker takes
     // precedence over a problem with the ticket, and is reported with the same reason.
-    let decision = decide(&Facts {
+    let mut facts = Facts {
         halt: halts.blocking_scope().cloned(),
         status: match session.status {
             SessionStatus::Terminated => Status::Terminated,
@@ -40,7 +41,9 @@ pub fn rejection_reason(
         // `decide` denies with the name in this field, so it also serves for a failed ticket check.
         delegation_failed: failed,
         ..Facts::default()
-    });
+    };
+    add_inherited_stops(&mut facts, session, path.ancestors(), now);
+    let decision = decide(&facts);
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
 }
 
@@ -72,6 +75,10 @@ fn failed_check(
     } else if ticket.policy_digest != path.digest()
         || ticket.halt_epoch < halt_epoch
         || ticket.sequence <= session.tickets_void_to
+        || path
+            .ancestors()
+            .iter()
+            .any(|ancestor| ticket.sequence <= ancestor.tickets_void_to)
     {
         Some("ticket_void")
     } else {

@@ -178,6 +178,7 @@ impl Script {
                         .transpose()?,
                 })
             }
+            "delegate" => Command::Delegate(self.delegate(args)?),
             "call" => Command::PreExec(self.pre_exec(args)?),
             "call-with-rules" | "add-labels" | "clear-labels" | "bundle" => {
                 self.policy_command(name, args)?
@@ -356,6 +357,30 @@ impl Script {
             attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
+        })
+    }
+
+    fn delegate(&self, args: &mut ArgumentConsumer<'_>) -> Result<machine::command::Delegate, ScriptError> {
+        let parent = self.session(args.take_key("session").unwrap_or("1"))?;
+        let unique = machine::command::Request {
+            id: decision::RequestId::parse(&format!("delegate-{}", self.index))?,
+            payload: decision::Digest::sha256(&[]),
+        };
+        let patterns = |tools: &str| {
+            tools
+                .split(',')
+                .map(decision::ToolPattern::parse)
+                .collect::<Result<Vec<_>, _>>()
+        };
+        Ok(machine::command::Delegate {
+            by: self.owner(args, &parent)?,
+            parent,
+            request: request(args)?.unwrap_or(unique),
+            tools: args.take_key("tools").map(patterns).transpose()?,
+            budget: args.take_key("budget").map(str::parse).transpose()?,
+            ttl: args.take_key("ttl").map(parse_duration).transpose()?,
+            max_level: args.take_key("max_level").map(str::parse).transpose()?,
+            secret: Some(decision::Digest::sha256(b"secret")),
         })
     }
 

@@ -32,10 +32,12 @@ impl SessionControlState {
                 ..Self::default()
             });
         };
+        let ancestors = machine::session_tree::ancestors(rows, &session)?;
+        let inherited_trip = ancestors.iter().find_map(|ancestor| ancestor.trip.as_ref());
         Ok(Self {
             stop: query::halted(rows, id, &session)?
                 .map(|(kind, halt)| (kind, halt.mode == machine::row::HaltMode::Halt, halt.reason)),
-            abort: match (session.status, &session.trip) {
+            abort: match (session.status, session.trip.as_ref().or(inherited_trip)) {
                 (SessionStatus::Terminated, _) => Some(Reason::SessionTerminated),
                 (_, Some(_)) => Some(Reason::CircuitOpen),
                 (SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale, None) => None,

@@ -1,11 +1,11 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
-    ViewArguments,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget, EndConsole,
+    EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec,
+    PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey,
+    ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter,
+    SetRevocation, ViewArguments,
 };
 use machine::reply::{
     ApprovalReply, CommitPosition, HaltReply, Issued, Redeemed, Registered, Settled, VerdictReply,
@@ -66,6 +66,7 @@ macro_rules! proposals {
 // followed by the account that received it.
 proposals! {
     Register    => Register    { Reply::Registered(value) => *value } -> Registered;
+    Delegate    => Delegate    { Reply::Registered(value) => *value } -> Registered;
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome;
     PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled;
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus;

@@ -264,7 +264,8 @@ impl Writer {
             GuardScope::Agent(id, agent) => self.byte(2).text(id.as_str()).text(agent.as_str()),
             GuardScope::Named(id, guard) => self.byte(3).text(id.as_str()).text(guard.as_str()),
             GuardScope::Run(id, layer) => self.byte(4).run(id).byte(*layer),
-            GuardScope::Ceiling => self.byte(5),
+            GuardScope::Delegation(id, session) => self.byte(5).text(id.as_str()).text(session.as_str()),
+            GuardScope::Ceiling => self.byte(6),
         }
     }
 
@@ -410,7 +411,8 @@ impl Reader<'_> {
             2 => Ok(GuardScope::Agent(self.organization()?, self.agent()?)),
             3 => Ok(GuardScope::Named(self.organization()?, self.guard()?)),
             4 => Ok(GuardScope::Run(self.run()?, self.byte()?)),
-            5 => Ok(GuardScope::Ceiling),
+            5 => Ok(GuardScope::Delegation(self.organization()?, self.session()?)),
+            6 => Ok(GuardScope::Ceiling),
             _ => Err(KeyError::Malformed),
         }
     }

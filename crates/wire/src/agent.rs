@@ -12,6 +12,7 @@
 //! *fingerprint* is a hash of a request's fields, which a retry with the same `request_id` must
 //! match.
 
+pub mod delegation;
 pub mod labels;
 pub mod model_call;
 pub mod report;

@@ -177,6 +177,9 @@ settings! {
     default_tokens = default_tokens;
     max_stopped_runs = max_stopped_runs;
     max_labeled_runs = max_labeled_runs;
+    max_delegation_depth = max_delegation_depth;
+    max_delegation_fanout = max_delegation_fanout;
+    max_delegation_ttl = max_delegation_ttl_seconds;
     error_signals_in_params = error_signals_in_params;
     workspace = workspace;
     record_arguments = record_arguments;

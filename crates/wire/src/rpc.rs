@@ -37,6 +37,7 @@ macro_rules! rpcs {
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  AGENTS          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
+                Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
                 WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
                 WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many(WatchControlStream)
                 Redeem                Redeem              redeem(RedeemRequest)                            RedeemResponse                AGENTS          one

@@ -122,6 +122,7 @@ fn check_fields<M: Clone + Debug>(
 fn fingerprint_covers_every_relevant_field() {
     let mut unchecked = requests_with_id();
     check_agent_requests(&mut unchecked);
+    check_delegation(&mut unchecked);
     check_session_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
     check_allocation_commands(&mut unchecked);
@@ -129,6 +130,33 @@ fn fingerprint_covers_every_relevant_field() {
     check_api_key_commands(&mut unchecked);
     let unchecked: Vec<_> = unchecked.into_keys().collect();
     assert_eq!(unchecked, NOT_RECORDED);
+}
+
+fn check_delegation(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = proto::DelegateRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        ..Default::default()
+    };
+    let request = |message: &_| agent::delegation::delegate(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "DelegateRequest",
+        &base,
+        request,
+        &[
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
+            ("tools", Changed, |message| {
+                message.tools = Some(Default::default())
+            }),
+            ("budget_nanos", Changed, |message| message.budget_nanos = Some(1)),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = Some(1)),
+            ("max_level", Changed, |message| message.max_level = Some(0)),
+            ("secret", Changed, |message| message.secret = "a".repeat(43)),
+        ],
+    );
 }
 
 fn budget(usd: f64) -> proto::GuardConfig {

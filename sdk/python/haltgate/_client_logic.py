@@ -398,12 +398,12 @@ def run_limits(
     return combined or None
 
 
-def parse_wait(wait: Wait | None) -> float:
+def parse_wait(wait: Wait | None, name: str = "wait") -> float:
     """Converts a duration such as `30`, `"30s"` or `"5m"` to seconds. `None` means zero."""
     if not isinstance(wait, str):
         return wait or 0.0
     if not re.fullmatch(r"[0-9]+[sm]", wait):
-        raise ValueError(f'invalid wait {wait!r}: expected a number of seconds, "30s" or "5m"')
+        raise ValueError(f'invalid {name} {wait!r}: expected a number of seconds, "30s" or "5m"')
     return int(wait[:-1]) * (60.0 if wait[-1] == "m" else 1.0)
 
 

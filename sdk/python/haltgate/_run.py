@@ -78,6 +78,8 @@ class Run(Session):
     def __exit__(self, *_: object) -> None:
         _context.leave(self, self._entries.pop())
         self._exit()
+        if self._parent:
+            self._transport._run(self._wait_for_end())
 
     async def __aenter__(self) -> Self:
         with self._starting():
@@ -86,7 +88,13 @@ class Run(Session):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.__exit__()
+        _context.leave(self, self._entries.pop())
+        self._exit()
+        if self._parent:
+            await self._run_async(self._wait_for_end())
+
+    def _new_delegate(self) -> Self:
+        return type(self)(self._transport, None, [], self._approver)
 
     def _child(self, key: str | None, limits: list[Limits], guard_file: StrPath | None) -> Run:
         """Returns a new run that has this run's limits and further ones."""
@@ -100,6 +108,9 @@ class Run(Session):
         self._start()
 
     def _limits_with(self, limits: list[Limits], guard_file: StrPath | None) -> list[Limits]:
+        if self._parent:
+            # A new run would not have the restrictions of the delegation.
+            raise ValueError("cannot start a run inside a delegation; call delegate again instead")
         from_file = [] if guard_file is None else [read_guard_file(guard_file)]
         # A catalog affects the sets after it. That of the default rules lists every tool, which
         # would disable a later rule for `tool.unlisted`, so it stays last.
@@ -136,6 +147,8 @@ class Run(Session):
         return None
 
     def _raise_if_invalid(self, error: Unavailable | None) -> None:
+        if error and self._parent:
+            raise error
         if error and error.reason in _REJECTIONS:
             message = str(error).removesuffix(f" ({error.reason})").removeprefix("body: ")
             raise ValueError(f"invalid limits: {message}") from None

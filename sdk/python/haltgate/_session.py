@@ -21,11 +21,12 @@ rules in the cluster.
 from __future__ import annotations
 
 import copy
+import math
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -88,6 +89,9 @@ class BaseSession(Generic[CallType]):
     def __init__(self, transport: Transport, key: str | None, options: Mapping[str, Any]) -> None:
         self.id = ""
         """The session ID that the cluster assigned. Empty until the session is open."""
+        self.credential = ""
+        """An API key for only this session, once it is open, if `delegate` created it."""
+        self._parent: BaseSession[Any] | None = None
         self._transport = transport
         # Functions that send their last reports before this object stops using the session.
         self._exit_listeners: list[Callable[[], object]] = []
@@ -187,6 +191,54 @@ class BaseSession(Generic[CallType]):
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         fields |= {"cwd": cwd or None, "project_dir": project_dir or None}
         return self._call_type(self, params, id, estimate, wait, fields)
+
+    def delegate(
+        self,
+        *,
+        tools: Collection[str] | None = None,
+        budget: Money | None = None,
+        ttl: Wait | None = None,
+        max_level: int | None = None,
+    ) -> Self:
+        """Returns a child session for a subagent, to use in a `with` statement.
+
+        Every guard, limit and stop of this session also applies to the child. Another process can
+        use the child with `child.credential` as its API key. Entering the block raises
+        `Unavailable` if the cluster refuses the delegation. Leaving it ends the child and returns
+        its unspent budget.
+
+        Args:
+            tools: The names or patterns of the tools that the child may call. The default is all
+                tools of this session.
+            budget: The amount in US dollars to reserve for the child. By default, the child shares
+                the budget of this session.
+            ttl: The time after which the child ends. The default is ten minutes.
+            max_level: The highest approval level of the child's calls.
+
+        Raises:
+            TypeError: `tools` is a string, or `budget` is not a `str` or `Decimal`.
+            ValueError: `budget` or `ttl` is invalid.
+        """
+        if isinstance(tools, str):
+            raise TypeError(f"tools must be a list of names, such as [{tools!r}]")
+        fields = {
+            "tools": None if tools is None else list(tools),
+            "budget": None if budget is None else format_dollars(budget),
+            "ttl_seconds": None if ttl is None else math.ceil(parse_wait(ttl, "ttl")),
+            "max_level": max_level,
+            "secret": os.urandom(22).hex()[:43],
+        }
+        child = self._new_delegate()
+        child._parent = self
+        # The path is known only once this session is open.
+        child._register_request = Request("POST", "", new_id(), encode_json(fields))
+        # A label restricts the whole tree, so every session must wait for its delivery.
+        child._label_reports = self._label_reports
+        return child
+
+    def _new_delegate(self) -> Self:
+        """Returns a session of the same kind that is not open yet."""
+        return type(self)(self._transport, None, {})
 
     def wrap(self, client: T, *, subagent: str | None = None) -> T:
         """Returns a copy of a provider's client whose requests count against this session.
@@ -391,7 +443,10 @@ class BaseSession(Generic[CallType]):
             if lock.acquire(blocking=False):
                 try:
                     if not self._is_open:
-                        self.id = yield from self._register()
+                        parent = self._parent
+                        self.id = yield from (
+                            self._register_under(parent) if parent else self._register()
+                        )
                         self._owner_pid = self._owner_pid or os.getpid()
                         self._watcher = Watcher(self._transport, session_path(self.id), self)
                         self._watcher.start()
@@ -416,6 +471,31 @@ class BaseSession(Generic[CallType]):
             yield 0.005
         yield from send(end_request(id), lambda body: None)
         return (yield from send(self._register_request, _parse_session_id))
+
+    def _register_under(self, parent: BaseSession[Any]) -> Steps[str]:
+        """Creates the delegated session unless it exists, and returns its ID."""
+        if self.id:
+            return self.id
+        yield from parent._open()
+        path = f"{session_path(parent.id)}/delegations"
+        request = Request("POST", path, self._register_request.id, self._register_request.body)
+        id, self.credential = yield from self._transport._cluster.send(
+            request, lambda body: (_parse_session_id(body), str(body["credential"]))
+        )
+        return id
+
+    def _wait_for_end(self) -> Steps[None]:
+        """Waits briefly for a delegated session to end, so that its budget is available again."""
+        if not self._parent or self._owner_pid != os.getpid():
+            return
+        deadline = monotonic() + self._transport._cluster.timeout
+        while self._transport._outbox.has_outcomes(self.id):
+            if monotonic() > deadline:
+                return
+            yield 0.005
+        # If this request fails, the one in the outbox ends the session later.
+        with suppress(Unavailable):
+            yield from self._transport._cluster.send(end_request(self.id), lambda body: None)
 
     def _new_request(
         self,

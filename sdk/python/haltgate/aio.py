@@ -261,6 +261,9 @@ class AsyncSession(BaseSession[AsyncCall]):
 
         self._add_halt_listener(listener)
 
+    def _new_delegate(self) -> Self:
+        return type(self)(self._client, None, {})
+
     async def _run_async(self, steps: Steps[T]) -> T:
         return await self._client._run(steps)
 
@@ -270,6 +273,8 @@ class AsyncSession(BaseSession[AsyncCall]):
 
     async def __aexit__(self, *_: object) -> None:
         self._exit()
+        if self._parent:
+            await self._run_async(self._wait_for_end())
 
 
 class _AsyncConnection:

@@ -282,6 +282,8 @@ class Session(BaseSession[Call]):
 
     def __exit__(self, *_: object) -> None:
         self._exit()
+        if self._parent:
+            self._transport._run(self._wait_for_end())
 
 
 def options_from_env() -> dict[str, Any]:

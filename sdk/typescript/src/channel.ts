@@ -83,7 +83,8 @@ export class Channel {
   /** The attempts whose verdict was lost, with their delayed reports, by call ID. */
   readonly #lostAttempts = new Map<string, [Attempt, Report]>();
   /** The reports with labels that the cluster may not have accepted yet. */
-  readonly #labelReports = new Set<Report>();
+  #labelReports = new Set<Report>();
+  #credential = "";
   #watcher: Watcher | undefined;
   #opening: Promise<void> | undefined;
   #isRegistered = false;
@@ -125,6 +126,31 @@ export class Channel {
     const request = { method: "POST", path: "/v1/sessions", body: this.#registration } as const;
     this.id = await this.transport.send(request, (body) => text(body, "session"));
     this.#isRegistered = true;
+  }
+
+  /** The API key of a delegated session. */
+  get credential(): string {
+    return this.#credential;
+  }
+
+  /** Opens this session as a child of `parent`. `fields` are those of the delegation request. */
+  async openUnder(parent: Channel, fields: object): Promise<void> {
+    await parent.open();
+    await parent.#deliverReports(undefined);
+    const body = JSON.stringify({
+      ...fields,
+      secret: randomBytes(22).toString("hex").slice(0, 43),
+    });
+    const path = `${sessionPath(parent.id)}/delegations`;
+    [this.id, this.#credential] = await this.transport.send(
+      { method: "POST", path, id: newId(), body },
+      (child) => [text(child, "session"), text(child, "credential")] as const,
+    );
+    this.#isRegistered = true;
+    this.onPending = parent.onPending;
+    // A label restricts the whole tree, so every session must wait for its delivery.
+    this.#labelReports = parent.#labelReports;
+    await this.open();
   }
 
   /** Stops using the session. With `shouldEnd`, it also ends the session in the cluster. */

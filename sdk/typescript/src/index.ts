@@ -7,6 +7,7 @@ export { ModelCall, type ModelCallOptions } from "./models/call.js";
 export { estimateInputTokens, type Usage } from "./models/usage.js";
 export type { Outcome } from "./outcome.js";
 export {
+  type DelegateOptions,
   type PendingApproval,
   Session,
   type SessionOptions,

@@ -48,6 +48,18 @@ export interface SessionOptions {
   onApproval?: ((approval: PendingApproval) => unknown) | undefined;
 }
 
+/** The rights that `Session.delegate` passes to a child. */
+export interface DelegateOptions {
+  /** The names or patterns of the tools that the child may call. The default is the parent's. */
+  tools?: readonly string[] | undefined;
+  /** The amount to reserve for the child. By default, it shares the parent's budget. */
+  budget?: Money | undefined;
+  /** The time after which the child ends. The default is ten minutes. */
+  ttl?: Wait | undefined;
+  /** The highest approval level of the child's calls. */
+  maxLevel?: number | undefined;
+}
+
 /** A call that is waiting for an approver. */
 export interface PendingApproval extends Approval {
   /** The name of the tool, or of the model for a model call. */
@@ -85,6 +97,7 @@ export class Session {
    */
   readonly waitMs: number;
   readonly #hasKey: boolean;
+  readonly #newChild: () => Session;
 
   /** @internal */
   constructor(client: ClientState, options: SessionOptions) {
@@ -96,6 +109,8 @@ export class Session {
     Object.defineProperty(this, "channel", { enumerable: false });
     this.waitMs = parseWait(options.wait);
     this.#hasKey = Boolean(key);
+    this.#newChild = () =>
+      new Session(client, { wait: options.wait, onApproval: options.onApproval });
   }
 
   /** The session ID that the cluster assigned. Empty until the session is open. */
@@ -106,6 +121,35 @@ export class Session {
   /** The reason why running tools should stop, or `undefined` if they may continue. */
   get halted(): string | undefined {
     return this.channel.halted;
+  }
+
+  /** An API key for only this session, if `delegate` created it. Otherwise it is empty. */
+  get credential(): string {
+    return this.channel.credential;
+  }
+
+  /**
+   * Opens a child session for a subagent. Every guard, limit and stop of this session also applies
+   * to the child. Another process can use the child with `child.credential` as its API key. Ending
+   * the child returns its unspent budget.
+   *
+   * @throws {Unavailable} The cluster refused the delegation or did not respond.
+   */
+  async delegate(options: DelegateOptions = {}): Promise<Session> {
+    checkOptions("delegate", options, ["tools", "budget", "ttl", "maxLevel"]);
+    const { tools, budget, ttl, maxLevel } = options;
+    // `JSON.stringify` would turn NaN into null, which means that there is no limit.
+    if (maxLevel !== undefined && !Number.isInteger(maxLevel)) {
+      throw new RangeError("maxLevel must be an integer");
+    }
+    const child = this.#newChild();
+    await child.channel.openUnder(this.channel, {
+      tools,
+      budget: budget === undefined ? undefined : formatDollars(budget, "budget"),
+      ttl_seconds: ttl === undefined ? undefined : Math.ceil(parseWait(ttl, "ttl") / 1000),
+      max_level: maxLevel,
+    });
+    return child;
   }
 
   /** Opens the session now instead of at its first call. Throws `Unavailable` on failure. */

@@ -138,3 +138,18 @@ test("the kill switch aborts a running tool and denies the next call", async () 
   await assert.rejects(waiting.reconfirm(), RunStopped);
   await assert.rejects(session.call("search", {}, mustNotRun), RunStopped);
 });
+
+test("a worker is limited to its delegation, whose unspent budget returns", async () => {
+  await using parent = client.session({ budget: "1.00" });
+  {
+    await using child = await parent.delegate({ tools: ["search"], budget: "0.50", ttl: "10m" });
+    await assert.rejects(parent.delegate({ budget: "0.51" }), /budget: cannot delegate/);
+    const endpoints = `unix://${cluster.socket}`;
+    await using worker = new Haltgate({ endpoints, apiKey: child.credential, timeoutMs });
+    const session = worker.session();
+    await session.call("search", {}, { estimate: "0.10" }, () => {});
+    assert.equal(session.id, child.id);
+    await assert.rejects(child.call("pay", {}, mustNotRun), /tool_not_allowed/);
+  }
+  assert.equal((await parent.state()).budgetRemaining, "0.90");
+});

@@ -83,7 +83,13 @@ pub async fn run(command: Session, output: Output) -> Result<(), CliError> {
             if output == Output::Table {
                 adapt_for_table(&mut value);
             }
-            output.object(&value, FIELDS);
+            let is_in_tree = |session: &sp::SessionState| {
+                !session.ancestor_session_ids.is_empty() || !session.child_session_ids.is_empty()
+            };
+            match state.as_ref().is_some_and(is_in_tree) {
+                true => output.object(&value, &format!("{FIELDS} parent children expires_at")),
+                false => output.object(&value, FIELDS),
+            }
             if let (Output::Table, Some(session)) = (output, &state) {
                 let accounts = accounts(&remote, session).await?;
                 budget::print_meters(output, &accounts);
@@ -142,6 +148,12 @@ async fn fetch(remote: &Remote, session_id: String) -> Result<Option<sp::Session
 async fn accounts(remote: &Remote, session: &sp::SessionState) -> Result<Vec<admin::Account>, CliError> {
     let organization = format!("org/{}", session.organization_id);
     let mut scopes = vec![format!("session/{}", session.session_id)];
+    scopes.extend(
+        session
+            .ancestor_session_ids
+            .iter()
+            .map(|id| format!("session/{id}")),
+    );
     // Of the guards, only the named ones (`org/ORG/guard/GUARD`) have their own accounts.
     let guards = session.guard_path.iter().rev();
     scopes.extend(guards.filter(|scope| scope.contains("/guard/")).cloned());
@@ -330,6 +342,9 @@ fn session_json(state: &sp::SessionState) -> Value {
         "open_approvals": state.open_approvals,
         "labels": state.labels,
         "guards": state.guard_path,
+        "parent": state.ancestor_session_ids.first(),
+        "children": state.child_session_ids,
+        "expires_at_ns": Some(state.delegation_expires_at_ns).filter(|nanos| *nanos > 0),
         "limits": state.limits,
         "circuit": if state.circuit_tripped { state.circuit_trip_reason.clone() } else { "closed".to_owned() },
         "circuit_tripped_at_ns": state.circuit_tripped.then_some(state.circuit_tripped_at_ns),

@@ -209,6 +209,11 @@ fn tiles(summary: &AuditSession) -> Markup {
     }
 }
 
+/// Returns links to the sessions, or `None` if there are none.
+fn session_links(ids: &[String]) -> Option<Markup> {
+    (!ids.is_empty()).then(|| html! { @for id in ids { div { a href=(session_url(id)) { code { (id) } } } } })
+}
+
 fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
     let mut properties = PropertyList::default()
         .row("Session ID", html! { code { (summary.session_id) } })
@@ -224,6 +229,17 @@ fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
         let held = (state.budget_held_nanos > 0).then(|| dollars(state.budget_held_nanos));
         properties = properties
             .row("Guards", guards)
+            .optional(
+                "Delegated by",
+                state.ancestor_session_ids.get(..1).and_then(session_links),
+            )
+            .optional(
+                "Delegation expires",
+                Some(state.delegation_expires_at_ns)
+                    .filter(|nanos| *nanos > 0)
+                    .map(absolute_time),
+            )
+            .optional("Delegated to", session_links(&state.child_session_ids))
             .row("Labels", describe_findings(&[], &state.labels))
             .row("Last tool", &state.last_tool_name)
             .optional("Budget on hold", held);

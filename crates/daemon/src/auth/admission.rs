@@ -89,7 +89,7 @@ impl RequestContext {
     /// Returns the caller in the form that is stored in Raft commands.
     pub fn principal(&self) -> Principal {
         let credential = match &self.caller.credential {
-            PresentedCredential::Token(id, token) => {
+            PresentedCredential::Token(id, token) | PresentedCredential::Delegation(id, token) => {
                 return Principal {
                     credential: Some(id.clone()),
                     ..token.holder.clone()
@@ -213,7 +213,9 @@ impl Admission {
     pub fn authenticate<'c>(&self, caller: &'c Caller) -> Result<&'c Identity, RpcError> {
         let identity = caller.identity.as_ref();
         let kind = match caller.credential {
-            PresentedCredential::ApiKey(_) | PresentedCredential::Token(..) => "key",
+            PresentedCredential::ApiKey(_)
+            | PresentedCredential::Token(..)
+            | PresentedCredential::Delegation(..) => "key",
             PresentedCredential::Console(..) | PresentedCredential::Oidc => "console",
             PresentedCredential::Certificate { .. } | PresentedCredential::Absent => "certificate",
         };
@@ -283,7 +285,7 @@ impl Admission {
         self.deny_as_not_found(ctx, &format!("session/{id}"), Refusal::SessionNotFound.into())
     }
 
-    /// Checks that the caller may act as the agent that owns the session.
+    /// Checks that the caller may make requests for the session.
     pub fn check_may_act_on(
         &self,
         ctx: &RequestContext,
@@ -291,7 +293,7 @@ impl Admission {
         session: &Session,
     ) -> Result<(), RpcError> {
         let principal = ctx.principal();
-        if principal.may_act_as(&session.organization, &session.agent) {
+        if session.is_usable_by(id, &principal) {
             return Ok(());
         }
         if !principal.may_access(&session.organization) {

@@ -49,6 +49,8 @@ pub enum CredentialError {
     CertificateUntrusted,
     #[error("the API key has expired or was revoked; create a new one with `haltgate api-key issue`")]
     ApiKeyEnded,
+    #[error("the credential of this delegated session has expired or was revoked; delegate again")]
+    DelegationEnded,
     #[error("the service token has expired or was revoked; create a new one with `haltgate token issue`")]
     TokenEnded,
     #[error("this console session has ended; sign in again")]
@@ -114,6 +116,12 @@ impl RevocationChecker {
                 verified_at,
             } => self.check_certificate(*not_after, chain, verified_at)?,
             PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
+            PresentedCredential::Delegation(id, _) => {
+                self.check_exists(id, CredentialError::DelegationEnded)?;
+                if self.tls.crl_contains(&caller.revocation_keys) {
+                    return Err(CredentialError::DelegationEnded);
+                }
+            }
             PresentedCredential::Token(id, token) => {
                 self.check_exists(id, CredentialError::TokenEnded)?;
                 // Log time stands still on a node without a leader, so also check the system clock.

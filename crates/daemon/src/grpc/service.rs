@@ -12,6 +12,7 @@ pub mod audit;
 pub mod budgets;
 pub mod cluster;
 pub mod credentials;
+mod delegation;
 pub mod guards;
 pub mod halts;
 pub mod identities;

@@ -194,6 +194,14 @@ impl HttpState {
                 "the client certificate and the API key belong to different identities; present only one of them",
             ));
         }
+        if credential.holder.delegated_session().is_some() {
+            let revocation_keys = credential.holder.revocation_keys().cloned().collect();
+            let credential = PresentedCredential::Delegation(key.id, Box::new(credential));
+            return Ok(Arc::new(Caller {
+                revocation_keys,
+                ..Caller::new(identity, connection.address, credential)
+            }));
+        }
         let credential = PresentedCredential::ApiKey(key.id);
         Ok(Arc::new(Caller::new(identity, connection.address, credential)))
     }

@@ -50,6 +50,14 @@ impl ApiKey {
         })
     }
 
+    /// Builds a key whose secret a client has chosen. Returns `None` if the secret is malformed.
+    pub fn with_secret(id: CredentialId, secret: &str) -> Option<Self> {
+        Some(Self {
+            id,
+            secret: Secret::parse(secret)?,
+        })
+    }
+
     /// Returns the complete key, including the secret.
     pub fn expose(&self) -> String {
         format!("{PREFIX}{}_{}", self.id, self.secret.0)

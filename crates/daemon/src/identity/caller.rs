@@ -44,6 +44,9 @@ pub enum PresentedCredential {
     },
     /// An API key. The state machine checks it again when it applies each command.
     ApiKey(CredentialId),
+    /// The credential of a delegated session and its stored form. The caller's `identity` is that
+    /// of the agent that delegated, so only its principal shows which sessions it may use.
+    Delegation(CredentialId, Box<Credential>),
     /// A service token and its stored form. The caller's `identity` has the token's role and
     /// organization and the issuer's user name.
     Token(CredentialId, Box<Credential>),

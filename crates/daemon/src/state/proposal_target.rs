@@ -4,11 +4,11 @@
 //! access check.
 
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
-    ViewArguments,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget, EndConsole,
+    EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec,
+    PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey,
+    ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter,
+    SetRevocation, ViewArguments,
 };
 use pipeline::proposal::Proposal;
 
@@ -36,6 +36,7 @@ macro_rules! targets {
 // (`Target::CheckedLater`).
 targets! {
     Register         => |_| Target::CheckedLater;
+    Delegate         => |_| Target::CheckedLater;
     PreExec          => |_| Target::CheckedLater;
     PostExec         => |_| Target::CheckedLater;
     EndSession       => |_| Target::CheckedLater;

@@ -100,6 +100,7 @@ const LOOKUPS: [&str; 46] = [
     "GetSessionState",
     "GetSessionState, stale",
     "EndSession",
+    "Delegate",
     "Register",
     "WaitApproval",
     "WatchControl",
@@ -260,6 +261,14 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
                 allow_stale,
             };
             agent.get_session_state(get).await.map(drop)
+        }
+        "Delegate" => {
+            let delegate = shackle::DelegateRequest {
+                session_id,
+                request_id,
+                ..Default::default()
+            };
+            agent.delegate(delegate).await.map(drop)
         }
         "EndSession" => {
             let end = shackle::EndSessionRequest {

@@ -14,7 +14,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
 use crate::extract::json::Body;
-use crate::json_types::{Amount, Uint64String, deserialize_unique_map, non_empty};
+use crate::json_types::{Amount, Price, Uint64String, deserialize_unique_map, non_empty, time};
 use crate::problem_details::{Problem, ProblemDetails};
 use crate::rpc_client::{Caller, CallerClient};
 
@@ -73,6 +73,37 @@ pub struct SessionState {
     /// The limits that were supplied for the session's run. All of them apply.
     #[schema(value_type = Vec<Object>)]
     limits: Vec<proto::GuardConfig>,
+    /// The session that delegated to this one, if any.
+    parent: Option<String>,
+    /// The open sessions to which this one has delegated.
+    children: Vec<String>,
+    /// The time at which a delegated session ends.
+    expires_at: Option<String>,
+}
+
+/// The rights that a session passes to a child. They can only narrow its own.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Delegation {
+    /// The tools that the child may call, as names or patterns. The default is all of the parent's.
+    tools: Option<Vec<String>>,
+    /// The amount to reserve for the child. By default, the child shares the parent's budget.
+    budget: Option<Price>,
+    /// The lifetime of the child. The default is 600.
+    ttl_seconds: Option<u32>,
+    /// The highest approval level of the child's calls.
+    max_level: Option<u32>,
+    /// 43 random ASCII letters or digits, from which the child's credential is built.
+    #[serde(default)]
+    secret: String,
+}
+
+/// A session that was opened by delegation.
+#[derive(Serialize, ToSchema)]
+pub struct ChildSession {
+    session: String,
+    /// An API key for only this session and its descendants, if the request had a `secret`.
+    credential: Option<String>,
 }
 
 /// A heartbeat. The body can be omitted.
@@ -181,6 +212,40 @@ pub async fn get_session(
         halted_by: non_empty(state.halted_by),
         labels: state.labels.into_iter().collect(),
         limits: state.limits,
+        parent: state.ancestor_session_ids.into_iter().next(),
+        children: state.child_session_ids,
+        expires_at: Some(state.delegation_expires_at_ns)
+            .filter(|nanos| *nanos > 0)
+            .and_then(time),
+    }))
+}
+
+/// Delegate to a subagent
+///
+/// Opens a child session. Every guard, limit and stop of the parent also applies to the child.
+#[utoipa::path(
+    post, path = "/v1/sessions/{session}/delegations", request_body = Delegation,
+    params(("session" = String, Path), ("Idempotency-Key" = String, Header)),
+    responses((status = OK, body = ChildSession), (status = "default", body = ProblemDetails, content_type = "application/problem+json"))
+)]
+pub async fn delegate(
+    Path(session_id): Path<String>,
+    client: CallerClient,
+    Body(delegation): Body<Delegation>,
+) -> Result<Json<ChildSession>, Problem> {
+    let request = proto::DelegateRequest {
+        session_id,
+        tools: delegation.tools.map(|tools| proto::ToolList { tools }),
+        budget_nanos: delegation.budget.map(|budget| budget.0.nanos()),
+        ttl_seconds: delegation.ttl_seconds,
+        max_level: delegation.max_level,
+        secret: delegation.secret,
+        request_id: client.required_request_id()?,
+    };
+    let child = client.call(request).await?;
+    Ok(Json(ChildSession {
+        session: child.session_id,
+        credential: non_empty(child.credential),
     }))
 }
 

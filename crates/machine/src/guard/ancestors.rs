@@ -25,7 +25,7 @@ pub(crate) fn on_path(
     guard: &Guard,
 ) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
     let higher = match scope {
-        GuardScope::Ceiling | GuardScope::Run(..) => return Ok(Vec::new()),
+        GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => return Ok(Vec::new()),
         GuardScope::Default | GuardScope::Organization(_) => GuardScope::Default,
         GuardScope::Agent(organization, _) | GuardScope::Named(organization, _) => {
             GuardScope::Organization(organization.clone())

@@ -4,7 +4,8 @@
 //! guards that apply to it. From the highest to the lowest, these are the ceiling (the cluster
 //! operator's guard for all tenants), the default guard, the organization's guard, the agent's
 //! guard, and the named guard that the session registered under. Each is preceded by its ancestors.
-//! The limits that the caller supplied for the session's run come last.
+//! The limits that the caller supplied for the session's run come last, followed by the guard of
+//! each delegation from the root down to the session.
 //!
 //! The effective guard combines the settings of the guards that are enforced (section 9 of the
 //! specification). A guard in observe mode has no part in it.
@@ -18,8 +19,9 @@ use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeat
 use crate::guard::run_limits;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::session::SharedBy;
-use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Rows, Session, SharedGuard, Window};
+use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
 use crate::scope::{AccountId, GuardScope};
+use crate::session_tree;
 
 /// The maximum depth of a guard tree.
 pub const GUARD_DEPTH_MAX: usize = 16;
@@ -36,19 +38,35 @@ pub struct GuardPath {
     is_shared: bool,
     /// Whether a guard above the one that permits a shared session latches the agent on a trip.
     is_latch_retained: bool,
+    /// The ancestors of a delegated session, from its parent to the root.
+    ancestors: Vec<Record<Session>>,
 }
 
 impl GuardPath {
     /// Loads the current guard path of a session.
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
         let mut path = Self::without_run_limits(rows, session)?;
-        let Some((count, run)) = session
-            .limit_layers
-            .and_then(|count| Some((count, session.run_id()?)))
-        else {
+        if session.limit_layers.is_none() && session.delegation.is_none() {
             return Ok(path);
+        }
+        path.ancestors = session_tree::ancestors(rows, session)?;
+        let root = path.root().map_or(session, |root| &root.row);
+        let mut layers = match root.limit_layers.zip(root.run_id()) {
+            Some((count, run)) => run_limits::layers(rows, &run, count)?,
+            None => Vec::new(),
         };
-        let layers = run_limits::layers(rows, &run, count)?;
+        if let Some(delegation) = &session.delegation {
+            for id in delegation
+                .ancestors
+                .iter()
+                .rev()
+                .skip(1)
+                .chain([&delegation.session])
+            {
+                let scope = GuardScope::Delegation(session.organization.clone(), id.clone());
+                layers.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
+            }
+        }
         path.effective = run_limits::tightened(&path.effective, &layers).into();
         path.observed = path
             .observed
@@ -157,8 +175,20 @@ impl GuardPath {
             digest: combined_digest(&guards),
             is_shared: false,
             is_latch_retained: false,
+            ancestors: Vec::new(),
             guards,
         })
+    }
+
+    /// Returns the ancestors of a delegated session as they were when the path was loaded, from its
+    /// parent to the root.
+    pub fn ancestors(&self) -> &[Record<Session>] {
+        &self.ancestors
+    }
+
+    /// Returns the root of a delegated session's tree, or `None` for any other session.
+    pub fn root(&self) -> Option<&Record<Session>> {
+        self.ancestors.last()
     }
 
     /// Returns whether the path belongs to a session that many runs share.

@@ -42,6 +42,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_cost::ModelCost;
 use crate::row::guard::PROJECT_DIRECTORY;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
+use crate::session_tree;
 
 /// Where a call runs, and what the receiving node protects from it. All paths are absolute.
 #[derive(Debug, Clone, Copy, Default)]
@@ -243,9 +244,13 @@ pub(crate) fn is_evaluated(path: &GuardPath, call: &PreExec) -> bool {
     results == Some(path.guards().len())
 }
 
-/// Returns a session's labels together with the labels that are retained on its agent.
+/// Returns a session's labels together with those of its ancestors and those that are retained on
+/// its agent.
 pub fn labels(rows: &(impl Rows + ?Sized), session: &Session, now: Timestamp) -> Result<Labels, Fault> {
     let mut labels = session.labels.clone().unwrap_or_default();
+    for ancestor in session_tree::ancestors(rows, session)? {
+        labels.merge(&ancestor.row.labels.unwrap_or_default());
+    }
     let agent = rows.scope_state(&session.agent_scope())?;
     if let Some(mut retained) = agent.and_then(|state| state.labels) {
         retained.expire(now);

@@ -143,7 +143,7 @@ pub(super) fn guard_limiting_subagents<'g>(
 /// The budget of a run is applied to that account separately.
 pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     match scope {
-        GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) => {
+        GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
             guard.explicit_settings().without(OWN_ACCOUNT)
         }
         GuardScope::Default | GuardScope::Organization(_) | GuardScope::Agent(..) => {

@@ -57,11 +57,12 @@ impl Check<'_> {
             return self.require(false, || format!("hold {id}/{number} has no session"));
         };
         let (organization, agent) = (session.organization.clone(), session.agent.clone());
+        let ancestors = session.ancestors().to_vec();
         // Number the kinds of account from the innermost (0) to the outermost (3).
         let mut levels = Vec::new();
         for account in &hold.accounts {
             let level = match account {
-                AccountId::Session(owner) => (owner == id).then_some(0),
+                AccountId::Session(owner) => (owner == id || ancestors.contains(owner)).then_some(0),
                 AccountId::Guard(owner, _) => (*owner == organization).then_some(1),
                 AccountId::Agent(owner, agent_id) => {
                     (*owner == organization && *agent_id == agent).then_some(2)

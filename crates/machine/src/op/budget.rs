@@ -96,6 +96,8 @@ pub(crate) fn check_deletion(
         Refusal::PermissionDenied(AccessError::DeletesBudget(id.clone()))
     } else if account.allocation.is_some() {
         PreconditionError::IsAllocation(id.clone()).into()
+    } else if account.reservation.is_some() {
+        PreconditionError::IsDelegatedBudget(id.clone()).into()
     } else if !account.meters().is_empty() {
         PreconditionError::AccountHasMeters(id.clone()).into()
     } else if account.held != NanoUsd::ZERO {

@@ -43,7 +43,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters, usage};
+use crate::step::{labels, meters, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -189,7 +189,13 @@ fn settle_call(
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
-    trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    if let Some(mut root) = tree_counters::root(ctx, &session)? {
+        before.carry_over(ctx, &root, &hold, tokens(report))?;
+        record_outcome_on_root(report, path, &mut root, &call);
+        tree_counters::count_usage(ctx, root, path, amount, tokens(report))?;
+    } else {
+        trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    }
     let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
     let detail = Detail::Settled {
         held: hold.amount,
@@ -410,6 +416,26 @@ fn update_session(
         _ if call.tool.is_model_call() => {}
         Execution::Completed => record_outcome(session, report),
         Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
+    }
+}
+
+/// Passes the outcome of a delegated session's tool call to the detectors of its root.
+fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Session, call: &Record<Call>) {
+    if report.partial || call.tool.is_model_call() {
+        return;
+    }
+    let call_number = tree_counters::history_number(&report.session, report.call_number);
+    if report.execution == Execution::Completed {
+        record_outcome(
+            root,
+            &PostExec {
+                call_number,
+                ..report.clone()
+            },
+        );
+    } else if path.ignores_subagents() {
+        let call = Record::new((report.session.clone(), call_number), call.row.clone());
+        forget_incomplete_call(root, path, &call);
     }
 }
 

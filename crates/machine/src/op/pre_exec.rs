@@ -30,7 +30,7 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, NanoUsd, Reason, Rule, Verdict};
 
-use crate::active_halts::ActiveHalts;
+use crate::active_halts::{ActiveHalts, ancestor_halt};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
@@ -52,7 +52,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels, usage};
+use crate::step::{approval, labels, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
@@ -73,6 +73,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // match them again. The sequence number 0 means that no audit entry was written.
     if !is_evaluated(&path, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
+    }
+    if let Some(root) = path.root() {
+        tree_counters::copy(root, &mut session, &path);
     }
     // Complete that node's results with the conditions on replicated state, such as labels.
     let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
@@ -246,6 +249,7 @@ impl UnappliedDecision<'_> {
         let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
         let pending_request_id = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
+        let was_tripped = session.trip.is_some();
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
         let outcome = match verdict {
@@ -264,6 +268,10 @@ impl UnappliedDecision<'_> {
         usage::count_verdict(ctx, &session, call, verdict)?;
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
+        if session.delegation.is_some() {
+            tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
+            name_stopped_ancestor(ctx, &session, self.path, &mut reply)?;
+        }
         if !outcome.stays_pending {
             // If the number belongs to a call that was not denied, keep that row and do not store
             // this call. Only clients without request IDs can cause this.
@@ -369,7 +377,7 @@ impl UnappliedDecision<'_> {
             let history = session.histories.get_mut(subagent(self.path, self.call));
             remember_call(
                 history,
-                self.call,
+                &tree_counters::history_call(self.call, self.path),
                 &guard.breakers,
                 observed.map(|observed| &observed.breakers),
             );
@@ -619,6 +627,26 @@ impl UnappliedDecision<'_> {
             TripPolicy::Never => false,
         }
     }
+}
+
+/// Names the ancestor whose halt or open circuit breaker stopped a call, because an operator must act
+/// on that session.
+fn name_stopped_ancestor(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    reply: &mut VerdictReply,
+) -> Result<(), Fault> {
+    if matches!(reply.reason, Reason::RunHalted(_)) {
+        let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), path)?;
+        if let Some((scope, _)) = ancestor_halt(&*ctx.rows, session, &halts)? {
+            reply.blocked_by = Some(scope.to_string());
+        }
+    } else if reply.reason == Reason::CircuitOpen {
+        let tripped = path.ancestors().iter().rfind(|ancestor| ancestor.trip.is_some());
+        reply.blocked_by = tripped.map(|ancestor| format!("session/{}", ancestor.id));
+    }
+    Ok(())
 }
 
 /// Creates the ticket for an allowed call, if the guard issues tickets. A ticket is a single-use

@@ -11,10 +11,8 @@ use crate::row::{Call, Record, Requester, Session};
 use crate::ticket_check::rejection_reason;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, redeem: &Redeem) -> ApplyResult {
-    // The caller can be any agent of the session's organization, not only the session's owner.
-    let caller_organization = redeem.by.organization.as_ref();
     let session = ctx.session_where(&redeem.by, &redeem.session, |session| {
-        caller_organization == Some(&session.organization)
+        session.accepts_redeemer(&redeem.session, &redeem.by)
     })?;
     let reply = ctx.idempotent(Requester::identity(&redeem.by), &redeem.request, |ctx| {
         let call = ctx.find::<Call>(&(session.id.clone(), redeem.call_number))?;

@@ -7,6 +7,8 @@
 //! engaged kill switch. A session is stale if it has sent no recent call or heartbeat. A session
 //! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
 
+pub(crate) mod delegate;
+
 use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
 use decision::{Reason, SessionId};
@@ -331,7 +333,9 @@ fn find_stale_session(
             return Err(Fault::WrongRow(key).into());
         };
         let session = ctx.find::<Session>(&id)?;
-        let stale = session.filter(|session| session.status == SessionStatus::Stale);
+        // Evicting a parent would end its children, which may be active.
+        let stale =
+            session.filter(|session| session.status == SessionStatus::Stale && session.children.is_none());
         if stale.is_some() {
             return Ok(stale);
         }

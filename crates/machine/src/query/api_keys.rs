@@ -19,7 +19,13 @@ pub type CredentialCursor = (OrganizationId, CredentialId);
 pub fn credential<R: Rows>(rows: &R, id: &CredentialId) -> Result<Option<Credential>, Fault> {
     let now = rows.cluster()?.map(|cluster| cluster.now);
     let found = rows.get::<Credential>(id)?;
-    Ok(found.filter(|found| now.is_some_and(|now| now < found.expires_at)))
+    let is_current = |found: &Credential| now.is_some_and(|now| now < found.expires_at);
+    if let Some(key) = found.as_ref().and_then(Credential::issuing_key)
+        && !rows.get::<Credential>(key)?.as_ref().is_some_and(is_current)
+    {
+        return Ok(None);
+    }
+    Ok(found.filter(is_current))
 }
 
 /// Lists the API keys that the caller may access.

@@ -16,7 +16,7 @@ decision::stored! {
         0 limit: Limit,
         /// The total that has been charged.
         1 spent: NanoUsd,
-        /// The total that is reserved for running calls (holds) and for allocations.
+        /// The total that is reserved for running calls (holds), allocations and delegated budgets.
         2 held: NanoUsd,
         /// The part of `spent` that was estimated rather than reported by an agent. `None` is zero.
         3 estimated: Option<NanoUsd>,
@@ -35,6 +35,16 @@ decision::stored! {
         /// Set if this is a session's account that enforces the budget of the session's run.
         /// `spent` then includes the spend of the run's earlier sessions.
         9 run_budget: Option<RunBudget>,
+        /// Set while this is the budget of an open delegated session that an ancestor has funded.
+        10 reservation: Option<Box<Reservation>>,
+    }
+
+    /// The part of a delegated budget that is held on the account of an ancestor.
+    pub struct Reservation {
+        /// The ancestor's account.
+        0 source: AccountId,
+        /// The budget minus what calls have spent or still hold. It is negative after an overdraft.
+        1 unused: NanoUsd,
     }
 
     /// The two budgets that the account of a session enforces if its run has a budget.
@@ -59,6 +69,13 @@ decision::stored! {
     }
 }
 
+impl Reservation {
+    /// Returns the amount that the source holds.
+    pub fn held(&self) -> NanoUsd {
+        self.unused.max(NanoUsd::ZERO)
+    }
+}
+
 impl RunBudget {
     /// Returns the limit at which the account enforces both budgets.
     pub(crate) fn limit(self) -> NanoUsd {
@@ -80,6 +97,7 @@ impl Account {
             allocation: None,
             observed: None,
             run_budget: None,
+            reservation: None,
             opened: 0,
         }
     }
@@ -87,6 +105,12 @@ impl Account {
     /// Returns the account's meters.
     pub fn meters(&self) -> &[MeterState] {
         self.meters.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the amount that `source` holds for this account, if it has funded this delegated budget.
+    pub fn reserved_on(&self, source: &AccountId) -> Option<NanoUsd> {
+        let reservation = self.reservation.as_ref()?;
+        (reservation.source == *source).then(|| reservation.held())
     }
 
     /// Returns the source account if this account is an allocation.

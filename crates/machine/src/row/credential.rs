@@ -5,7 +5,7 @@
 //! entry. A revocation key is a name under which a certificate can be revoked, such as its serial
 //! number.
 
-use decision::{Digest, DurationNs, Timestamp};
+use decision::{CredentialId, Digest, DurationNs, Timestamp};
 
 use crate::principal::Principal;
 
@@ -91,5 +91,15 @@ decision::string_enum! {
         2 WithApiKeys "with_api_keys",
         /// Only engaging halts.
         3 HaltsOnly "halts_only",
+    }
+}
+
+impl Credential {
+    /// Returns the API key from which a delegated session's credential derives. The credential is
+    /// valid only as long as that key is.
+    pub(crate) fn issuing_key(&self) -> Option<&CredentialId> {
+        self.holder
+            .delegated_session()
+            .and(self.holder.credential.as_ref())
     }
 }

@@ -32,6 +32,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
 use crate::refusal::InvalidError;
+use crate::row::delegation::{DELEGATION_DEPTH_MAX, DELEGATION_FANOUT_MAX};
 use crate::row::price::{Prices, TokenPrice};
 
 /// The maximum length of a list in a guard. Guards are read for every call.
@@ -278,6 +279,12 @@ guard! {
     60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;
     /// The number of idle runs with labels at which an agent cannot start new runs.
     61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
+    /// The number of levels of delegated sessions below a root. Zero forbids delegation.
+    87 max_delegation_depth: u32 = 3, smaller, valid_delegation_depth;
+    /// The maximum number of open children of one session.
+    88 max_delegation_fanout: u32 = 16, smaller, valid_delegation_fanout;
+    /// The longest lifetime of a delegated session.
+    89 max_delegation_ttl: DurationNs = DurationNs::from_secs(3600), smaller;
     /// Whether an error marker in a call's parameters lowers the repeat limit by one.
     62 error_signals_in_params: bool = false, either;
     /// The models that may be called. `None` allows every model, and an empty list allows none.
@@ -965,6 +972,26 @@ fn positive(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError>
     match amount {
         Some(amount) if *amount <= NanoUsd::ZERO => Err(InvalidError::NotPositive(setting.to_owned())),
         _ => Ok(()),
+    }
+}
+
+fn valid_delegation_depth(setting: &str, value: &u32) -> Result<(), InvalidError> {
+    match *value <= DELEGATION_DEPTH_MAX {
+        true => Ok(()),
+        false => Err(InvalidError::AboveMaximum(
+            setting.to_owned(),
+            DELEGATION_DEPTH_MAX,
+        )),
+    }
+}
+
+fn valid_delegation_fanout(setting: &str, value: &u32) -> Result<(), InvalidError> {
+    match *value <= DELEGATION_FANOUT_MAX {
+        true => Ok(()),
+        false => Err(InvalidError::AboveMaximum(
+            setting.to_owned(),
+            DELEGATION_FANOUT_MAX,
+        )),
     }
 }
 

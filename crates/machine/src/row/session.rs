@@ -17,8 +17,10 @@ use decision::{
     SessionKey, Timestamp, ToolName,
 };
 
+use crate::principal::Principal;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
+use crate::row::delegation::Delegation;
 use crate::row::guard::BudgetScope;
 use crate::scope::AccountId;
 
@@ -129,6 +131,10 @@ decision::stored! {
         /// The number of guards that store the limits of the session's run, or `None` if the run
         /// has no limits.
         34 limit_layers: Option<u8>,
+        /// Set if another session created this one by delegating.
+        35 delegation: Option<Box<Delegation>>,
+        /// The open sessions to which this one has delegated, or `None` if there are none.
+        36 children: Option<Vec<SessionId>>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -174,6 +180,8 @@ impl Session {
             incomplete_calls: 0,
             predecessors: None,
             limit_layers: None,
+            delegation: None,
+            children: None,
             blocks_key: false,
             key: None,
             rejected: None,
@@ -201,7 +209,8 @@ impl Session {
         let last_seen = self.last_activity.max(term.since);
         let is_idle = cluster.now >= last_seen.plus(SESSION_STALE_AFTER) && self.waiting.is_empty();
         match self.status {
-            SessionStatus::Active if is_idle => Self {
+            // A delegated session has a TTL instead, because its worker may start much later.
+            SessionStatus::Active if is_idle && self.delegation.is_none() => Self {
                 status: SessionStatus::Stale,
                 ..self
             },
@@ -244,8 +253,49 @@ impl Session {
         AccountId::Agent(self.organization.clone(), self.agent.clone())
     }
 
-    /// Returns the account that a budget scope selects for this session.
+    /// Returns the sessions above a delegated session, from its parent to the root.
+    pub fn ancestors(&self) -> &[SessionId] {
+        self.delegation
+            .as_ref()
+            .map_or(&[], |delegation| &delegation.ancestors)
+    }
+
+    /// Returns the number of the session's ancestors.
+    pub(crate) fn depth(&self) -> u32 {
+        u32::try_from(self.ancestors().len()).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the open sessions to which this one has delegated.
+    pub fn children(&self) -> &[SessionId] {
+        self.children.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether the caller may make requests for this session, whose ID is `id`.
+    pub fn is_usable_by(&self, id: &SessionId, by: &Principal) -> bool {
+        match by.delegated_session() {
+            Some(own) => own == id || self.ancestors().contains(own),
+            None => by.may_act_as(&self.organization, &self.agent),
+        }
+    }
+
+    /// Returns whether the caller may redeem this session's tickets. Any agent of the organization
+    /// may, but the credential of a delegated session is limited to its own subtree.
+    pub fn accepts_redeemer(&self, id: &SessionId, by: &Principal) -> bool {
+        by.organization.as_ref() == Some(&self.organization)
+            && (by.delegated_session().is_none() || self.is_usable_by(id, by))
+    }
+
+    /// Returns the account that a budget scope selects for this session. A delegated session uses
+    /// the nearest delegated budget, or else the same account as its root.
     pub fn account(&self, id: &SessionId, scope: BudgetScope) -> AccountId {
+        if let Some(owner) = self
+            .delegation
+            .as_ref()
+            .and_then(|delegation| delegation.budget_owner.as_ref())
+        {
+            return AccountId::Session(owner.clone());
+        }
+        let id = self.ancestors().last().unwrap_or(id);
         match scope {
             BudgetScope::Session => AccountId::Session(id.clone()),
             BudgetScope::Agent => self.agent_scope(),
@@ -275,7 +325,7 @@ decision::stored! {
         /// The log time of the trip.
         1 at: Timestamp,
         /// The call that caused the trip. It is 0 if the session started out tripped because an
-        /// earlier session of its agent had tripped.
+        /// earlier session of its agent had tripped, or if a call of a descendant caused the trip.
         2 call_number: u64,
         /// The earlier session of the same run in which the circuit breaker tripped. It is `None`
         /// if the breaker tripped in this session.

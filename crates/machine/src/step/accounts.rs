@@ -22,7 +22,7 @@
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
-use decision::{GuardId, Limit, NanoUsd, Reason, Timestamp};
+use decision::{GuardId, Limit, NanoUsd, PerBillion, Reason, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{PreExec, Principal, Request};
@@ -37,7 +37,7 @@ use crate::row::{
 };
 use crate::scope::AccountId;
 use crate::step::meters::MeterShortfall;
-use crate::step::usage;
+use crate::step::{reservations, usage};
 
 /// The accounts that a call is charged to, innermost first, and the result of checking whether they
 /// cover it.
@@ -180,7 +180,9 @@ impl Accounts {
         let is_own = id == self.own_id;
         // If the session has a budget of its own, `decide` checks it, and an approver can override
         // the result. An account that is shared with other sessions is always checked here.
-        let checked_by_decide = is_own && matches!(id, AccountId::Session(_));
+        // That includes the budget of a delegated session, which its parent relies on.
+        let checked_by_decide = is_own && matches!(id, AccountId::Session(_)) && path.root().is_none();
+        let is_reserved = self.reserved_on(&id).is_some();
         let payer = self.paying_allocation(&account);
         let is_suspended = account.limit == Limit::Suspended;
         let is_insufficient = match payer {
@@ -191,6 +193,10 @@ impl Accounts {
             // blocks the call only if it is suspended or overdrawn, for example because its limit
             // was lowered.
             Some(_) => is_suspended || account.overdraft() > NanoUsd::ZERO,
+            // A descendant's budget, which has been checked, is already reserved on this account.
+            None if is_reserved => {
+                is_suspended || account.overdraft() > NanoUsd::ZERO || !fits(&account, self.hold)
+            }
             // This account pays for the call itself.
             None => !fits(&account, self.hold) || !(checked_by_decide || covers(&account, self.hold)),
         };
@@ -214,7 +220,7 @@ impl Accounts {
             }
         }
         if call.model_call.is_some() {
-            if account.allocation.is_some() || payer.is_none() && mode == Mode::Enforce {
+            if account.allocation.is_some() || payer.is_none() && !is_reserved && mode == Mode::Enforce {
                 self.balances.extend(account_balance(&account));
             }
             if mode == Mode::Enforce {
@@ -228,6 +234,27 @@ impl Accounts {
             self.accounts.push(account);
         }
         Ok(())
+    }
+
+    /// Returns the amount that an account holds for a delegated budget that is already loaded.
+    fn reserved_on(&self, source: &AccountId) -> Option<NanoUsd> {
+        self.accounts
+            .iter()
+            .find_map(|account| account.reserved_on(source))
+    }
+
+    /// Returns whether this call can use at most the given fraction of an enforced account.
+    pub fn is_at_threshold(&self, id: &AccountId, ratio: PerBillion) -> bool {
+        let account = self
+            .accounts
+            .iter()
+            .find(|account| account.id == *id || account.source() == Some(id));
+        let amounts = account.and_then(|account| account.available().zip(account.granted()));
+        let reserved = self.reserved_on(id).unwrap_or_default();
+        !self.observed.contains(id)
+            && amounts.is_some_and(|(available, limit)| {
+                available.saturating_add(reserved).ratio_at_most(limit, ratio)
+            })
     }
 
     /// Returns the index of the already loaded allocation that pays in place of this account, or
@@ -356,6 +383,13 @@ impl Accounts {
             account.held = account.held.saturating_add(self.hold);
             ctx.save(account.clone());
         }
+        for account in self
+            .accounts
+            .iter()
+            .filter(|account| account.reservation.is_some())
+        {
+            reservations::consume(ctx, &account.id, self.hold)?;
+        }
         self.metered.hold(ctx)?;
         let allocation = |account: &Record<Account>| Some((account.id.clone(), *account.allocation.clone()?));
         let allocations: Vec<_> = self.accounts.iter().filter_map(allocation).collect();
@@ -430,7 +464,9 @@ fn charged_accounts<'p>(
         session.agent_scope(),
         AccountId::Organization(organization.clone()),
     ];
-    std::iter::once(with_mode(AccountId::Session(session.id.clone())))
+    std::iter::once(&session.id)
+        .chain(session.ancestors())
+        .map(move |id| with_mode(AccountId::Session(id.clone())))
         .chain(path.named().rev().map(guard_account))
         .chain(outer.map(with_mode))
 }
@@ -584,7 +620,11 @@ pub(crate) fn settle(
         let refundable = account.estimated.unwrap_or_default().min(account.spent);
         charge = charge.min(max).max(NanoUsd::ZERO.saturating_sub(refundable));
     }
+    let mut delegated = Vec::new();
     for mut account in accounts {
+        if account.reservation.is_some() {
+            delegated.push(account.id.clone());
+        }
         let overdraft = account.overdraft();
         account.spent = account.spent.saturating_add(charge);
         account.add_estimated(estimated);
@@ -598,6 +638,9 @@ pub(crate) fn settle(
             ctx.save(source);
         }
         ctx.save(account);
+    }
+    for id in &delegated {
+        reservations::consume(ctx, id, charge.saturating_sub(released))?;
     }
     hold.charged = hold.charged.saturating_add(charge);
     hold.open = hold.open.saturating_sub(released);
@@ -767,6 +810,12 @@ impl AccountCommand<'_> {
             // money that it should get back.
             if before.as_ref().and_then(Account::source).is_some() {
                 return Err(PreconditionError::IsAllocation(self.account.clone()).into());
+            }
+            if before
+                .as_ref()
+                .is_some_and(|account| account.reservation.is_some())
+            {
+                return Err(PreconditionError::IsDelegatedBudget(self.account.clone()).into());
             }
             let mut after = change(before.clone())?;
             // Cap the estimated spend, because the total spend may have been lowered.

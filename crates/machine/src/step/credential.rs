@@ -27,6 +27,13 @@ pub(crate) fn is_valid(
     command: &Command,
 ) -> Result<bool, Fault> {
     let found = ctx.find::<Credential>(id)?;
+    if let Some(key) = found.as_ref().and_then(|found| found.issuing_key())
+        && ctx
+            .find::<Credential>(key)?
+            .is_none_or(|key| ctx.now() >= key.expires_at)
+    {
+        return Ok(false);
+    }
     let opens_console = matches!(command, Command::OpenConsole(_));
     Ok(found.is_some_and(|found| {
         let is_link = found.console.as_ref().is_some_and(|console| console.is_link);

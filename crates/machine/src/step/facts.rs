@@ -18,8 +18,8 @@ use decision::breaker::session_limits::{timed_out, total_calls_reached};
 use decision::facts::Mode;
 use decision::policy::{Denied, Matched};
 use decision::{
-    ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, ProbabilisticDraw,
-    Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
+    ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, PerBillion,
+    ProbabilisticDraw, Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
 };
 
 use crate::active_halts::ActiveHalts;
@@ -31,6 +31,7 @@ use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
 };
+use crate::session_tree::add_inherited_stops;
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
     candidate, current_call, identical_last_call, subagent, window_exceeded,
@@ -346,8 +347,11 @@ impl CallFacts<'_> {
         let Some(approval) = &self.approval.approval else {
             return facts;
         };
-        // An approval never lets a model call exceed a limit.
-        let is_unchanged = approval.calls_before == self.session.total_calls && self.model.is_none();
+        // An approval never lets a model call exceed a limit. The count of a delegated session does
+        // not show whether other sessions of its tree have made calls.
+        let is_unchanged = approval.calls_before == self.session.total_calls
+            && self.model.is_none()
+            && self.session.delegation.is_none();
         if is_unchanged || !decide(&facts).approved {
             return facts;
         }
@@ -395,8 +399,9 @@ impl CallFacts<'_> {
         let approval_rule = matched().find_map(|found| found.approval_rule.as_ref());
         let denied = select_denial(matched());
         let needs_params = guard.require_params || matched().any(|found| found.params_needed);
-        let calls = session.total_calls.saturating_sub(session.total_calls_base);
-        Facts {
+        let root = self.path.root().unwrap_or(session);
+        let calls = root.total_calls.saturating_sub(root.total_calls_base);
+        let mut facts = Facts {
             halt: self.halts.halt.clone(),
             pause: self.halts.pause.clone(),
             status: match self.approval.can_proceed {
@@ -459,7 +464,17 @@ impl CallFacts<'_> {
                 }),
             mode,
             ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
+        };
+        if let Some(root) = self.path.root() {
+            add_inherited_stops(&mut facts, session, self.path.ancestors(), self.now);
+            // A new budget is always full, so the threshold must also apply to that of the root.
+            if let HitlRule::OnThreshold(ratio) = facts.hitl
+                && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
+            {
+                facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
+            }
         }
+        facts
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -471,8 +486,11 @@ impl CallFacts<'_> {
     }
 
     /// Returns the name of the failed check if the session's named guard no longer permits its
-    /// agent.
+    /// agent, or if a guard no longer permits a delegation of this depth.
     fn delegation_failed(&self) -> Option<&'static str> {
+        if self.session.depth() > self.path.effective().max_delegation_depth {
+            return Some("depth_exceeded");
+        }
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
         (!guard.permits_agent(&self.session.agent)).then_some("guard_not_permitted")

@@ -14,7 +14,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{meters, usage};
+use crate::step::{meters, tree_counters, usage};
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
 /// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if
@@ -79,7 +79,17 @@ pub(crate) fn expire_hold(
     usage::count(ctx, &session, name, totals)?;
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
-    trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    if let Some(root) = tree_counters::root(ctx, &session)? {
+        // The root cannot find this hold after the session has ended, so it counts the tokens now.
+        let tokens = hold
+            .model_tokens
+            .filter(|_| hold.unsettled == Unsettled::Charge)
+            .unwrap_or(0);
+        unsettled.carry_over(ctx, &root, &hold, tokens)?;
+        tree_counters::count_usage(ctx, root, &path, charged, tokens)?;
+    } else {
+        trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    }
     call.phase = Phase::Expired(charged);
     call.allowed_under = None;
     // The hold stays for a late report, and is deleted with its call.

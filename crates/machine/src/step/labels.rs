@@ -28,8 +28,23 @@ pub(crate) fn add_to_session<'l>(
         return Ok(());
     }
     // `add` increments the counts in one set of labels and returns the labels that it stored. It is
-    // applied first to the session's set and then to the agent's.
+    // applied to the sets of the session, of its ancestors and of its agent.
     let add = |target: &mut Labels| labels.clone().map(|label| target.add(label)).collect();
+    add_to_session_and_run(ctx, session, add)?;
+    for id in session.ancestors() {
+        if let Some(mut ancestor) = ctx.find::<Session>(id)? {
+            add_to_session_and_run(ctx, &mut ancestor, add)?;
+            ctx.save(ancestor);
+        }
+    }
+    retain_on_agent(ctx, session, path.effective().label_hold, add)
+}
+
+fn add_to_session_and_run(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Session,
+    add: impl Fn(&mut Labels) -> Vec<Keyword>,
+) -> Result<(), Fault> {
     add(session.labels.get_or_insert_default());
     // A report can arrive after its session has ended. The run has then taken over the labels, and
     // may have passed them on to a newer session.
@@ -44,7 +59,7 @@ pub(crate) fn add_to_session<'l>(
             runs::save(ctx, run)?;
         }
     }
-    retain_on_agent(ctx, session, path.effective().label_hold, add)
+    Ok(())
 }
 
 /// Restarts the retention period of a session's labels on its agent, when the session ends.

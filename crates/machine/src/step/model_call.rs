@@ -14,6 +14,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_cost::ModelCost;
 use crate::row::meter::Unit;
 use crate::row::{Approval, Fault, Guard, Key, Record, Row, Session, Unsettled};
+use crate::session_tree;
 use crate::step::accounts::{Accounts, Balance, Demand};
 
 /// The output limit with which a model call is decided.
@@ -57,7 +58,7 @@ impl ModelPlan {
         let load = |demand| Accounts::load(ctx, call, session, path, demand);
         let (min, max) = (request.min_output_tokens, request.max_output_tokens);
         let at_max = load(demand(max))?;
-        let session_limits = session_balances(ctx, session, path.effective())?;
+        let session_limits = session_balances(ctx, path.root().unwrap_or(session), path.effective())?;
         let balances = || at_max.balances.iter().chain(&session_limits);
 
         // These bounds apply to each call separately. If even `min` exceeds one, the decision
@@ -169,7 +170,7 @@ fn largest(mut low: u64, mut high: u64, fits: impl Fn(u64) -> bool) -> Option<u6
 }
 
 /// Returns what is left of the guard's `max_cost` and `max_tokens`. They have no account, so this
-/// adds up the session's holds.
+/// adds up the holds of the session and of its descendants.
 fn session_balances(
     ctx: &ApplyContext<'_>,
     session: &Record<Session>,
@@ -179,11 +180,11 @@ fn session_balances(
         return Ok(Vec::new());
     }
     let (mut cost_held, mut tokens_held, mut tokens_spent) = (NanoUsd::ZERO, 0_u64, session.tokens);
-    let (first, last) = (
-        Key::Hold(session.id.clone(), 0),
-        Key::Hold(session.id.clone(), u64::MAX),
-    );
-    for (key, row) in ctx.scan(&first, &last, usize::MAX)? {
+    let mut holds = Vec::new();
+    for id in session_tree::subtree(&*ctx.rows, session)? {
+        holds.extend(ctx.scan(&Key::Hold(id.clone(), 0), &Key::Hold(id, u64::MAX), usize::MAX)?);
+    }
+    for (key, row) in holds {
         let Row::Hold(hold) = row else {
             return Err(Fault::WrongRow(key));
         };
@@ -191,8 +192,9 @@ fn session_balances(
         let tokens = hold.model_tokens.unwrap_or(0);
         if hold.expires_at > ctx.now() || hold.open > NanoUsd::ZERO {
             tokens_held = tokens_held.saturating_add(tokens);
-        } else if hold.unsettled == Unsettled::Charge {
-            // The session's total contains only the tokens that were reported.
+        } else if hold.unsettled == Unsettled::Charge && matches!(&key, Key::Hold(id, _) if *id == session.id)
+        {
+            // For the session's own calls, its total contains only the tokens that were reported.
             tokens_spent = tokens_spent.saturating_add(tokens);
         }
     }

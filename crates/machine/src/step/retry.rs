@@ -22,6 +22,7 @@ use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
+use crate::session_tree::add_inherited_stops;
 use crate::step::accounts::{BlockingAccounts, own_available};
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
 use crate::step::usage;
@@ -42,6 +43,7 @@ pub(crate) fn answer_retry(
     let path = GuardPath::for_session(&*ctx.rows, session)?;
     let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
     let mut enforced: Facts<'_> = facts(ctx, session, call, &earlier, &halts)?;
+    add_inherited_stops(&mut enforced, session, path.ancestors(), ctx.now());
     let (blocking, evaluation);
     if earlier.phase == Phase::Allowed {
         blocking = BlockingAccounts::find(ctx, session, &path)?;

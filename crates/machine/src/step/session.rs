@@ -20,14 +20,15 @@ use crate::active_halts;
 use crate::apply_context::ApplyContext;
 use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, ancestry};
+use crate::row::delegation::credential_id;
 use crate::row::{
-    Account, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, SESSION_RETENTION,
-    SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, Timer, Trip,
+    Account, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester,
+    SESSION_RETENTION, SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, SharedGuard, Timer, Trip,
 };
-use crate::scope::{AccountId, Scope};
+use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, halts, labels, run_limits, runs};
+use crate::step::{approval, guard_audit, halts, labels, reservations, run_limits, runs};
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
@@ -73,7 +74,8 @@ fn index_key(session: &Record<Session>) -> Key {
     Key::SessionIndex(organization, agent, session.id.clone())
 }
 
-/// The result of ending a session: its audit entry and the number of holds that were settled.
+/// The result of ending a session: its audit entry and the number of holds that were settled. Each
+/// descendant that ended counts as one hold.
 pub(crate) struct Ended {
     pub sequence: u64,
     pub settled: usize,
@@ -88,6 +90,19 @@ pub(crate) fn terminate(
     reason: &str,
     limit: usize,
 ) -> Result<Ended, Fault> {
+    let mut work = 0_usize;
+    if let Some(children) = session.children.clone() {
+        // Ending a child changes the rows of its ancestors.
+        let id = session.id.clone();
+        ctx.save(session);
+        for child in children {
+            let child = ctx.require::<Session>(&child)?;
+            let ended = terminate(ctx, child, "", "its parent ended", limit.saturating_sub(work))?;
+            work = work.saturating_add(ended.settled).saturating_add(1);
+        }
+        session = ctx.require(&id)?;
+    }
+    leave_parent(ctx, &session)?;
     approval::cancel_all(ctx, &mut session)?;
     session.status = SessionStatus::Terminated;
     session.ended_at = Some(ctx.now());
@@ -107,9 +122,38 @@ pub(crate) fn terminate(
     let (id, retention) = (session.id.clone(), session.retention());
     ctx.save(session);
     ctx.schedule(ctx.now().plus(retention), Timer::SessionRemoval(id.clone()));
-    let settled = settle_ended(ctx, &id, limit)?;
+    let settled = settle_ended(ctx, &id, limit.saturating_sub(work))?.saturating_add(work);
     ctx.emit(Event::SessionClosed { session: id });
     Ok(Ended { sequence, settled })
+}
+
+/// Removes a delegated session that is ending from its parent, and returns its unused budget.
+fn leave_parent(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Result<(), Fault> {
+    let Some(parent) = session.ancestors().first() else {
+        return Ok(());
+    };
+    let mut parent = ctx.require::<Session>(parent)?;
+    let mut children = parent.children.take().unwrap_or_default();
+    children.retain(|child| *child != session.id);
+    parent.children = Some(children).filter(|children| !children.is_empty());
+    ctx.save(parent);
+    reservations::release(ctx, &session.id)
+}
+
+/// Deletes the guard and the credential of a delegated session.
+fn remove_delegation(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Result<(), Fault> {
+    let scope = GuardScope::Delegation(session.organization.clone(), session.id.clone());
+    let guard = ctx.require::<SharedGuard>(&scope)?;
+    guard_audit::record_replaced(ctx, &scope, &guard);
+    ctx.remove::<SharedGuard>(&scope);
+    if let Some(id) = credential_id(&session.id)
+        && ctx
+            .find::<Credential>(&id)?
+            .is_some_and(|found| found.holder.delegated_session() == Some(&session.id))
+    {
+        ctx.remove::<Credential>(&id);
+    }
+    Ok(())
 }
 
 /// Ends the session if it has been idle for too long, and otherwise schedules the next check.
@@ -125,6 +169,10 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
     let end = session.last_activity.max(term_start).plus(session.ttl());
     let next_check = match session.status {
         SessionStatus::Terminated => return Ok(1),
+        // The only check of a delegated session is scheduled for the end of its TTL.
+        _ if session.delegation.is_some() => {
+            return Ok(terminate(ctx, session, "", "delegation expired", limit)?.settled);
+        }
         SessionStatus::Stale | SessionStatus::Paused if now >= end => {
             return Ok(terminate(ctx, session, "", "idle timeout", limit)?.settled);
         }
@@ -202,6 +250,9 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
         remove_tripped(ctx, &session, trip)?;
     }
     update_memberships(ctx, &session, ScopeState::forget)?;
+    if session.delegation.is_some() {
+        remove_delegation(ctx, &session)?;
+    }
     ctx.remove::<Account>(&AccountId::Session(id.clone()));
     // Only a session without a key has its own halt, and no later session continues its run.
     halts::remove(ctx, &Scope::Session(id.clone()))?;

@@ -179,6 +179,7 @@ impl Generator {
                 self.recent_commands.get(index)?.clone()
             }
             Step::Register { .. } => Command::Register(self.register(rows, step)?),
+            Step::Delegate { .. } => self.delegate(rows, step)?,
             Step::Restart(index) => {
                 let (id, agent) = self.session_at(*index)?;
                 let session = rows.session(id).unwrap()?;
@@ -314,7 +315,8 @@ impl Generator {
             return None;
         };
         if resume.is_none() {
-            self.free_slot(rows)?;
+            // The last two slots are for delegated sessions.
+            self.free_slot(rows).filter(|slot| *slot < SESSIONS - 2)?;
         }
         let resume = match resume {
             Some(index) => Some(self.session_at(*index)?.0.clone()),
@@ -342,6 +344,31 @@ impl Generator {
             limits: None,
             software: None,
         })
+    }
+
+    fn delegate(&self, rows: &Rows, step: &Step) -> Option<Command> {
+        let Step::Delegate {
+            session,
+            budget,
+            ttl,
+            has_one_tool,
+            request,
+        } = step
+        else {
+            return None;
+        };
+        self.free_slot(rows)?;
+        let (parent, agent) = self.session_at(*session)?.clone();
+        Some(Command::Delegate(machine::command::Delegate {
+            by: agent_principal(agent),
+            parent,
+            request: admin_request(*request, &format!("{step:?}")),
+            tools: has_one_tool.then(|| vec![decision::ToolPattern::parse("tool-0").unwrap()]),
+            budget: budget.map(NanoUsd::new),
+            ttl: Some(DurationNs::from_secs(*ttl)),
+            max_level: None,
+            secret: Some(digest(0)),
+        }))
     }
 
     fn pre_exec(&self, rows: &Rows, call: &Call) -> Option<PreExec> {

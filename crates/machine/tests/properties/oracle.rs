@@ -466,6 +466,17 @@ impl Oracle {
             session(before, &call.session).ok_or("the allowed call has no session")?,
         )
         .unwrap();
+        for ancestor in guard_path.ancestors() {
+            ensure(
+                ancestor.trip.is_none() && !ancestor.paused_by_operator && ancestor.ended_at.is_none(),
+                || {
+                    format!(
+                        "a call was allowed although its ancestor {} is stopped",
+                        ancestor.id
+                    )
+                },
+            )?;
+        }
         let budget_account_id = budget_account(&guard_path, before, &call.session);
         let approved = matches!(verdict.reason, Reason::Approved | Reason::ModifiedSuccessor);
         let observed = guard_path.observed().is_some();
@@ -477,8 +488,14 @@ impl Oracle {
             let is_exempt_account = is_budget_account && approved
                 || account.observed.is_some()
                 || observed && matches!(id, AccountId::Guard(..));
-            let covered =
-                Account::available(account).is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
+            // The call can also use what this account has reserved for its delegated budget.
+            let reserved = hold
+                .accounts
+                .iter()
+                .find_map(|inner| before.account(inner).unwrap()?.reserved_on(id));
+            let covered = Account::available(account)
+                .map(|left| left.saturating_add(reserved.unwrap_or_default()))
+                .is_none_or(|left| left >= hold.amount && left > NanoUsd::ZERO);
             ensure(covered || is_exempt_account, || {
                 format!("account {id} could not cover the hold of {}", hold.amount)
             })?;
@@ -524,6 +541,9 @@ fn scopes(runs: &RunOracle, rows: &Rows, entry: &Entry, guards_unchanged: bool) 
     let existing = SessionId::parse(&entry.session_id)
         .ok()
         .and_then(|id| session(rows, &id));
+    for ancestor in existing.iter().flat_map(|session| session.ancestors()) {
+        scopes.push(runs.resolve(format!("session/{ancestor}")));
+    }
     if let (Some(session), true) = (existing, guards_unchanged) {
         let guard_path = GuardPath::for_session(rows, session).unwrap();
         scopes.extend(

@@ -125,7 +125,7 @@ pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
         }
         GuardScope::Organization(_) if index.is_multiple_of(2) => guard.parent = GuardId::parse("team").ok(),
         GuardScope::Organization(_) | GuardScope::Agent(..) => {}
-        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) => {}
+        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {}
     }
     guard
 }

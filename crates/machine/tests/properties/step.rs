@@ -46,6 +46,14 @@ pub enum Step {
     },
     Report(Report),
     Heartbeat(usize),
+    /// Opens a child session. `ttl` is in seconds.
+    Delegate {
+        session: usize,
+        budget: Option<i64>,
+        ttl: u64,
+        has_one_tool: bool,
+        request: u16,
+    },
     End(usize),
     /// Ends a session and registers again with its session key, as an agent does when it restarts.
     Restart(usize),
@@ -203,6 +211,8 @@ pub fn step() -> impl Strategy<Value = Step> {
         1 => session().prop_map(Step::Heartbeat),
         1 => session().prop_map(Step::End),
         2 => session().prop_map(Step::Restart),
+        3 => (session(), proptest::option::of(0..12_i64), 50..400_u64, flag(0.2), request())
+            .prop_map(|(session, budget, ttl, has_one_tool, request)| Step::Delegate { session, budget, ttl, has_one_tool, request }),
         4 => Just(Step::FireTimers),
         9 => budget_steps(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
@@ -220,7 +230,7 @@ pub fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The number of sessions that steps can refer to.
-pub const SESSIONS: usize = 3;
+pub const SESSIONS: usize = 5;
 
 fn session() -> impl Strategy<Value = usize> {
     0..SESSIONS

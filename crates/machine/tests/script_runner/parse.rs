@@ -234,6 +234,8 @@ pub fn guard(args: &mut ArgumentConsumer<'_>) -> Result<Guard, ScriptError> {
                 });
             }
             "stopped_runs" => guard.max_stopped_runs = value.parse()?,
+            "depth" => guard.max_delegation_depth = value.parse()?,
+            "fanout" => guard.max_delegation_fanout = value.parse()?,
             "labeled_runs" => guard.max_labeled_runs = value.parse()?,
             "default_tokens" => guard.default_tokens = Some(value.parse()?),
             "max_tokens" => guard.max_tokens = Some(value.parse()?),

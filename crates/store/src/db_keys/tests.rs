@@ -103,6 +103,7 @@ fn key() -> impl Strategy<Value = Key> {
         organization().prop_map(|org| Key::Guard(GuardScope::Organization(org))),
         (organization(), agent()).prop_map(|(org, agent)| Key::Guard(GuardScope::Agent(org, agent))),
         (run(), 0..3_u8).prop_map(|(run, layer)| Key::Guard(GuardScope::Run(run, layer))),
+        (organization(), session()).prop_map(|(id, session)| Key::Guard(GuardScope::Delegation(id, session))),
         Just(Key::Guard(GuardScope::Ceiling)),
         Just(Key::Halt(Scope::Global)),
         organization().prop_map(|org| Key::Halt(Scope::Organization(org))),

@@ -252,6 +252,7 @@ fn kind(command: &Command) -> &'static str {
     match command {
         Command::Init(_) => "Init",
         Command::Register(_) => "Register",
+        Command::Delegate(_) => "Delegate",
         Command::PreExec(_) => "PreExec",
         Command::PostExec(_) => "PostExec",
         Command::RecordHeartbeats(_) => "RecordHeartbeats",

@@ -83,6 +83,12 @@ pub fn state(view: &SessionView, detail: DetailLevel) -> proto::SessionState {
         halted_by: text_or_empty(halted_by.as_ref()),
         session_key: text_or_empty(session.key.as_ref()),
         paused_by_operator: session.paused_by_operator,
+        ancestor_session_ids: session.ancestors().iter().map(ToString::to_string).collect(),
+        child_session_ids: session.children().iter().map(ToString::to_string).collect(),
+        delegation_expires_at_ns: session
+            .delegation
+            .as_ref()
+            .map_or(0, |delegation| nanoseconds(delegation.expires_at)),
         repeat_counts: HashMap::new(),
         window_counts: HashMap::new(),
         metadata: HashMap::new(),

@@ -246,7 +246,7 @@ impl Setting<Vec<String>> for Vec<AgentPattern> {
     fn write(&self) -> Vec<String> {
         let text = |pattern: &AgentPattern| match pattern {
             AgentPattern::Exact(agent) => agent.as_str().to_owned(),
-            AgentPattern::Prefix(prefix) => format!("{prefix}*"),
+            AgentPattern::Prefix(_) | AgentPattern::Delegated(_) => pattern.to_string(),
         };
         self.iter().map(text).collect()
     }

@@ -107,7 +107,9 @@ pub fn field_path(scope: &GuardScope, key: &str) -> String {
         GuardScope::Organization(organization) => format!("organizations.{organization}"),
         GuardScope::Agent(organization, agent) => format!("organizations.{organization}.agents.{agent}"),
         GuardScope::Named(organization, guard) => format!("organizations.{organization}.guards.{guard}"),
-        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) => return scope.to_string(),
+        GuardScope::Default | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
+            return scope.to_string();
+        }
     };
     if key.is_empty() {
         table

@@ -22,6 +22,8 @@ use wire::proto::shackle::v1 as proto;
 
 use crate::auth::admission::RequestContext;
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
+pub use crate::grpc::service::delegation::delegate;
+use crate::grpc::service::delegation::register_worker;
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 use crate::state::ServerState;
@@ -43,7 +45,11 @@ pub async fn register(
     if !message.lookup_only {
         state.emergency.check()?;
     }
-    let (register, protocol) = wire::agent::register(&message, ctx.principal())?;
+    let principal = ctx.principal();
+    if let Some(id) = principal.delegated_session() {
+        return register_worker(state, ctx, id, &message).await;
+    }
+    let (register, protocol) = wire::agent::register(&message, principal)?;
     if !register.by.may_act_as(&register.organization, &register.agent) {
         let (organization, agent) = (&register.organization, &register.agent);
         let reason = format!(

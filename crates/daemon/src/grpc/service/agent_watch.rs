@@ -48,10 +48,18 @@ pub async fn wait_approval(
         state.check_session_owner(ctx, session).await?;
     }
     let found = state.cluster.read(ctx, |view| view.approval(&id)).await?;
+    let principal = ctx.principal();
+    let owner = match &found {
+        Some(found) => state.cluster.read_local(|view| view.session(&found.session))?,
+        None => None,
+    };
     // Another caller's approval looks like a missing one, which prevents enumeration.
     let found = found.filter(|found| match &session {
         Some(session) => found.session == *session,
-        None => ctx.principal().may_act_as(&found.organization, &found.agent),
+        None => {
+            principal.may_act_as(&found.organization, &found.agent)
+                || owner.is_some_and(|owner| owner.is_usable_by(&found.session, &principal))
+        }
     });
     let found = found.ok_or_else(|| approvals::not_found(&id))?;
     let produce = |sender| stream_approval(Arc::clone(state), id, found, subscription, sender);
@@ -121,20 +129,24 @@ pub async fn watch_control(
     let read = |view: &store::StateView<'_>| ids.iter().map(|id| view.session(id)).collect();
     let sessions: Vec<_> = state.cluster.read(ctx, read).await?;
     let mut agents = BTreeSet::new();
+    let mut related = ids.clone();
     for (id, session) in ids.iter().zip(sessions) {
         let session = session.ok_or(machine::Refusal::SessionNotFound)?;
         state.admission.check_may_act_on(ctx, id, &session)?;
+        related.extend_from_slice(session.ancestors());
         agents.insert((session.organization, session.agent));
     }
-    let produce = |sender| stream_control(Arc::clone(state), ids, agents, subscription, sender);
+    let produce = |sender| stream_control(Arc::clone(state), ids, related, agents, subscription, sender);
     Ok(spawn_stream(produce))
 }
 
 /// Sends the changes to the sessions `ids` until the stream ends. `agents` contains the
 /// organization and agent of each session, which identify the halts that can affect them.
+/// `related` contains the sessions and their ancestors.
 async fn stream_control(
     state: Arc<ServerState>,
     ids: Vec<SessionId>,
+    related: Vec<SessionId>,
     agents: BTreeSet<(OrganizationId, AgentId)>,
     mut subscription: Subscription,
     sender: Sender<proto::WatchControlResponse>,
@@ -174,12 +186,12 @@ async fn stream_control(
         }
         sent = current;
         let is_relevant = |event: &Event| match event {
-            Event::Engaged { scope, .. } | Event::Released { scope, .. } => affects(scope, &ids, &agents),
+            Event::Engaged { scope, .. } | Event::Released { scope, .. } => affects(scope, &related, &agents),
             Event::ApplicableHaltsChanged => true,
             Event::Tripped { session }
             | Event::CircuitReset { session }
             | Event::SessionClosed { session }
-            | Event::Approval { session, .. } => ids.contains(session),
+            | Event::Approval { session, .. } => related.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
         };
         wait(&mut subscription, &sender, is_relevant).await?;

@@ -96,6 +96,7 @@ pub async fn open_console(
         | PresentedCredential::Oidc
         | PresentedCredential::ApiKey(_)
         | PresentedCredential::Token(..)
+        | PresentedCredential::Delegation(..)
         | PresentedCredential::Console(..) => None,
     };
     let token = match message.secret.as_str() {

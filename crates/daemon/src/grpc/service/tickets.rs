@@ -66,7 +66,7 @@ pub async fn verify_authorization(
         })
         .await?;
     let (session, rejection, halt_epoch) = found.ok_or(Refusal::SessionNotFound)?;
-    if principal.organization.as_ref() != Some(&session.organization) {
+    if !session.accepts_redeemer(&ticket.session, &principal) {
         return Err(state.admission.deny_foreign_session(ctx, &ticket.session));
     }
     Ok(proto::VerifyAuthorizationResponse {

@@ -1,0 +1,89 @@
+//! `Delegate`, which opens a child session, and the registration of the worker that uses it.
+
+use std::sync::Arc;
+
+use decision::SessionId;
+use machine::command::Principal;
+use machine::reply::{CommitPosition, Registered};
+use machine::row::Read as _;
+use machine::row::delegation::credential_id;
+use machine::{Refusal, query};
+use store::StateView;
+use wire::proto::shackle::v1 as proto;
+use wire::{RpcError, ValidationError};
+
+use crate::auth::admission::RequestContext;
+use crate::identity::bearer_credential::ApiKey;
+use crate::state::ServerState;
+use crate::state::cluster_access::log_index;
+
+pub async fn delegate(
+    state: &Arc<ServerState>,
+    ctx: &RequestContext,
+    message: proto::DelegateRequest,
+) -> Result<proto::DelegateResponse, RpcError> {
+    state.emergency.check()?;
+    // The child's credential stores these keys, so that it is revoked with the caller's certificate.
+    let mut by = ctx.principal();
+    let keys = ctx.caller.revocation_keys.iter().filter(|key| **key != by.name);
+    by.certificate_keys = Some(keys.cloned().collect());
+    let command = wire::agent::delegation::delegate(&message, by)?;
+    state.check_session_owner(ctx, &command.parent).await?;
+    state.limits.check_registration(ctx)?;
+    let child = state.propose(ctx, command).await?.session;
+    let key = credential_id(&child).and_then(|id| ApiKey::with_secret(id, &message.secret));
+    Ok(proto::DelegateResponse {
+        session_id: child.to_string(),
+        credential: key.map_or(String::new(), |key| key.expose()),
+    })
+}
+
+/// Answers a registration that presents the credential of the delegated session `id`. The result
+/// is that session whatever the session key is, so an unmodified agent can serve as a worker.
+pub(super) async fn register_worker(
+    state: &ServerState,
+    ctx: &RequestContext,
+    id: &SessionId,
+    message: &proto::RegisterRequest,
+) -> Result<proto::RegisterResponse, RpcError> {
+    state.limits.check_identity(ctx)?;
+    let read =
+        |view: &StateView<'_>| Ok(query::session_view(view, id, log_index(view))?.zip(view.cluster()?));
+    let (found, cluster) = state
+        .cluster
+        .read(ctx, read)
+        .await?
+        .ok_or(Refusal::SessionNotFound)?;
+    let session = &found.session;
+    // This command is never proposed. The principal only supplies the defaults for omitted fields.
+    let agent = Principal::agent(&session.organization, &session.agent);
+    let (register, protocol) = wire::agent::register(message, agent)?;
+    if register.organization != session.organization
+        || register.agent != session.agent
+        || register.resume.is_some_and(|resumed| resumed != *id)
+        || register.guard.is_some() && register.guard != session.guard
+    {
+        let reason =
+            format!("this credential is valid only for session/{id}; omit the agent, guard and session ID");
+        return Err(state.admission.deny(ctx, "session", reason));
+    }
+    if register.limits.is_some() {
+        let reason = "cannot be set with the credential of a delegated session; set them on the root session";
+        return Err(ValidationError::new("limits", reason).into());
+    }
+    let registered = Registered {
+        session: found.id,
+        guard: found.guard,
+        position: CommitPosition {
+            log_index: found.log_index,
+            sequence: 0,
+            halt_epoch: cluster.halt_epoch,
+            time: cluster.now,
+        },
+    };
+    Ok(wire::agent::register_response(
+        &registered,
+        protocol,
+        env!("CARGO_PKG_VERSION"),
+    ))
+}

@@ -1,0 +1,185 @@
+"""Tests delegated sessions and their credentials against real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from decimal import Decimal
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from cluster import BINARY, ClusterAdmin, DevNode, ThreeNodeCluster, until
+
+from haltgate import AsyncHaltgate, Haltgate, Session, Unavailable
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+
+def connect(node: DevNode, api_key: str) -> Haltgate:
+    return Haltgate(node.url, api_key=api_key, ca=node.ca, timeout=60)
+
+
+@pytest.fixture
+def root(dev_node: DevNode) -> Iterator[Session]:
+    dev_node.put_guard("")
+    with connect(dev_node, dev_node.api_key) as client, client.session(budget="1.00") as session:
+        yield session
+
+
+@contextmanager
+def tree(root: Session) -> Iterator[list[Session]]:
+    """Opens 4 children and 16 grandchildren. The last session is a grandchild."""
+    with ExitStack() as stack:
+        children = [stack.enter_context(root.delegate(budget="0.20")) for _ in range(4)]
+        budgets = [None, None, "0.04", "0.04"]
+        leaves = [stack.enter_context(c.delegate(budget=b)) for c in children for b in budgets]
+        yield [root, *children, *leaves]
+
+
+def balance(admin: ClusterAdmin, session: Session) -> tuple[Decimal | int, Decimal | int]:
+    accounts = admin.cli("budget", "show", f"session/{session.id}")
+    account = accounts[0] if isinstance(accounts, list) else accounts
+    return Decimal(account["spent"]), Decimal(account["held"])
+
+
+def test_concurrent_tree_spends_exactly_its_budget(dev_node: DevNode, root: Session) -> None:
+    def reserve(session: Session) -> list[str]:
+        ids: list[str] = []
+        while (verdict := session.ask("search", {"n": len(ids)}, estimate="0.02")).allowed:
+            ids.append(verdict.request_id)
+            session.report(verdict.request_id, cost="0.02", result=len(ids))
+        return ids
+
+    with tree(root) as sessions, ThreadPoolExecutor(21) as pool:
+        assert sum(map(len, pool.map(reserve, sessions))) == 50
+    until(lambda: balance(dev_node, root) == (1, 0))
+
+
+@pytest.mark.parametrize(
+    "reason", ["escalation:tool_not_allowed", "run_halted:session", "circuit_open"]
+)
+def test_stopping_the_root_stops_the_tree(dev_node: DevNode, root: Session, reason: str) -> None:
+    with tree(root) as sessions:
+        assert all(session.ask("search", {}, estimate="0").allowed for session in sessions)
+        if reason == "circuit_open":
+            until(lambda: root.ask("loop", {}, estimate="0").reason == reason)
+        elif reason == "run_halted:session":
+            dev_node.cli("kill", "engage", f"session/{root.id}", "--reason=test")
+        else:
+            dev_node.put_guard('allowed_tools = ["read"]')
+        assert [session.ask("search", {}).reason for session in sessions] == [reason] * 21
+        if not reason.startswith("escalation"):
+            until(lambda: sessions[-1].halted == reason)
+
+
+def test_untrusted_input_of_a_grandchild_restricts_the_root(
+    dev_node: DevNode, root: Session
+) -> None:
+    dev_node.put_guard(
+        'extends = ["flow"]\n'
+        'tools = [{ tool = "inbox", adds_labels = ["untrusted"] },'
+        ' { tool = "mail", sinks = ["egress"] }]'
+    )
+    assert root.ask("mail", {}).allowed
+    with root.delegate() as child, child.delegate() as grandchild, grandchild.call("inbox", {}):
+        pass
+    verdict = root.ask("mail", {})
+    assert (verdict.verdict, verdict.reason) == ("HITL", "policy:untrusted-to-sink")
+
+
+def test_credential_is_limited_to_its_subtree(dev_node: DevNode, root: Session) -> None:
+    dev_node.put_guard('rules = [{ id = "pay", effect = "ask", tools = ["pay"] }]')
+    with root.delegate(tools=["search", "pay"]) as child, root.delegate() as sibling:
+
+        def send(path: str, body: Any = None) -> Any:
+            headers = {
+                "authorization": f"Bearer {child.credential}",
+                "idempotency_key": uuid4().hex,
+            }
+            return dev_node.request(f"/v1/{path}", body, **headers)
+
+        call = {"tool": "delete", "params": {}}
+        for other in root, sibling:
+            allowed = other.ask("search", {}).request_id
+            requests: dict[str, Any] = {
+                "": None,
+                "/events": None,
+                "/calls": call,
+                "/heartbeat": {},
+                "/end": {},
+                "/delegations": {},
+                f"/calls/{allowed}/outcome": {"ok": True},
+            }
+            for path, body in requests.items():
+                assert send(f"sessions/{other.id}{path}", body).status == 403, path
+        for session, status in (root, 404), (child, 200):
+            approval = session.ask("pay", {}).approval
+            assert approval and send(f"approvals/{approval.id}").status == status
+        verdict = send("calls", {**call, "session_key": "new"}).body
+        assert (verdict["session"], verdict["verdict"]) == (child.id, "DENY")
+        assert send("sessions", {"agent": "other"}).status == 403
+        assert send("sessions", {"session_key": "a", "limits": {"budget_usd": 1}}).status == 400
+        wider = send(f"sessions/{child.id}/delegations", {"tools": ["*"]}).body["session"]
+        assert send(f"sessions/{wider}/calls", call).body["verdict"] == "DENY"
+    assert send("calls", {**call, "session_key": "newer"}).body["reason"] == "session_terminated"
+
+
+def test_revoking_an_api_key_revokes_nested_credentials(dev_node: DevNode) -> None:
+    key = dev_node.cli("api-key", "issue", "org/acme/agent/bot-2")["key"]
+    with ExitStack() as stack:
+        credential = key
+        for _ in range(2):
+            client = stack.enter_context(connect(dev_node, credential))
+            child = stack.enter_context(client.session().delegate())
+            credential = child.credential
+        path, bearer = f"/v1/sessions/{child.id}", f"Bearer {credential}"
+        assert dev_node.request(path, authorization=bearer).status == 200
+        dev_node.cli("api-key", "revoke", key.split("_")[1], "--reason=test")
+        assert dev_node.request(path, authorization=bearer).status == 401
+
+
+def test_async_child_returns_its_budget_on_exit(dev_node: DevNode) -> None:
+    async def main() -> None:
+        client = AsyncHaltgate(dev_node.url, api_key=dev_node.api_key, ca=dev_node.ca, timeout=60)
+        async with client, client.session(budget="1.00") as session:
+            for _ in range(2):
+                async with session.delegate(budget="1.00"):
+                    with pytest.raises(Unavailable, match="budget: cannot delegate"):
+                        await session.delegate(budget="0.01").__aenter__()
+
+    asyncio.run(main())
+
+
+def test_guarded_functions_use_the_child_in_local_mode() -> None:
+    program = """
+import haltgate, pytest
+haltgate.init()
+@haltgate.guard
+def pay(): pass
+with haltgate.run() as run:
+    with run.delegate(tools=["search"]), pytest.raises(haltgate.Denied, match="tool_not_allowed"):
+        pay()
+    pay()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_unspent_budget_returns_after_a_leader_failure() -> None:
+    with ExitStack() as stack:
+        cluster = ThreeNodeCluster()
+        stack.callback(cluster.stop)
+        until(lambda: [member["role"] for member in cluster.cli("members")] == ["voter"] * 3)
+        urls = [f"https://{address}" for address in cluster.https]
+        client = Haltgate(urls, api_key=cluster.api_key, ca=cluster.ca, timeout=60)
+        root = stack.enter_context(stack.enter_context(client).session(budget="1.00"))
+        with root.delegate(budget="0.50") as child, child.delegate(budget="0.25") as grandchild:
+            verdict = grandchild.ask("search", {}, estimate="0.20")
+            assert balance(cluster, root) == (0, Decimal("0.50"))
+            cluster.kill_leader()
+            grandchild.report(verdict.request_id, cost="0.123456789")
+        assert balance(cluster, root) == (Decimal("0.123456789"), 0)
