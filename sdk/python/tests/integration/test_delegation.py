@@ -173,7 +173,6 @@ def test_unspent_budget_returns_after_a_leader_failure() -> None:
     with ExitStack() as stack:
         cluster = ThreeNodeCluster()
         stack.callback(cluster.stop)
-        until(lambda: [member["role"] for member in cluster.cli("members")] == ["voter"] * 3)
         urls = [f"https://{address}" for address in cluster.https]
         client = Haltgate(urls, api_key=cluster.api_key, ca=cluster.ca, timeout=60)
         root = stack.enter_context(stack.enter_context(client).session(budget="1.00"))
