@@ -36,6 +36,7 @@ const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::max_delegation_fanout,
     Setting::max_delegation_ttl,
     Setting::timeout,
+    Setting::call_deadline,
     Setting::max_repeat_calls,
     Setting::error_amplification,
     Setting::error_signals_in_params,

@@ -190,6 +190,7 @@ async fn stream_control(
             Event::ApplicableHaltsChanged => true,
             Event::Tripped { session }
             | Event::CircuitReset { session }
+            | Event::CallAborted { session }
             | Event::SessionClosed { session }
             | Event::Approval { session, .. } => related.contains(session),
             Event::Settled { .. } | Event::HoldExpired | Event::SessionOpened => false,
