@@ -20,7 +20,7 @@ const FILES: [&str; 5] = [
 ];
 
 /// The messages that make up a guard, and how each handles keys that a guard file omits.
-const GUARD_MESSAGES: [(&str, MissingKeys); 18] = [
+const GUARD_MESSAGES: [(&str, MissingKeys); 19] = [
     ("GuardConfig", MissingKeys::Zero),
     ("Breakers", MissingKeys::Zero),
     ("ToolPrice", MissingKeys::Rejected),
@@ -31,6 +31,7 @@ const GUARD_MESSAGES: [(&str, MissingKeys); 18] = [
     ("TagTest", MissingKeys::Zero),
     ("Predicate", MissingKeys::Zero),
     ("Given", MissingKeys::Zero),
+    ("Level", MissingKeys::Zero),
     ("LabelTest", MissingKeys::Zero),
     ("ToolFact", MissingKeys::Zero),
     ("Inspect", MissingKeys::Zero),
@@ -65,6 +66,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     )?;
     let mut builder = prost_build::Config::new();
     builder.bytes([".haltgate.peer"]);
+    // Few calls have a proposal, so it should not enlarge every request.
+    builder.boxed(".shackle.v1.PreExecRequest.proposal");
     #[cfg(feature = "grpc")]
     builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;

@@ -255,7 +255,9 @@ decision::string_enum! {
         33 ApprovalDecided "approval_decided",
         /// An approval request expired.
         34 ApprovalExpired "approval_expired",
-        // The numbers 35–47 are reserved for approvals.
+        /// An approver approved a request that still needs more approvers.
+        35 ApprovalVoted "approval_voted",
+        // The numbers 36–47 are reserved for approvals.
         /// The first of two users requested the release of a halt under the two-person rule.
         48 ReleaseRequested "release_requested",
         /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.

@@ -227,6 +227,7 @@ impl Detail {
             Kind::AccessDenied
             | Kind::MembershipChanged
             | Kind::ApprovalDecided
+            | Kind::ApprovalVoted
             | Kind::KeyRetired
             | Kind::AuditPruned
             | Kind::LegalHoldPlaced

@@ -16,7 +16,7 @@
 mod display;
 
 use decision::policy::Hits;
-use decision::{Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Verdict, decide};
+use decision::{Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Timestamp, Verdict, decide};
 use display::Describe as _;
 pub use minicbor::bytes::ByteVec as Bytes;
 use minicbor::data::Type;
@@ -81,6 +81,25 @@ pub struct CallMetadata<'f> {
     pub fallback_price: bool,
     /// The tools that the provider may run during a model call.
     pub hosted_tools: Vec<String>,
+    /// The digest of the call's proposal.
+    pub proposal: Option<Digest>,
+}
+
+/// The circumstances of an approval request, as recorded with each vote, decision and expiry.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Receipt {
+    /// The time at which the request was opened.
+    pub opened_at: Timestamp,
+    /// The time from the opening of the request to this entry, in milliseconds.
+    pub waited_ms: u64,
+    /// The users who must approve: `approver`, or the requirement of each guard.
+    pub required_role: String,
+    /// The risk level of the request, or 0 if no guard has a table of levels.
+    pub level: u32,
+    /// The users who have approved at this level.
+    pub votes: Vec<String>,
+    /// A summary of what approvers see. It contains no arguments and no text from the proposal.
+    pub shown: String,
 }
 
 /// The resource usage of a call, as recorded in its settlement.
@@ -232,6 +251,7 @@ maps! {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
         22 hosted_tools,
+        50 proposal,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {
@@ -243,11 +263,15 @@ maps! {
         33 total_calls_reached, 34 name_repeat_exceeded, 35 retry_storm, 36 loop_detected, 37 opaque, 38 policy_hitl,
         39 type_not_allowed, 40 operation_not_allowed, 41 model_not_allowed,
         48 meter,
+        50 level_hitl, 51 level_exceeded, 52 evidence_missing, 53 approval_void,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
         9 execution, 10 tokens_cache_write, 11 usage_estimated, 12 usage_details, 13 price_source, 14 price_table,
         15 priced_as,
+    }
+    Receipt {
+        0 opened_at, 1 waited_ms, 2 required_role, 3 level, 4 votes, 5 shown,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,
@@ -347,6 +371,9 @@ pub fn lines(entry: &Entry) -> Option<Vec<(String, String)>> {
         Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry)?.lines(&Usage::default()),
         Kind::SessionRegistered | Kind::SessionResumed => {
             Software::from_entry(entry)?.lines(&Software::default())
+        }
+        Kind::ApprovalShown | Kind::ApprovalVoted | Kind::ApprovalDecided | Kind::ApprovalExpired => {
+            Receipt::from_entry(entry)?.lines(&Receipt::default())
         }
         Kind::Adjustment => Adjustment::from_entry(entry)?.lines(&Adjustment::default()),
         _ => Vec::new(),

@@ -97,6 +97,8 @@ impl CommandKind {
         let is_operator = matches!(role, "operator" | "admin");
         match self {
             Self::OpenConsole | Self::IssueToken => true,
+            // The state machine limits approvers and auditors to the guards that they own.
+            Self::PutGuards => is_operator || matches!(role, "approver" | "auditor"),
             Self::Decide => role == "approver",
             Self::Release | Self::ReinstateIdentity | Self::EraseArguments => role == "admin",
             Self::RetireKey | Self::SetAuthorities => role == "admin" && organization.is_none(),
@@ -109,7 +111,6 @@ impl CommandKind {
             | Self::Allocate
             | Self::Return
             | Self::DeleteBudget
-            | Self::PutGuards
             | Self::ResetCircuit
             | Self::ResetLatch
             | Self::Resume

@@ -40,6 +40,8 @@ pub struct Ticket {
     pub issued_at: Timestamp,
     /// The time at which the ticket expires.
     pub expires_at: Timestamp,
+    /// The digest of the call's proposal.
+    pub proposal: Option<Digest>,
 }
 
 impl Ticket {
@@ -62,6 +64,9 @@ impl Ticket {
         let mut bytes = LABEL.to_vec();
         for field in fields {
             push_with_length(&mut bytes, field);
+        }
+        if let Some(proposal) = &self.proposal {
+            push_with_length(&mut bytes, proposal.as_bytes());
         }
         let signature = signer.sign(&bytes);
         bytes.extend_from_slice(&signature);
@@ -89,7 +94,7 @@ impl Ticket {
     /// Decodes the signed part of a ticket, and returns it with the ID of the signing key.
     fn decode(bytes: &[u8]) -> Option<(Ticket, &str)> {
         let mut reader = FieldReader(bytes.strip_prefix(LABEL)?);
-        let ticket = Ticket {
+        let mut ticket = Ticket {
             id: reader.text()?.to_owned(),
             chain_id: reader.text()?.to_owned(),
             session: SessionId::parse(reader.text()?).ok()?,
@@ -102,8 +107,12 @@ impl Ticket {
             policy_digest: Digest::from_slice(reader.bytes()?)?,
             issued_at: Timestamp::from_nanos(reader.number()?),
             expires_at: Timestamp::from_nanos(reader.number()?),
+            proposal: None,
         };
         let key_id = reader.text()?;
+        if !reader.0.is_empty() {
+            ticket.proposal = Some(Digest::from_slice(reader.bytes()?)?);
+        }
         reader.0.is_empty().then_some((ticket, key_id))
     }
 }
@@ -148,6 +157,7 @@ mod tests {
             policy_digest: Digest::sha256(b"guard"),
             issued_at: Timestamp::from_nanos(1),
             expires_at: Timestamp::from_nanos(2),
+            proposal: None,
         }
     }
 
@@ -165,6 +175,7 @@ mod tests {
             ticket(),
             Ticket {
                 digest: None,
+                proposal: Some(Digest::sha256(b"proposal")),
                 ..ticket()
             },
         ] {

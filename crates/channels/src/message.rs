@@ -13,6 +13,7 @@ use cluster::Node;
 use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Timestamp, hex};
 use machine::row::Approval;
+use machine::row::level::required_role;
 use serde_json::{Value, json};
 use store::ParamsKind;
 use wire::validate::{escape, is_visible};
@@ -164,7 +165,16 @@ impl Message {
             data.insert("decision".to_owned(), entry.reason.as_str().into());
             data.insert("note".to_owned(), entry.detail.as_str().into());
         }
-        let is_open_request = entry.kind == Kind::Verdict && approval.status.is_open();
+        if let (Some(ballot), Some(data)) = (&approval.ballot, data.as_object_mut()) {
+            data.insert("level".to_owned(), ballot.level.into());
+            data.insert(
+                "required_role".to_owned(),
+                required_role(&ballot.requirements).into(),
+            );
+        }
+        // A message shows neither the proposal nor the votes, so such a request gets no buttons.
+        let is_complete = approval.proposal.is_none() && approval.requirements().is_empty();
+        let is_open_request = entry.kind == Kind::Verdict && approval.status.is_open() && is_complete;
         Self {
             open_request: is_open_request
                 .then(|| (entry.approval_id.clone(), approval.info_digest.to_string())),
@@ -262,6 +272,8 @@ fn opens(entry: &Entry, approval: &Approval) -> bool {
 fn approval_details(approval: &Approval) -> String {
     let metering = &approval.metering;
     let sentences = [
+        (!approval.requirements().is_empty())
+            .then(|| format!("Required approvers: {}.", required_role(approval.requirements()))),
         approval
             .findings
             .clone()

@@ -65,6 +65,9 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
         ApprovalStatus::Pending(reason) => builder.require_approval(Rule::R4, reason.clone()),
         ApprovalStatus::NotApplicable | ApprovalStatus::Approved(_) => {}
     }
+    if facts.approval_void {
+        builder.deny(Rule::R4, Reason::ApprovalVoid);
+    }
     // P1: the delegation or ticket is invalid.
     if let Some(check) = facts.delegation_failed {
         builder.deny(Rule::P1, Reason::Delegation(check.to_owned()));
@@ -91,6 +94,12 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     }
     if facts.call_limit_exceeded {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
+    }
+    if let Some(level) = facts.level_exceeded {
+        builder.deny_final(Rule::P3, Reason::LevelExceeded(level));
+    }
+    if facts.evidence_missing {
+        builder.deny_final(Rule::P3, Reason::EvidenceMissing);
     }
     if session_limits_apply && !facts.budget_off {
         // Both the total budget and the meters (limits per calendar period) must cover the call.
@@ -150,6 +159,10 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     // All denials have been checked. Next come the denials that `on_deny` turns into approval
     // requests, and then the rules that require approval.
     builder.request_deferred_approvals();
+    // P3: the call's risk level requires approval.
+    if session_limits_apply && let Some(level) = facts.level_hitl {
+        builder.require_approval(Rule::P3, Reason::Level(level));
+    }
     // R7: the guard requires approval for every call.
     if session_limits_apply && facts.hitl == HitlRule::Always {
         builder.require_approval(Rule::R7, Reason::HitlAllCalls);

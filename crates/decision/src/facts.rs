@@ -110,6 +110,14 @@ pub struct Facts<'a> {
     pub opaque: bool,
     /// P3: the ID of the first policy rule that requires approval.
     pub policy_hitl: Option<&'a str>,
+    /// P3: the call's risk level, if that level requires approval.
+    pub level_hitl: Option<u32>,
+    /// P3: the call's risk level, if it is above the `max_level` of a guard.
+    pub level_exceeded: Option<u32>,
+    /// P3: the call has less verified evidence than its risk level requires.
+    pub evidence_missing: bool,
+    /// R4: the call was granted under other requirements than its risk level has now.
+    pub approval_void: bool,
     /// X: the inputs of probabilistic denial, if the guard enables it. It denies some calls at
     /// random once less than a fifth of the budget remains.
     pub draw: Option<ProbabilisticDraw>,

@@ -11,8 +11,8 @@
 //!
 //! An inspector that cannot analyze an argument reports only that it is *unresolved*, so a rule on
 //! one of its risks does not match. The call must not run unchecked either, because an agent could
-//! then hide any risk in an unusual syntax. Such a rule requires approval instead. It has none of
-//! its other effects, because the risk has not been shown.
+//! then hide any risk in an unusual syntax. Such a rule requires approval instead. Its points and
+//! its level apply too. It has none of its other effects, because the risk has not been shown.
 //!
 //! Evaluation has two phases, because arguments are never written to the Raft log:
 //!
@@ -38,7 +38,7 @@ pub use expr::{Expr, ExprError};
 pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
 pub use rule_mask::RuleMask;
-pub use state_condition::{LabelTest, StateCondition};
+pub use state_condition::{Justification, LabelTest, StateCondition};
 pub use value::Scalar;
 
 use crate::inspector_signal::{Signal, Signals};
@@ -76,7 +76,7 @@ crate::stored! {
         0 matching: RuleMask,
         /// The rules that could not be evaluated.
         1 unevaluable: RuleMask,
-        /// The deny and ask rules that might match if an unresolved inspection had succeeded.
+        /// The restricting rules that might match if an unresolved inspection had succeeded.
         2 unresolved: RuleMask,
     }
 }
@@ -118,17 +118,21 @@ impl Hits {
 
     /// Removes the rules whose state conditions are not met (the second phase).
     #[must_use]
-    pub fn filter_by_state(self, rules: &[Rule], tool: &Tool<'_>, labels: &Labels) -> Hits {
+    pub fn filter_by_state(
+        self,
+        rules: &[Rule],
+        tool: &Tool<'_>,
+        labels: &Labels,
+        justification: Justification,
+    ) -> Hits {
         let mut unmet = RuleMask::default();
         for (index, rule) in selected(
             rules,
             self.matching.union(self.unevaluable).union(self.unresolved),
         ) {
-            if rule
-                .given
-                .as_ref()
-                .is_some_and(|given| !given.is_met(tool, labels))
-            {
+            if rule.given.as_ref().is_some_and(|given| {
+                !given.is_met(tool, labels) || !given.matches_justification(justification)
+            }) {
                 unmet.insert(index);
             }
         }
@@ -151,7 +155,17 @@ impl Hits {
 
     /// Returns the rules that require approval because an inspection is unresolved.
     pub fn unresolved_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
-        selected(rules, self.unresolved).map(|(_, rule)| rule)
+        selected(rules, self.unresolved)
+            .map(|(_, rule)| rule)
+            .filter(|rule| rule.stops_calls())
+    }
+
+    /// Returns the rules whose points and level apply. These include the rules that only might
+    /// match, because an agent could otherwise lower its level with an unusual syntax.
+    pub fn scoring_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+        selected(rules, self.matching.union(self.unresolved))
+            .map(|(_, rule)| rule)
+            .filter(|rule| rule.scores())
     }
 
     /// Combines the effects of the rules.
@@ -265,10 +279,9 @@ crate::stored! {
         7 given: Option<StateCondition>,
         /// The labels that a match adds to the session.
         8 labels: Option<Vec<Keyword>>,
-        /// Risk points. The sum over all matching rules is recorded but does not affect the
-        /// verdict.
+        /// Risk points. The sum over all matching rules can raise the call's level.
         9 points: Option<u32>,
-        /// A risk level. The highest level is recorded but does not affect the verdict.
+        /// The lowest risk level that a matching call has.
         10 level: Option<u32>,
         /// The author's explanation for the model and the approver.
         11 message: Option<String>,
@@ -300,8 +313,7 @@ crate::stored! {
         1 Ask,
         /// Raises the call's estimated cost to at least this amount.
         2 Cost(NanoUsd),
-        /// Records the match and applies the rule's labels, points and level, without affecting the
-        /// verdict.
+        /// Records the match and applies the rule's labels, points and level, but has no other effect.
         3 Note,
     }
 }
@@ -370,6 +382,11 @@ impl Rule {
         matches!(self.effect, Effect::Deny { .. } | Effect::Ask)
     }
 
+    /// Returns whether the rule can raise the risk level of a call.
+    fn scores(&self) -> bool {
+        self.points.is_some() || self.level.is_some()
+    }
+
     /// Returns whether the rule could stop the call if the call also had some of these risks.
     fn may_match_risks(
         &self,
@@ -378,7 +395,7 @@ impl Rule {
         context: &CallContext<'_>,
         fuel: &mut Fuel,
     ) -> bool {
-        if !self.stops_calls() || self.ignore_unresolved == Some(true) {
+        if !(self.stops_calls() || self.scores()) || self.ignore_unresolved == Some(true) {
             return false;
         }
         let mut may_match = |assumed: Signals| {
@@ -478,7 +495,10 @@ impl Rule {
         }
         for (field, is_set) in [
             ("message", self.message.is_some()),
-            ("ignore_unresolved", self.ignore_unresolved.is_some()),
+            (
+                "ignore_unresolved",
+                self.ignore_unresolved.is_some() && !self.scores(),
+            ),
         ] {
             if is_set && !self.stops_calls() {
                 return invalid(field, "is valid only when `effect` is `deny` or `ask`");

@@ -117,7 +117,7 @@ crate::stored! {
         6 blast_radius: Option<BlastRadius>,
         /// Whether the tool's effects are impossible to undo.
         7 irreversible: bool,
-        /// A risk level from 0 to [`LEVEL_MAX`]. It is recorded but does not affect the verdict.
+        /// A risk level from 0 to [`LEVEL_MAX`]. No call of the tool has a lower level.
         8 level: u32,
         /// The arguments to inspect.
         9 inspect: Vec<Inspect>,

@@ -251,6 +251,18 @@ reasons! {
         "The guard does not allow this operation for tools of this type.";
     // Model calls
     49 ModelNotAllowed: "escalation:model_not_allowed", PolicyViolation, "The guard does not allow this model.";
+    // Approval levels
+    /// The payload is the call's level.
+    50 Level(u32): "level:", Unspecified, "The risk level of the call requires approval.";
+    /// The payload is the call's level.
+    51 LevelExceeded(u32): "level_exceeded:", PolicyViolation,
+        "The risk level of the call is higher than the guard allows.";
+    52 EvidenceMissing: "evidence_missing", PolicyViolation,
+        "The risk level of the call requires more evidence. Send a proposal that cites successful calls of \
+         different tools in this session, or signed statements.";
+    53 ApprovalVoid: "approval_void", PolicyViolation,
+        "The call needs a new approval, because its guard has changed or its risk level has risen. Make a new \
+         call to request one.";
 }
 
 impl Reason {
@@ -259,6 +271,7 @@ impl Reason {
         let (prefix, ..) = self.properties();
         let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
+            Reason::Level(level) | Reason::LevelExceeded(level) => level,
             Reason::Delegation(name) | Reason::Policy(name) | Reason::ParentGuardDenied(name) => name,
             Reason::Observed(inner) | Reason::DryRun(inner) => inner,
             _ => return Cow::Borrowed(prefix),

@@ -280,6 +280,10 @@ impl Call {
             on_deny_rules: self.on_deny_rules,
             opaque: flag(23),
             policy_hitl: flag(24).then_some("p3"),
+            level_hitl: (flag(24) && flag(17)).then_some(2),
+            level_exceeded: (flag(7) && flag(5)).then_some(4),
+            evidence_missing: flag(8) && flag(5),
+            approval_void: flag(5) && flag(19),
             draw: self.draw,
             mode: self.mode,
         }

@@ -34,7 +34,10 @@ fn every_reason_code_is_documented_with_its_category() {
     let mut documented = BTreeSet::new();
     for row in table_rows(DENIAL_REASONS) {
         // The first cell is the reason code. Fill in its placeholders, and skip other tables' rows.
-        let code = row[0].replace("<scope>", "global").replace("<reason>", "timeout");
+        let code = row[0]
+            .replace("<scope>", "global")
+            .replace("<reason>", "timeout")
+            .replace("<n>", "3");
         let Some(reason) = Reason::parse(&code) else {
             continue;
         };

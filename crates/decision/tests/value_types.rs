@@ -359,6 +359,10 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
             "escalation:model_not_allowed",
             DenyReason::PolicyViolation,
         ),
+        (Reason::Level(3), "level:3", D::Unspecified),
+        (Reason::LevelExceeded(4), "level_exceeded:4", D::PolicyViolation),
+        (Reason::EvidenceMissing, "evidence_missing", D::PolicyViolation),
+        (Reason::ApprovalVoid, "approval_void", D::PolicyViolation),
         (
             Reason::OperationNotAllowed,
             "escalation:operation_not_allowed",

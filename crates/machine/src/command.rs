@@ -41,6 +41,7 @@ use crate::row::credential::TokenAccess;
 use crate::row::erasure::ErasureScope;
 use crate::row::meter::Meter;
 use crate::row::price::{Quote, Tokens};
+use crate::row::proposal::Proposal;
 use crate::scope::{AccountId, GuardScope, Scope};
 
 decision::stored! {
@@ -315,6 +316,8 @@ decision::stored! {
         19 tags: Option<Digest>,
         /// The details of a model call. It is `None` for a tool call.
         20 model_call: Option<Box<ModelCall>>,
+        /// The agent's justification of the call.
+        21 proposal: Option<Box<Proposal>>,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -382,6 +385,7 @@ impl PreExec {
             has_error_signal: false,
             model_call: None,
             tags: None,
+            proposal: None,
         }
     }
 
@@ -769,6 +773,8 @@ decision::stored! {
         3 Defer,
         /// Passes the decision to another approver. The approval stays open.
         4 Escalate,
+        /// Cancels an approval that has been granted but not used.
+        130 Revoke,
     }
 }
 
@@ -828,6 +834,7 @@ impl ApprovalDecision {
             Self::Modify(_) => "modify",
             Self::Defer => "defer",
             Self::Escalate => "escalate",
+            Self::Revoke => "revoke",
         }
     }
 }

@@ -5,7 +5,10 @@
 pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod evaluate;
+mod evidence;
 mod inheritance;
+pub(crate) mod levels;
 pub(crate) mod model_cost;
 pub mod model_price;
+pub mod owners;
 pub mod run_limits;

@@ -15,8 +15,9 @@ mod meters;
 mod runs;
 mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use audit::signed_command::user_name;
 use decision::{
     AgentId, ApprovalId, CredentialId, GuardId, NanoUsd, OrganizationId, RequestId, SessionId, Timestamp,
 };
@@ -25,9 +26,10 @@ pub use usage::AuditedUsage;
 use crate::row::key::{
     current_usage_range, pending_action_index_range, pending_action_range, revocation_range,
 };
+use crate::row::level::count;
 use crate::row::{
-    Account, Approval, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX, Phase,
-    Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
+    Account, Approval, ApprovalStatus, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, OPEN_APPROVALS_MAX,
+    Phase, Requester, Row, Rows, ScopeState, Session, SessionStatus, StoredReply, Timer,
 };
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
@@ -320,6 +322,28 @@ impl Check<'_> {
         let indexed = self.rows.contains_key(&index);
         self.require(indexed, || {
             format!("approval {id} is not in its organization's index")
+        });
+        self.votes(id, approval);
+    }
+
+    /// Checks that an approval is granted exactly when enough different eligible users have voted
+    /// for it (I19).
+    fn votes(&mut self, id: &ApprovalId, approval: &Approval) {
+        let is_granted = approval.status.is_granted() || approval.status == ApprovalStatus::Consumed;
+        if approval.requirements().is_empty() || !is_granted && !approval.status.is_open() {
+            return;
+        }
+        let has_quorum = approval.requirements().iter().all(|requirement| {
+            let votes = approval.votes().iter().filter(|vote| requirement.accepts(vote));
+            let users: BTreeSet<_> = votes.map(|vote| user_name(vote).to_ascii_lowercase()).collect();
+            count(users) >= requirement.approvers
+        });
+        self.require(has_quorum == is_granted, || {
+            format!(
+                "approval {id} is {} with the votes {:?}",
+                approval.status,
+                approval.votes()
+            )
         });
     }
 

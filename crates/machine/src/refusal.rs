@@ -145,6 +145,15 @@ decision::stored! {
         81 Token(CredentialId),
         #[error("this command: it is outside the limits of the service token")]
         82 TokenLimits,
+        #[error("approval/{0}: the caller is not an eligible approver; the request needs {1}")]
+        130 NotEligible(ApprovalId, String),
+        #[error("guard {0}: only an operator, an admin or one of the guard's owners can change it")]
+        131 NotGuardOwner(GuardScope),
+        #[error(
+            "guard {0}: an owner can change only limits, rules and levels; leave owners, agents, parent_guard_id, \
+             budget_usd, policy_keys, ticket_ttl_seconds, tools, workspace, polling_tools and ignore_subagents unchanged"
+        )]
+        132 OperatorSetting(GuardScope),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.
@@ -199,6 +208,8 @@ decision::stored! {
         9 SealRange { 0 from: u64, 1 to: u64, 2 sealed_to: u64, 3 head: u64 },
         #[error("service token {0} already exists")]
         80 TokenExists(CredentialId),
+        #[error("you have already approved {0}; it needs the approval of a different user")]
+        130 AlreadyVoted(ApprovalId),
     }
 
     /// An invalid value in a command.
@@ -289,6 +300,10 @@ decision::stored! {
         61 LimitsWithoutSessionKey,
         #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
         100 ArgumentRetention(u32),
+        #[error("{0}")]
+        130 Levels(String),
+        #[error("owners can be set only in a named guard (org/ORG/guard/NAME) whose settings cannot loosen other guards")]
+        131 Owners,
     }
 
     /// An invalid meter setting. Each message follows the name of the invalid
@@ -436,6 +451,14 @@ decision::stored! {
         70 TooManyErasures(usize),
         #[error("the limit of {0} service tokens has been reached; revoke some first")]
         80 TooManyTokens(usize),
+        #[error("cannot edit the call of approval {0}, because it needs several approvers; reject it with a note that tells the agent what to change")]
+        130 EditNeedsSeveralApprovers(ApprovalId),
+        #[error("cannot escalate approval {0}, because the guards permit no level above {1}; approve, reject or defer it")]
+        131 NoHigherLevel(ApprovalId, u32),
+        #[error("cannot revoke approval {0}, because it has not been granted; reject it instead")]
+        132 NotGranted(ApprovalId),
+        #[error("approval {0} has enough votes from your group; it still needs {1}")]
+        133 VoteNotNeeded(ApprovalId, String),
     }
 }
 

@@ -223,15 +223,15 @@ fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCom
         .with_each("replaces", replaces)
 }
 
-/// Returns the text to sign for an approver's decision, or `None` for a rejection, which only stops
-/// a call. The field `shown` is the digest of the details that the approver reviewed.
+/// Returns the text to sign for an approver's decision, or `None` if it only stops a call. The
+/// field `shown` is the digest of the details that the approver reviewed.
 fn decision(decide: &Decide) -> Option<AdminCommand> {
     let text = with_request(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)
         .with("decision", decide.decision.as_str())
         .with("shown", decide.info_digest);
     match &decide.decision {
-        ApprovalDecision::Reject => None,
+        ApprovalDecision::Reject | ApprovalDecision::Revoke => None,
         ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(text),
         ApprovalDecision::Modify(successor) => Some(
             text.with("arguments", successor.digest)

@@ -123,7 +123,7 @@ proptest! {
 
 /// The verdict reasons and audit entry kinds that the random steps must produce. An entry kind is
 /// followed by a space and, for a settlement, by its reason.
-const EXPECTED_OUTCOMES: [&str; 54] = [
+const EXPECTED_OUTCOMES: [&str; 58] = [
     "pause carried over",
     "trip carried over",
     "labels carried over",
@@ -167,6 +167,10 @@ const EXPECTED_OUTCOMES: [&str; 54] = [
     "hitl_pending",
     "approval_decided ",
     "approval_expired ",
+    "approval_voted ",
+    "level",
+    "level_exceeded",
+    "evidence_missing",
     "halt_engaged ",
     "release_requested ",
     "halt_released ",

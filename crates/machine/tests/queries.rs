@@ -370,6 +370,8 @@ fn listed_items(rows: &Table, caller: &Principal, limit: usize) -> Vec<String> {
 
 fn pending_approval(organization: &str) -> Row {
     Row::Approval(Box::new(Approval {
+        ballot: None,
+        proposal: None,
         session: id("s1"),
         organization: org(organization),
         agent: agent("bot-1"),

@@ -15,6 +15,7 @@
 //! needed to undo a halt or a revocation.
 
 pub mod approval;
+mod ballot;
 pub mod dry_run;
 pub mod effective_guard;
 pub mod guard_bundle;

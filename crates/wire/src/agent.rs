@@ -14,6 +14,7 @@
 
 pub mod labels;
 pub mod model_call;
+pub(crate) mod proposal;
 pub mod report;
 pub mod session;
 pub mod ticket;
@@ -210,6 +211,7 @@ pub fn pre_exec(
     check_secret_params(&message.secret_params, value.as_ref())?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
+    let proposal = proposal::parse(message.proposal.as_deref(), &session, &tool)?;
     let request = optional_request(&message.request_id, || {
         let fingerprint = Fingerprint::new("pre_exec")
             .number(message.call_number)
@@ -226,6 +228,10 @@ pub fn pre_exec(
             .optional_text("cwd", &message.cwd)
             .optional_text("project_dir", &message.project_dir);
         let fingerprint = model_call::fingerprint(fingerprint, message.model_call.as_ref());
+        let fingerprint = match &proposal {
+            Some(proposal) => fingerprint.text("proposal").bytes(proposal.digest().as_bytes()),
+            None => fingerprint,
+        };
         match &digest {
             Some(digest) => fingerprint.bytes(digest.as_bytes()),
             // Malformed parameters have no canonical digest, so their raw bytes distinguish one
@@ -257,6 +263,7 @@ pub fn pre_exec(
         model: optional_name("model", &message.model)?,
         tokens: (message.estimated_tokens > 0).then_some(message.estimated_tokens),
         model_call,
+        proposal,
     };
     Ok(ParsedPreExec {
         call,

@@ -10,9 +10,10 @@
 //! and repeated failures. The default guard is the one that a node's configuration defines.
 
 mod breakers;
-mod catalog;
+pub(crate) mod catalog;
 pub(crate) mod enum_serde;
 pub mod file;
+mod levels;
 mod limits;
 mod presence;
 pub mod presets;
@@ -43,7 +44,9 @@ use crate::validate::{ValidationError, max_items};
 /// # Errors
 /// Fails if a field is invalid. The error contains the path of that field.
 pub fn guard(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
-    with_presets(config, presets::resolve)
+    let guard = with_presets(config, presets::resolve)?;
+    levels::check(&guard)?;
+    Ok(guard)
 }
 
 fn with_presets(
@@ -82,7 +85,8 @@ macro_rules! settings {
         /// Parses and validates a guard, ignoring its `extends`.
         fn own_settings(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
             let proto::GuardConfig {
-                extends: _, breakers, tool_prices, model_prices, other_models, $($field_name $(, $main_field)?),*
+                extends: _, breakers, tool_prices, model_prices, other_models, max_level,
+                $($field_name $(, $main_field)?),*
             } = config.clone();
             let defaults = Guard::default();
             let mut explicit = SettingSet::EMPTY;
@@ -104,6 +108,8 @@ macro_rules! settings {
                 breakers: breakers::read(&breakers.unwrap_or_default(), &mut explicit)
                     .map_err(|invalid| invalid.nested_in("breakers"))?,
                 prices: Setting::read("tool_prices", (tool_prices, model_prices, other_models), defaults.prices)?,
+                // Unlike in other limits, 0 is a valid value.
+                max_level: levels::max_level(max_level)?,
                 ..Guard::default()
             };
             Ok(guard.with_explicit(explicit))
@@ -118,6 +124,7 @@ macro_rules! settings {
                 tool_prices,
                 model_prices,
                 other_models: other_models.filter(|_| explicit.contains(&machine::Setting::other_models)),
+                max_level: guard.max_level,
                 ..proto::GuardConfig::default()
             };
             $(if explicit.contains(&machine::Setting::$setting) {
@@ -179,12 +186,16 @@ settings! {
     max_labeled_runs = max_labeled_runs;
     error_signals_in_params = error_signals_in_params;
     workspace = workspace;
+    levels = levels;
+    evidence_keys = evidence_keys;
+    evidence_tools = evidence_tools;
+    owners = owners;
     record_arguments = record_arguments;
     argument_retention_days = argument_retention_days;
 }
 
 /// The keys that apply only to an organization's guards, and not to the default guard.
-const TENANT_ONLY_KEYS: [&str; 3] = ["version", "parent_guard_id", "agents"];
+const TENANT_ONLY_KEYS: [&str; 4] = ["version", "parent_guard_id", "agents", "owners"];
 
 /// Returns the keys that the default guard can have in a node's configuration. The map's value is
 /// `true` for keys that take a string.

@@ -63,7 +63,7 @@ macro_rules! rpcs {
                 UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
-                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
+                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             PUT_GUARD       one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsDelete          Delete              delete(GuardsDeleteRequest)                      GuardsDeleteResponse          OPERATE         one
                 GuardsPreview         Preview             preview(GuardsPreviewRequest)                    GuardsPreviewResponse         READ            one

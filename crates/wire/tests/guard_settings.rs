@@ -64,7 +64,9 @@ fn values(key: &str) -> (Combination, Value) {
             json!(["per_session", "per_agent", "per_organization"]),
         ),
         "mode" => (Independent, json!(["enforce", "observe"])),
-        "allowed_tools" | "allowed_models" => (Independent, json!([null, [], ["a"], ["a", "b"]])),
+        "allowed_tools" | "allowed_models" | "evidence_tools" => {
+            (Independent, json!([null, [], ["a"], ["a", "b"]]))
+        }
         "tool_prices" => (Independent, json!([[], [{ "tool": "a", "cost_usd": 1.0 }]])),
         "model_prices" => (
             Independent,
@@ -75,6 +77,7 @@ fn values(key: &str) -> (Combination, Value) {
             let given = json!({
                 "labels": [{ "label": "l", "at_least": 2 }], "sinks": ["write"], "types": ["t"],
                 "blast_radius_at_least": "critical", "irreversible": true,
+                "evidence_below": 2, "purpose_shorter_than": 20, "alternatives_below": 1,
             });
             let complete = json!({
                 "id": "a", "effect": "note", "signals": ["sql.*"], "expr": "args.a > 1", "given": given,
@@ -100,7 +103,13 @@ fn values(key: &str) -> (Combination, Value) {
         ),
         "workspace" => (Independent, json!([[], ["."], ["/srv/app", "."]])),
         "allowed_types" => (Independent, json!([[], ["a"]])),
-        "policy_keys" => (
+        "max_level" => (Tighter, json!([null, 3, 0])),
+        "levels" => {
+            let row = json!({ "level": 2, "points": 9, "approvers": 2, "eligible": ["approver/*"], "evidence": 1, "ttl_seconds": 5 });
+            (Independent, json!([[], [{ "level": 1 }], [row]]))
+        }
+        "owners" => (Independent, json!([[], ["approver/ada"]])),
+        "policy_keys" | "evidence_keys" => (
             Independent,
             json!([[], [decision::hex(&audit::Signer::from_seed(&[1; 32]).public())]]),
         ),
@@ -168,7 +177,7 @@ fn all_keys() -> Vec<String> {
     let defaults = serde_json::to_value(all_settings().breakers).unwrap();
     let breakers = defaults.as_object().unwrap().keys().cloned();
     // `keys` omits these, because the default guard cannot have them.
-    let others = ["version", "parent_guard_id", "agents"].map(str::to_owned);
+    let others = ["version", "parent_guard_id", "agents", "owners"].map(str::to_owned);
     keys()
         .into_keys()
         // `extends` is not a setting, because it is replaced with the content of the presets.
@@ -282,7 +291,12 @@ rules[0].points | rules = [{ id = "a", points = 101 }]
 rules[0].expr | rules = [{ id = "a", expr = "size(purpose) < 20" }]
 rules[0].expr | rules = [{ id = "a", expr = "args.a && false" }]
 rules[0].labels | rules = [{ id = "a", labels = ["overflow"] }]
-rules[0].given.evidence_below | rules = [{ id = "a", given = { evidence_below = 1 } }]
+max_level | max_level = 17
+levels[1].level | levels = [{ level = 2 }, { level = 2 }]
+levels[1].approvers | levels = [{ level = 1, approvers = 2 }, { level = 2, approvers = 1 }]
+levels[0].eligible | levels = [{ level = 1, approvers = 1, eligible = ["admin/*"] }]
+levels[0].eligible | levels = [{ level = 1, approvers = 2, eligible = ["approver/a", "cluster/approver/A"] }]
+owners | owners = ["agent/bot"]
 rules[0].given.labels[0].label | rules = [{ id = "a", given = { labels = [{ at_least = 1 }] } }]
 "#;
 

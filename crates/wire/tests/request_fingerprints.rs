@@ -345,6 +345,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
     };
     let ticket = Ticket {
+        proposal: None,
         id: text("t"),
         chain_id: text("c"),
         session: SessionId::parse("ses_1").unwrap(),

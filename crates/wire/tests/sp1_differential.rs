@@ -345,6 +345,8 @@ fn approval(transition: &Transition, facts: &Facts<'_>, call: &PreExec) -> Resul
         _ => None,
     };
     let approval = Approval {
+        ballot: None,
+        proposal: None,
         session: session_id(),
         organization: organization(),
         agent: agent(),
@@ -490,6 +492,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         labels_added: false,
         attempt: None,
         allowed_under: None,
+        succeeded: None,
     };
     rows.insert(Key::Call(session_id(), 1), Row::Call(Box::new(stored)));
     rows.insert(Key::Approval(approval_id), Row::Approval(Box::new(approval)));

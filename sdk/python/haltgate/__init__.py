@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from haltgate._model_call import ModelCall
+from haltgate._proposal import Proposal, SignedEvidence
 from haltgate._usage import Usage, estimate_input_tokens
 from haltgate.client import Call, Haltgate, Session
 from haltgate.verdict import (
@@ -50,10 +51,12 @@ __all__ = [
     "Evaluation",
     "Haltgate",
     "ModelCall",
+    "Proposal",
     "Run",
     "RunState",
     "RunStopped",
     "Session",
+    "SignedEvidence",
     "Successor",
     "Unavailable",
     "Usage",

@@ -28,6 +28,8 @@ class CallRequest:
     """Whether the cluster may have allowed this attempt without the verdict arriving."""
     is_resubmitting: bool = False
     """Whether a request is unanswered that the cluster may treat as the retry of a waiting call."""
+    evidence_sessions: tuple[str, ...] = ()
+    """The sessions whose calls the proposal cites. An empty string is the call's own session."""
 
 
 def session_path(session_id: str) -> str:

@@ -48,6 +48,7 @@ from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, 
 from haltgate._outbox import Report
 from haltgate._outcome import build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._requests import (
     CallRequest,
     already_allowed_error,
@@ -69,6 +70,8 @@ _MAX_REMEMBERED_IDS = 10_000
 # If no verdict arrives for a call ID that the application chose, the application has this many
 # seconds to retry it. After that, the call is reported as not started, which is final.
 _RETRY_WINDOW = 10.0
+# A proposal waits this many seconds for the reports of the calls that it cites.
+_EVIDENCE_TIMEOUT = 5.0
 # The IDs of the sessions that any client in this process ended recently. End requests are sent in
 # the background, so the cluster may still consider these sessions open.
 _recently_ended: deque[str] = deque(maxlen=_MAX_REMEMBERED_IDS)
@@ -143,6 +146,7 @@ class BaseSession(Generic[CallType]):
         subagent: str | None = None,
         cwd: str | None = None,
         project_dir: str | None = None,
+        proposal: Proposal | None = None,
     ) -> CallType:
         """Returns a context manager that runs its block only if the cluster allows the call.
 
@@ -174,6 +178,8 @@ class BaseSession(Generic[CallType]):
             cwd: The tool's working directory, as an absolute path. Relative paths in `params` are
                 resolved against it, and an approval is valid only for the same directory.
             project_dir: The absolute path that `.` stands for in a guard's `workspace`.
+            proposal: The purpose of the call and the evidence for it. An approval is valid only for
+                the same proposal.
 
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
@@ -186,6 +192,7 @@ class BaseSession(Generic[CallType]):
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         fields |= {"cwd": cwd or None, "project_dir": project_dir or None}
+        fields["proposal"] = proposal_fields(proposal)
         return self._call_type(self, params, id, estimate, wait, fields)
 
     def wrap(self, client: T, *, subagent: str | None = None) -> T:
@@ -435,6 +442,8 @@ class BaseSession(Generic[CallType]):
             lost = self._lost_attempts.pop((os.getpid(), call.id), None)
             if lost and self._transport._outbox.withdraw(lost[1]):
                 call = lost[0]
+        if proposal := fields.get("proposal"):
+            call.evidence_sessions = tuple(item.get("session", "") for item in proposal["evidence"])
         call.body = encode_call(params, {**fields, "estimate": price, "attempt": call.attempt})
         return call
 
@@ -455,6 +464,8 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         yield from self._deliver_labels()
+        if call.evidence_sessions:
+            yield from self._await_evidence(call.evidence_sessions)
         # Remember the current watcher. If another thread reopens the session during the request,
         # the code below must stop this watcher and not the new one.
         watcher = self._watcher
@@ -466,6 +477,12 @@ class BaseSession(Generic[CallType]):
         watcher.stopped = True
         yield from self._open()
         return (yield from self._decide(call, wait))
+
+    def _await_evidence(self, sessions: Collection[str]) -> Steps[None]:
+        """Waits for queued reports, because a call counts as evidence only once it is reported."""
+        outbox, deadline = self._transport._outbox, monotonic() + _EVIDENCE_TIMEOUT
+        while any(outbox.has_outcomes(id or self.id) for id in sessions) and monotonic() < deadline:
+            yield 0.005
 
     def _deliver_labels(self) -> Steps[None]:
         """Sends the reports that have labels, so that no call is evaluated without them.

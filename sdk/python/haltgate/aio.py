@@ -29,6 +29,7 @@ from haltgate._http import (
 )
 from haltgate._network import Address, Route
 from haltgate._params import encode_params
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._threads import run_in_thread
 from haltgate.client import Haltgate, options_from_env
@@ -219,11 +220,13 @@ class AsyncSession(BaseSession[AsyncCall]):
         dry_run: bool = False,
         follow_approval: bool = False,
         subagent: str | None = None,
+        proposal: Proposal | None = None,
     ) -> Verdict:
         """Requests a verdict and returns it. See `Session.ask`."""
         fields = call_fields(
             tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
         )
+        fields["proposal"] = proposal_fields(proposal)
         request = self._new_request(id, encode_params(params), estimate, fields, bool(id))
         return await self._run_async(self._ask(request, parse_wait(wait)))
 

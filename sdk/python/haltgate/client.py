@@ -21,6 +21,7 @@ from haltgate._client_logic import Cluster, Money, Wait, parse_wait, run_limits
 from haltgate._guard import guard_decorator
 from haltgate._http import Credentials, StrPath, log
 from haltgate._params import encode_params
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._transport import Transport
 from haltgate.verdict import Verdict
@@ -221,6 +222,7 @@ class Session(BaseSession[Call]):
         dry_run: bool = False,
         follow_approval: bool = False,
         subagent: str | None = None,
+        proposal: Proposal | None = None,
     ) -> Verdict:
         """Requests a verdict and returns it, without raising an exception for DENY or HITL.
 
@@ -240,6 +242,7 @@ class Session(BaseSession[Call]):
         fields = call_fields(
             tool, tags, follow_approval, model, estimated_tokens, subagent, dry_run
         )
+        fields["proposal"] = proposal_fields(proposal)
         request = self._new_request(id, encode_params(params), estimate, fields, bool(id))
         return self._transport._run(self._ask(request, parse_wait(wait)))
 

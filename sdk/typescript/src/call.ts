@@ -7,6 +7,7 @@ import type { JsonObject } from "./json.js";
 import { buildOutcome, hashResult, type Outcome, reportCost, tokenCount } from "./outcome.js";
 import type { ReportFields } from "./outcome.js";
 import { applyEdit, encodeParams, hasPath } from "./params.js";
+import { type Proposal, proposalFields } from "./proposal.js";
 import { formatDollars, type Money, parseWait, type Wait } from "./units.js";
 import type { Verdict } from "./verdict.js";
 
@@ -41,6 +42,8 @@ export interface CallOptions {
   cwd?: string | undefined;
   /** The absolute path that `.` stands for in a guard's `workspace`. */
   projectDir?: string | undefined;
+  /** The purpose of the call and the evidence for it. An approval is bound to it. */
+  proposal?: Proposal | undefined;
   /** JSON Pointers, such as `/password`, to the parameters that approvers must not see. */
   secretParams?: readonly string[] | undefined;
   /** Cancels the wait for a verdict or an approver, and then aborts the call's own `signal`. */
@@ -135,8 +138,6 @@ export class Call<P extends object = Record<string, unknown>> {
       copy = convertEdit(copy, structuredClone(successor.params)) as P;
       const fields = {
         ...attempt.fields,
-        cwd: options.cwd || undefined,
-        project_dir: options.projectDir || undefined,
         secret_params: secretPaths(successor.params, options),
         nonce: successor.nonce,
         // The cluster finds the approval by its ID, or else by the tool and parameters.
@@ -310,6 +311,9 @@ export function callFields(tool: string, params: JsonObject, options: CallOption
     model: options.model,
     follow_approval: options.followApproval || undefined,
     subagent: options.subagent || undefined,
+    cwd: options.cwd || undefined,
+    project_dir: options.projectDir || undefined,
+    proposal: options.proposal && proposalFields(options.proposal),
     secret_params: secretPaths(params, options),
   };
 }

@@ -6,6 +6,7 @@ export type { Json, JsonObject } from "./json.js";
 export { ModelCall, type ModelCallOptions } from "./models/call.js";
 export { estimateInputTokens, type Usage } from "./models/usage.js";
 export type { Outcome } from "./outcome.js";
+export type { Proposal, SignedEvidence } from "./proposal.js";
 export {
   type PendingApproval,
   Session,

@@ -20,7 +20,7 @@ const OPTIONS = [
 ];
 const CALL_OPTIONS = [
   ...["id", "estimate", "wait", "tags", "model", "estimatedTokens", "followApproval"],
-  ...["subagent", "cwd", "projectDir", "secretParams", "signal"],
+  ...["subagent", "cwd", "projectDir", "proposal", "secretParams", "signal"],
 ];
 
 /** The options of a session. */

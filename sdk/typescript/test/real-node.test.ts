@@ -8,6 +8,7 @@ import { after, before, test } from "node:test";
 import { currentCall } from "../src/call.js";
 import { Haltgate } from "../src/client.js";
 import { ApprovalPending, RunStopped } from "../src/errors.js";
+import type { Proposal } from "../src/proposal.js";
 import type { SessionOptions } from "../src/session.js";
 import { Cluster, EDIT_NOTE, GUARD } from "../src/testing/cluster.js";
 import { mustNotRun } from "./support/fake-node.js";
@@ -56,6 +57,23 @@ test("reported costs replace estimates, and the budget stops an overspend", asyn
   await pay(2);
   await assert.rejects(pay(3), { reason: "budget_overrun" });
   assert.equal((await session.ask("pay", {}, { dryRun: true })).budgetRemaining, "0.40");
+});
+
+test("a proposal cites earlier calls as evidence, and can raise the blast radius", async () => {
+  const rules = [
+    { id: "thin", tools: ["deploy"], given: { evidence_below: 2 } },
+    { id: "wide", given: { blast_radius_at_least: "critical" } },
+  ];
+  await using session = client.session({ limits: { rules } });
+  const build = await session.begin("build", {});
+  build.done();
+  await session.call("run_tests", {}, { id: "tests" }, () => "passed");
+  const reason = async (proposal: Proposal) =>
+    (await session.ask("deploy", {}, { proposal })).reason;
+  assert.equal(await reason({ evidence: [build, "tests"] }), "within_thresholds");
+  assert.equal(await reason({ evidence: [build, build.verdict] }), "policy:thin");
+  const evidence = [build.verdict, "tests"];
+  assert.equal(await reason({ evidence, blastRadius: "critical" }), "policy:wide");
 });
 
 test("repeats stop the run only if their results are the same", async () => {

@@ -44,7 +44,7 @@ impl fmt::Debug for Signer {
 }
 
 /// Verifies a signature in strict mode, which rejects malleable signatures and weak keys.
-pub(crate) fn verifies(public: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
+pub fn verifies(public: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
     VerifyingKey::from_bytes(public)
         .and_then(|key| key.verify_strict(message, &Signature::from_slice(signature)?))
         .is_ok()

@@ -7,7 +7,7 @@ use decision::facts::{Mode, Shortfall};
 use decision::policy::{Hits, RULES_MAX, RuleMask};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
-    RuleSet, Signals, Status, Terminal, Transition,
+    RuleSet, Signals, Status, Terminal, Timestamp, Transition,
 };
 
 use super::{CostSource, Execution};
@@ -49,6 +49,7 @@ describe! {
         .into_iter()
         .filter(|(_, rules)| !rules.is_empty())
         .fold(indexes(value.matching), |text, (label, rules)| text + label + &indexes(rules));
+    Timestamp => |value| value.utc();
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");
     // A fraction in billionths has the same decimal format as an amount in nano-USD.

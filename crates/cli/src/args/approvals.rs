@@ -33,6 +33,8 @@ pub enum Approvals {
         show_secrets: bool,
     },
     /// Allow the call to run once.
+    ///
+    /// If the call's level requires several approvers, this command records your vote.
     #[command(after_help = examples!["haltgate approvals approve APPROVAL --note 'checked the invoice'"])]
     Approve(DecideApproval),
     /// Deny the call.
@@ -52,8 +54,13 @@ pub enum Approvals {
     #[command(after_help = examples!["haltgate approvals defer APPROVAL --note 'waiting for finance'"])]
     Defer(DecideApproval),
     /// Mark the request as escalated and leave it open.
+    ///
+    /// If the guards define a higher level, the request moves to that level and loses its votes.
     #[command(after_help = examples!["haltgate approvals escalate APPROVAL --note 'above my limit'"])]
     Escalate(DecideApproval),
+    /// Cancel an approval that the agent has not used yet.
+    #[command(after_help = examples!["haltgate approvals revoke APPROVAL --note 'the incident is over'"])]
+    Revoke(DecideApproval),
     /// Print the open requests, and then each change as it happens.
     #[command(after_help = examples!["haltgate approvals watch"])]
     Watch(RemoteArgs),

@@ -135,6 +135,8 @@ pub enum Preset {
     /// Require approval for unknown calls and irreversible or critical tools, and add the `flow`
     /// rules.
     Prod,
+    /// Give each call risk points, and require more approvers as they add up.
+    Risk,
 }
 
 impl Preset {

@@ -20,8 +20,9 @@ use crate::error::CliError;
 use crate::{lookup, output};
 
 /// The fields that `approvals show` prints, in the order in which an approver needs them.
-const FIELDS: &str = "approval status reason rule_message exceeded_meter findings signals labels tool params \
-     masked working_directory estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
+const FIELDS: &str = "approval status reason level points required_approvers votes rule_message exceeded_meter findings signals labels tool params \
+     masked working_directory purpose declared_type declared_blast_radius declared_irreversible alternatives evidence \
+     estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
 const COLUMNS: &str = "approval status organization agent tool estimate_usd reason expires_at params";
 /// The number of characters of a call's parameters that `list` and `watch` show.
@@ -56,6 +57,7 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
         Approvals::Reject(args) => submit_decision(args, ApprovalDecision::Reject, None, output).await,
         Approvals::Defer(args) => submit_decision(args, ApprovalDecision::Defer, None, output).await,
         Approvals::Escalate(args) => submit_decision(args, ApprovalDecision::Escalate, None, output).await,
+        Approvals::Revoke(args) => submit_decision(args, ApprovalDecision::Revoke, None, output).await,
         Approvals::Modify { decide, params } => {
             let successor = Successor {
                 params_json: params.into_bytes(),
@@ -221,10 +223,21 @@ async fn submit_decision(
     let status = status_name(response.status());
     let successor = response.successor.as_ref();
     let value = json!({
-        "approval": id, "status": status, "log_index": log_index,
+        "approval": id, "status": status, "log_index": log_index, "votes_missing": response.votes_missing,
         "successor": successor.map(|call| json!({ "call_number": call.call_number, "nonce": call.nonce })),
     });
-    let message = format!("approval request {id} is {status} (log index {log_index})");
+    if response.status() == ApprovalStatus::Cancelled && decision != ApprovalDecision::Revoke {
+        let error = CliError::failure(format!(
+            "approval request {id} was canceled, so your decision has no effect"
+        ));
+        return Err(error.with_hint("its guard may have changed; the agent must make the call again"));
+    }
+    let missing = match response.votes_missing {
+        0 => String::new(),
+        1 => " and needs 1 more vote".to_owned(),
+        count => format!(" and needs {count} more votes"),
+    };
+    let message = format!("approval request {id} is {status}{missing} (log index {log_index})");
     output.summary(value, message);
     Ok(())
 }
@@ -279,7 +292,7 @@ fn summary_line(approval: &admin::Approval) -> String {
 }
 
 fn approval_json(approval: &admin::Approval) -> Value {
-    json!({
+    let mut row = json!({
         "approval": approval.approval_id,
         "status": status_name(approval.status()),
         "organization": approval.organization_id,
@@ -314,7 +327,24 @@ fn approval_json(approval: &admin::Approval) -> Value {
             "call_number": successor.call_number, "nonce": successor.nonce,
             "params": String::from_utf8_lossy(&successor.params_json),
         })),
-    })
+    });
+    if let Some(ballot) = &approval.ballot {
+        let fields = json!({
+            "level": ballot.level, "points": ballot.points, "votes": ballot.votes,
+            "required_approvers": approval.required_approvers(),
+        });
+        output::add_fields(&mut row, fields);
+    }
+    if let Some(proposal) = &approval.proposal {
+        let fields = json!({
+            "purpose": proposal.purpose, "alternatives": proposal.alternatives,
+            "evidence": approval.describe_evidence(), "declared_type": proposal.r#type,
+            "declared_blast_radius": proposal.blast_radius,
+            "declared_irreversible": proposal.irreversible.then_some(true),
+        });
+        output::add_fields(&mut row, fields);
+    }
+    row
 }
 
 /// Adapts a row for text output: shows the nonce only once, and marks approvals that the agent has

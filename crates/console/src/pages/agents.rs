@@ -160,7 +160,7 @@ async fn agent_body(
             a.button href=(url("/console/stop").query("scope", &scope)) { "Stop this agent" }
         }
     };
-    let edit_guard = html! { @if ctx.can_call(Rpc::GuardsPut) { a href=(guard_url(&scope)) { "Edit this agent's guard" } } };
+    let edit_guard = html! { @if ctx.can_call(Rpc::GuardsPutBundle) { a href=(guard_url(&scope)) { "Edit this agent's guard" } } };
     Ok(html! {
         (breadcrumb(&url("/console/agents"), "All agents"))
         (heading(agent, format!("Agent in {organization}. Activity {}.", range.description), actions))

@@ -13,7 +13,7 @@ use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::haltgate::audit::v1::AuditSearchRequest;
-use wire::proto::shackle::v1::{SessionState, Successor, Verdict};
+use wire::proto::shackle::v1::{ApprovalStatus, SessionState, Successor, Verdict};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
@@ -57,7 +57,15 @@ async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Resu
         successor.params_json = restore_secrets(&fetch(ctx, id, true).await?, &successor.params_json)?.json;
     }
     let decision = request.decision();
-    let approval_id = ctx.call(request).await?.approval_id;
+    let response = ctx.call(request).await?;
+    if response.status() == ApprovalStatus::Cancelled && decision != ApprovalDecision::Revoke {
+        let message = "the request was canceled, possibly because its guard has changed; the agent must make the call again";
+        return Err(RpcError::new(Code::RequestConflict, message));
+    }
+    if decision == ApprovalDecision::Approve && response.votes_missing > 0 {
+        return Ok("Your vote was recorded. The call is waiting for more approvers.");
+    }
+    let approval_id = response.approval_id;
     // The RPC also succeeds if another approver already made the same decision. In that case, this
     // user's decision and note were not recorded.
     if let Ok(current) = fetch(ctx, &approval_id, false).await
@@ -75,6 +83,7 @@ async fn submit_decision(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Resu
         ApprovalDecision::Modify => "Approved as edited. The original call will not run.",
         ApprovalDecision::Defer => "Deferred. The call is still waiting for a decision.",
         ApprovalDecision::Escalate => "Escalated. The call is still waiting for a decision.",
+        ApprovalDecision::Revoke => "Revoked. The call will not run.",
         ApprovalDecision::Unspecified => "No decision was made.",
     })
 }
@@ -87,6 +96,7 @@ fn parse_decision(fields: &CsrfForm, id: &str) -> Result<admin::ApprovalsDecideR
         "approve" => ApprovalDecision::Approve,
         "reject" => ApprovalDecision::Reject,
         "modify" => ApprovalDecision::Modify,
+        "revoke" => ApprovalDecision::Revoke,
         "defer" => ApprovalDecision::Defer,
         "escalate" => ApprovalDecision::Escalate,
         _ => return Err(ValidationError::new("decision", "is required").into()),
@@ -166,7 +176,7 @@ async fn open_request(
     let session = fetch_session(ctx, approval).await;
     let budget = lowest_budget(ctx, approval, &session).await;
     let properties = properties(approval, &session).optional("Budget with the least money left", budget);
-    let may_decide = ctx.can_call(Rpc::ApprovalsDecide) && ctx.approver_name() != approval.requested_by;
+    let may_decide = may_decide(ctx, approval);
     let arguments = html! {
         (secrets_notice(approval, show_secrets, may_decide))
         @if approval.params_json.is_empty() {
@@ -186,6 +196,7 @@ async fn open_request(
         div.columns.detail {
             div {
                 (card("Arguments", Markup::default(), arguments))
+                (proposal_card(approval))
                 (card("Decide", Markup::default(), decision))
             }
             (card("Details", Markup::default(), html! { (properties) }))
@@ -201,10 +212,60 @@ async fn closed_request(ctx: &PageContext, approval: &admin::Approval) -> Markup
     html! {
         (request_heading(approval))
         div.columns.detail {
-            (card("Arguments", Markup::default(), arguments.details()))
+            div {
+                (card("Arguments", Markup::default(), arguments.details()))
+                (proposal_card(approval))
+                (revocation_card(ctx, approval))
+            }
             (card("Details", Markup::default(), html! { (properties) }))
         }
     }
+}
+
+fn may_decide(ctx: &PageContext, approval: &admin::Approval) -> bool {
+    let name = ctx.approver_name();
+    ctx.can_call(Rpc::ApprovalsDecide) && name != approval.requested_by && approval.is_eligible(name)
+}
+
+/// Renders the agent's justification of the call, if it sent one.
+fn proposal_card(approval: &admin::Approval) -> Markup {
+    let Some(proposal) = &approval.proposal else {
+        return Markup::default();
+    };
+    let lines = |lines: &[String]| html! { @for line in lines { div { (line) } } };
+    let properties = PropertyList::default()
+        .row("Purpose", &proposal.purpose)
+        .row("Type", &proposal.r#type)
+        .row("Blast radius", &proposal.blast_radius)
+        .optional("Irreversible", proposal.irreversible.then_some("Yes"))
+        .row("Alternatives", lines(&proposal.alternatives))
+        .row("Evidence", lines(&approval.describe_evidence()));
+    card(
+        "Proposal",
+        html! { span.quiet { "Written by the agent" } },
+        html! { (properties) },
+    )
+}
+
+/// Renders the form that revokes an approval, if the agent has not used it yet.
+fn revocation_card(ctx: &PageContext, approval: &admin::Approval) -> Markup {
+    if !matches!(
+        approval.status(),
+        ApprovalStatus::Approved | ApprovalStatus::Modified
+    ) || !may_decide(ctx, approval)
+    {
+        return Markup::default();
+    }
+    let fields = html! {
+        (hidden("shown", &hex(&approval.info_digest)))
+        p { "The agent has not used this approval yet." }
+        button.danger name="decision" value="revoke" { "Revoke the approval" }
+    };
+    card(
+        "Revoke",
+        Markup::default(),
+        ctx.form(&approval_url(&approval.approval_id), fields),
+    )
 }
 
 /// Renders a request that the cluster has removed, from its entries in the audit log. Returns
@@ -246,6 +307,9 @@ async fn past_request(ctx: &PageContext, id: &str, not_found: RpcError) -> Resul
         (breadcrumb(&url("/console/approvals/history"), "Past decisions"))
         (heading(call_name(&first.tool_name), description, Markup::default()))
         (index_warning(response.indexed_sequence, response.head_sequence, &response.index_problem))
+        @for vote in entries.iter().filter(|entry| entry.kind == "approval_voted") {
+            (banner(Tone::Neutral, html! { "Vote by " (identity(&vote.operator_id)) ", " (absolute_time(vote.timestamp_ns)) }))
+        }
         @for entry in &decisions { (decision_summary(&entry.operator_id, entry.timestamp_ns, &entry.detail)) }
         div.columns.detail {
             (card("Arguments", Markup::default(), arguments.details()))
@@ -296,6 +360,8 @@ fn properties(approval: &admin::Approval, session: &SessionState) -> PropertyLis
     // Signals are risks that were found in the call's arguments. Labels record what kind of data
     // the session has read, such as untrusted or private data.
     PropertyList::default()
+        .optional("Risk level", approval.ballot.as_ref().map(|ballot| format!("{} ({} points)", ballot.level, ballot.points)))
+        .row("Votes", html! { @for vote in approval.ballot.iter().flat_map(|ballot| &ballot.votes) { div { (identity(vote)) } } })
         .optional(
             "Working directory",
             (!approval.cwd.is_empty()).then(|| html! { code { (approval.cwd) } }),
@@ -409,7 +475,9 @@ fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: 
         div.buttons {
             // On a phone, these two buttons stay at the bottom of the screen.
             div.decision {
-                @if has_params {
+                @if approval.has_voted(ctx.approver_name()) {
+                    button disabled { "You have approved" }
+                } @else if has_params {
                     button.approve name="decision" value="approve" { "Approve this call" }
                 } @else {
                     button.danger name="decision" value="approve" { "Approve without reviewing" }
@@ -433,6 +501,8 @@ fn decision_forms(ctx: &PageContext, approval: &admin::Approval, edited_params: 
     };
     html! {
         (ctx.form(&action, decision_fields))
-        @if has_params { (collapsible("Edit the arguments", ctx.form(&action, edit_fields))) }
+        @if has_params && approval.is_sole_approver(ctx.approver_name()) {
+            (collapsible("Edit the arguments", ctx.form(&action, edit_fields)))
+        }
     }
 }

@@ -240,6 +240,7 @@ pub fn reason(approval: &admin::Approval) -> Markup {
     };
     html! {
         (reason_text(&approval.reason))
+        @if let Some(approvers) = approval.required_approvers() { " Required approvers: " (approvers) "." }
         @for detail in [message, meter_usage(&approval.exceeded_meter)] {
             @if !detail.is_empty() { " " (detail) }
         }

@@ -286,6 +286,7 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ReleaseRequested => "Kill switch release requested",
         Kind::ApprovalShown => "Secret arguments revealed",
         Kind::ApprovalDecided => "Approval decided",
+        Kind::ApprovalVoted => "Approval vote",
         Kind::ApprovalExpired => "Approval expired",
         Kind::TicketRedeemed => "Execution ticket presented",
         Kind::ArgumentsViewed => "Arguments viewed",
@@ -369,7 +370,7 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     };
     let reason = match kind {
         // For these kinds, the reason only repeats the title or the badge.
-        Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalShown => "",
+        Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalVoted | Kind::ApprovalShown => "",
         Kind::SessionRegistered if entry.reason.starts_with("continues ") => "continues an earlier session",
         _ => entry.reason.as_str(),
     };
@@ -448,6 +449,7 @@ fn detail_summary(kind: Kind, detail: &str) -> String {
         (
             Kind::AccessDenied
             | Kind::ApprovalDecided
+            | Kind::ApprovalVoted
             | Kind::MembershipChanged
             | Kind::IdentityRevoked
             | Kind::IdentityReinstated

@@ -308,16 +308,23 @@ async fn test_call(ctx: &PageContext, draft: &Draft, fields: &CsrfForm) -> Resul
 /// Renders the editor below `result`. The `version` in the text provides optimistic concurrency
 /// control: saving fails if another user has changed the guard since.
 fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
+    // The cluster checks whether the user is one of the owners.
+    let has_owners = draft.config.lines().any(|line| line.starts_with("owners"));
+    let may_save = ctx.can_call(if has_owners {
+        Rpc::GuardsPut
+    } else {
+        Rpc::GuardsPutBundle
+    });
     let file = html! {
         (code_editor("Guard file (TOML); omitted settings are inherited", "config", 32, &draft.config))
-        @if ctx.can_call(Rpc::GuardsPut) {
+        @if may_save {
             (text_field("Justification", "justification", &draft.justification, "Required for saving"))
         }
         div.buttons {
             (action_button("compare", "", "Preview changes"))
-            @if ctx.can_call(Rpc::GuardsPut) { (action_button("put", "primary", "Save guard")) }
+            @if may_save { (action_button("put", "primary", "Save guard")) }
         }
-        @if !ctx.can_call(Rpc::GuardsPut) { p.quiet { "Your role can preview and test changes, but cannot save them." } }
+        @if !may_save { p.quiet { "Your role can preview and test changes, but cannot save them." } }
     };
     let test = html! {
         p.quiet { "See the verdict that a call would get with the text in the editor, before you save it." }

@@ -48,7 +48,7 @@ pub async fn list(query: QueryParams, ctx: PageContext) -> Response {
             (next_page_link(url("/console/guards"), &response.next_page_token))
             form.filters action="/console/guards/edit" {
                 (required_field("Scope of another guard", "scope", "", "org/acme/agent/bot-1"))
-                button { @if ctx.can_call(Rpc::GuardsPut) { "Add a guard" } @else { "Try a guard" } }
+                button { @if ctx.can_call(Rpc::GuardsPutBundle) { "Add a guard" } @else { "Try a guard" } }
             }
         }
     });

@@ -386,6 +386,9 @@ impl Timeline {
                     @if !entry.detail.is_empty() { q.note { (entry.detail) } }
                     @if entry.reason == "modify" { (self.arguments.summary(entry).unwrap_or_default()) }
                 },
+                "approval_voted" => {
+                    (identity(&entry.operator_id)) " voted to approve " a href=(approval_url(&entry.approval_id)) { (name) }
+                },
                 "session_registered" => { span.quiet { "The session started." } },
                 "session_ended" if entry.operator_id.is_empty() => { span.quiet { "The session ended." } },
                 "hold_expired" => { span.quiet { "The agent did not report the outcome of " (name) " in time." } },

@@ -37,6 +37,7 @@ pub fn decision_badge(decision: &str) -> Markup {
         "approve" => badge(Tone::Good, "Approved"),
         "modify" => badge(Tone::Good, "Approved as edited"),
         "reject" => badge(Tone::Bad, "Rejected"),
+        "revoke" => badge(Tone::Bad, "Revoked"),
         "defer" => badge(Tone::Warning, "Deferred"),
         "escalate" => badge(Tone::Warning, "Escalated"),
         other => badge(Tone::Neutral, sentence_case(other)),
@@ -57,6 +58,9 @@ pub fn call_name(tool_name: &str) -> &str {
 pub fn reason_text(code: &str) -> Markup {
     match Reason::parse(code) {
         Some(Reason::Policy(rule)) if rule != "error" => html! { "The rule " b { (rule) } " matched." },
+        Some(Reason::Level(level)) => {
+            html! { "The call has risk level " b { (level) } ", which requires approval." }
+        }
         Some(Reason::Observed(inner)) => {
             html! { "Observe mode did not stop this call. " (reason_text(&inner.code())) }
         }

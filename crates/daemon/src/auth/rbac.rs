@@ -106,6 +106,8 @@ const RELEASE: AllowedRoles = all_users(&[Admin]);
 /// Only approvers may decide approval requests. Admins are excluded for separation of duties.
 const APPROVE: AllowedRoles = all_users(&[Approver]);
 const READ: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
+/// The state machine limits approvers and auditors to the guards that they own.
+const PUT_GUARD: AllowedRoles = all_users(&[Operator, Approver, Auditor, Admin]);
 /// Recorded arguments can contain customer data, which operators do not need for their work.
 const VIEW_ARGUMENTS: AllowedRoles = all_users(&[Approver, Auditor, Admin]);
 /// Erasing recorded arguments destroys evidence and cannot be undone.

@@ -25,6 +25,12 @@ crate::stored! {
         3 blast_radius_at_least: Option<BlastRadius>,
         /// If true, the tool must be irreversible.
         4 irreversible: bool,
+        /// The call must have fewer verified sources of evidence than this.
+        5 evidence_below: Option<u32>,
+        /// The purpose in the call's proposal must have fewer characters than this.
+        6 purpose_shorter_than: Option<u32>,
+        /// The call's proposal must list fewer alternatives than this.
+        7 alternatives_below: Option<u32>,
     }
 
     /// A condition on the count of one session label.
@@ -36,6 +42,18 @@ crate::stored! {
     }
 }
 
+/// The size of the justification in a call's proposal. The default describes a call without a
+/// proposal, so omitting the proposal never avoids a rule.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Justification {
+    /// The number of verified sources of evidence.
+    pub evidence: u32,
+    /// The number of characters in the purpose.
+    pub purpose_chars: u32,
+    /// The number of alternatives.
+    pub alternatives: u32,
+}
+
 impl StateCondition {
     /// Returns whether a condition tests the tool's catalog entries.
     pub(super) fn tests_tool(&self) -> bool {
@@ -43,6 +61,14 @@ impl StateCondition {
             || !self.types.is_empty()
             || self.blast_radius_at_least.is_some()
             || self.irreversible
+    }
+
+    /// Returns whether the conditions on the call's proposal are met.
+    pub(super) fn matches_justification(&self, justification: Justification) -> bool {
+        let is_below = |value: u32, limit: Option<u32>| limit.is_none_or(|limit| value < limit);
+        is_below(justification.evidence, self.evidence_below)
+            && is_below(justification.purpose_chars, self.purpose_shorter_than)
+            && is_below(justification.alternatives, self.alternatives_below)
     }
 
     pub(super) fn is_met(&self, tool: &Tool<'_>, labels: &Labels) -> bool {

@@ -55,6 +55,7 @@ pub struct Call {
     #[serde(default)]
     model: String,
     model_call: Option<ModelCall>,
+    proposal: Option<Box<Proposal>>,
     /// The subagent that makes the call, as `NAME` or `NAME#INSTANCE`. Repeats and loops are
     /// detected separately for each value, and an approval is valid only for the same `NAME`.
     #[serde(default)]
@@ -113,6 +114,62 @@ pub struct Call {
     /// Up to 32 key-value pairs that describe the session.
     #[serde(default, deserialize_with = "deserialize_unique_map")]
     metadata: HashMap<String, String>,
+}
+
+/// The agent's justification of a call, which approvers see. It can add to the risk that the tool
+/// catalog states, but cannot reduce it. Every node stores it, so it must not contain secrets.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Proposal {
+    /// A type that the call has in addition to those in the tool catalog.
+    r#type: String,
+    /// The reason for the call, at most 1,024 bytes.
+    purpose: String,
+    /// Up to 8 pieces of evidence.
+    evidence: Vec<Evidence>,
+    /// `isolated`, `limited`, `significant` or `critical`.
+    blast_radius: String,
+    /// Whether the effects of the call are impossible to undo.
+    irreversible: bool,
+    /// Up to 8 other actions that the agent considered, each of at most 256 bytes.
+    alternatives: Vec<String>,
+}
+
+/// An earlier call or a signed statement. Evidence that the cluster cannot verify is not counted.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Evidence {
+    /// The `Idempotency-Key` of an earlier call that was reported as successful.
+    request_id: String,
+    /// The session of that call. The default is the session of the proposal.
+    session: String,
+    /// A statement of at most 256 bytes. It requires `key` and `signature`.
+    statement: String,
+    /// The signer's Ed25519 public key, in hexadecimal.
+    key: String,
+    /// The signature, in hexadecimal. It covers these four values, separated by line feeds:
+    /// `haltgate evidence v1`, the session ID, the tool name and the statement.
+    signature: String,
+}
+
+impl From<Proposal> for proto::Proposal {
+    fn from(proposal: Proposal) -> Self {
+        let evidence = proposal.evidence.into_iter().map(|item| proto::Evidence {
+            request_id: item.request_id,
+            session_id: item.session,
+            statement: item.statement,
+            key: item.key,
+            signature: item.signature,
+        });
+        Self {
+            r#type: proposal.r#type,
+            purpose: proposal.purpose,
+            evidence: evidence.collect(),
+            blast_radius: proposal.blast_radius,
+            irreversible: proposal.irreversible,
+            alternatives: proposal.alternatives,
+        }
+    }
 }
 
 /// A request to a language model. The cluster reserves its highest possible cost.
@@ -241,6 +298,7 @@ impl Call {
             estimated_tokens: self.estimated_tokens.0,
             model: self.model,
             model_call: self.model_call.map(Into::into),
+            proposal: self.proposal.map(|proposal| Box::new((*proposal).into())),
             follow_approval: self.follow_approval,
             subagent: self.subagent,
             cwd: self.cwd,
@@ -452,6 +510,9 @@ fn model_message(
             "Haltgate temporarily denied this call: {explanation} You can retry it in {} s.",
             response.retry_after_ms.div_ceil(1_000)
         ),
+        _ if matches!(response.reason.as_str(), "evidence_missing" | "approval_void") => {
+            format!("Haltgate denied this call: {explanation}")
+        }
         // A rule's message often suggests another way, which the generic advice would forbid.
         _ if !response.rule_message.is_empty() => {
             format!("Haltgate denied this call: {explanation} Do not retry it unchanged.")

@@ -39,6 +39,8 @@ use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evidence::Sources;
+use crate::guard::levels::Risk;
 use crate::guard::model_cost::ModelCost;
 use crate::row::guard::PROJECT_DIRECTORY;
 use crate::row::{Fault, Guard, Read as _, Rows, Session};
@@ -261,8 +263,14 @@ pub struct RuleEvaluation {
     pub findings: Findings,
     /// The sum of the risk points of the matching rules.
     pub points: u32,
-    /// The highest risk level of the tool and the matching rules.
+    /// The highest risk level of the tool, the matching rules and the points.
     pub level: u32,
+    /// The risk according to the enforced guards.
+    pub(crate) risk: Risk,
+    /// The risk according to all guards, including those in observe mode.
+    pub(crate) observed_risk: Risk,
+    /// The sources of the evidence in the call's proposal.
+    pub(crate) sources: Sources,
     /// The version of the inspectors.
     pub(crate) inspectors: u32,
     /// The matching rules of each guard, outermost first.
@@ -289,6 +297,9 @@ impl RuleEvaluation {
         now: Timestamp,
     ) -> Result<Self, Fault> {
         let mut evaluation = Self::default();
+        if let Some(proposal) = &call.proposal {
+            evaluation.sources = Sources::verify(rows, call, proposal)?;
+        }
         let Some(facts) = &call.rules else {
             return Ok(evaluation);
         };
@@ -323,7 +334,6 @@ impl RuleEvaluation {
                 self.labels_if_allowed.insert(label.clone());
             }
         }
-        self.level = observed_tool.level;
         for ((_, guard), hits) in path.guards().iter().zip(&inspected.hits) {
             let tool = match guard.mode {
                 Mode::Enforce => &enforced_tool,
@@ -336,11 +346,10 @@ impl RuleEvaluation {
                     .cloned()
                     .collect()
             };
-            let hits = hits.filter_by_state(&guard.rules, tool, &self.findings.labels);
+            let justification = self.sources.justification(guard, call);
+            let hits = hits.filter_by_state(&guard.rules, tool, &self.findings.labels, justification);
             for rule in hits.matching_rules(&guard.rules) {
                 self.rule_labels.extend(added_labels(rule));
-                self.points = self.points.saturating_add(rule.points.unwrap_or(0));
-                self.level = self.level.max(rule.level.unwrap_or(0));
             }
             // In observe mode, a call runs even if a rule could not be evaluated. Add that rule's
             // labels as a precaution.
@@ -350,11 +359,29 @@ impl RuleEvaluation {
             self.matched.push(hits.effects(&guard.rules, has_params));
             self.hits.push(hits);
         }
+        self.risk = Risk::assess(
+            path,
+            Mode::Enforce,
+            enforced_tool.level,
+            &self.hits,
+            &self.sources,
+        );
+        self.observed_risk = match path.observed() {
+            Some(_) => Risk::assess(
+                path,
+                Mode::Observe,
+                observed_tool.level,
+                &self.hits,
+                &self.sources,
+            ),
+            None => self.risk,
+        };
+        (self.points, self.level) = (self.observed_risk.points, self.observed_risk.level);
     }
 
     /// Merges the catalog entries that the guards in `mode` see, and checks the tool's types and
     /// operations against those guards.
-    fn describe_tool<'p>(&mut self, path: &'p GuardPath, mode: Mode, call: &PreExec) -> Tool<'p> {
+    fn describe_tool<'p>(&mut self, path: &'p GuardPath, mode: Mode, call: &'p PreExec) -> Tool<'p> {
         let mut tool = Tool::default();
         if call.model_call.is_some() {
             return tool;
@@ -370,6 +397,15 @@ impl RuleEvaluation {
                 if guard.mode == mode {
                     self.check_tool_type(guard, &tool);
                 }
+            }
+        }
+        // The proposal is added after the checks above, so that its type cannot permit an operation.
+        if let Some(proposal) = &call.proposal {
+            tool.types.extend(&proposal.call_type);
+            tool.blast_radius = tool.blast_radius.max(proposal.blast_radius);
+            tool.irreversible |= proposal.irreversible;
+            for (_, guard) in path.top_down().filter(|(_, guard)| guard.mode == mode) {
+                self.check_tool_type(guard, &tool);
             }
         }
         tool
@@ -390,6 +426,15 @@ impl RuleEvaluation {
 
     /// Returns what an approver sees: all signals and labels, and the deciding rule's message.
     pub(crate) fn approver_findings(&self, path: &GuardPath, reason: &Reason) -> Findings {
+        // A level takes precedence as the reason, but the message of a matching rule is still useful.
+        let rule = self
+            .matched
+            .iter()
+            .find_map(|matched| matched.approval_rule.as_ref());
+        let rule = rule
+            .filter(|_| matches!(reason, Reason::Level(_)))
+            .map(|id| Reason::Policy(id.to_string()));
+        let reason = rule.as_ref().unwrap_or(reason);
         Findings {
             message: self
                 .tested_findings(path, reason)

@@ -64,8 +64,10 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         if combined.unsettled == Unsettled::Release && !charges {
             settings = settings.without(SettingSet::of(&[Setting::hold_ttl]));
         }
+        // An owned guard cannot even replace a default.
+        let is_owned = !guard.owners.is_empty();
         for setting in settings.iter().filter(|setting| setting.is_merged) {
-            if fixed.contains(setting) {
+            if is_owned || fixed.contains(setting) {
                 setting.tighten(&mut combined, guard);
             } else {
                 setting.copy(&mut combined, guard);
@@ -75,6 +77,7 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         final_denials = final_denials.union(denying_rules(scope, guard).without(approvable_rules(&combined)));
         set_only_by_ceiling = match scope {
             GuardScope::Ceiling => settings,
+            _ if is_owned => set_only_by_ceiling,
             _ => set_only_by_ceiling.without(settings),
         };
     }

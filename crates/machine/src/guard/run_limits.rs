@@ -26,9 +26,10 @@ use crate::scope::{GuardScope, RunId};
 pub const LIMIT_LAYERS_MAX: u8 = 8;
 
 /// The settings whose values are tightened in the first layer.
-const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
+pub(super) const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::budget,
     Setting::max_call,
+    Setting::max_level,
     Setting::max_cost,
     Setting::max_tokens,
     Setting::max_total_calls,
@@ -63,7 +64,7 @@ const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
 ]);
 
 /// The settings that apply separately for each layer.
-const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
+pub(super) const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::rules,
     Setting::tools,
     Setting::workspace,

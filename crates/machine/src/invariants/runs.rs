@@ -102,9 +102,10 @@ impl<'a> Check<'a> {
     pub(super) fn pending_actions(&mut self) {
         for (key, row) in self.rows {
             let (action, is_pending) = match (key, row) {
-                (Key::Approval(id), Row::Approval(approval)) => {
-                    (PendingAction::Approval(id.clone()), approval.status.is_granted())
-                }
+                (Key::Approval(id), Row::Approval(approval)) => (
+                    PendingAction::Approval(id.clone()),
+                    approval.has_unused_approval(),
+                ),
                 (Key::Halt(scope), Row::Halt(halt)) => (
                     PendingAction::Release(scope.clone()),
                     halt.release_requested.is_some(),

@@ -388,6 +388,7 @@ fn save_call_and_hold(
     ctx.remove::<Hold>(&hold.id);
     call.phase = settled_phase(report, hold.charged);
     call.allowed_under = None;
+    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
     close_call(ctx, session, call);
 }
 

@@ -296,6 +296,7 @@ impl UnappliedDecision<'_> {
                 labels_added,
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
+                succeeded: None,
             };
             if is_number_free {
                 store_call(ctx, call, row);
@@ -303,6 +304,9 @@ impl UnappliedDecision<'_> {
             move_window(ctx, &mut session, call.call_number)?;
         }
         ctx.save(session);
+        if let (Reason::ApprovalVoid, Some(id)) = (&reply.reason, &reply.approval_id) {
+            approval::cancel_void(ctx, id)?;
+        }
         Ok(Reply::Verdict(reply))
     }
 
@@ -463,9 +467,7 @@ impl UnappliedDecision<'_> {
                 self.path,
                 accounts,
                 &self.decision.reason,
-                &self
-                    .evaluation
-                    .approver_findings(self.path, &self.decision.reason),
+                self.evaluation,
             ),
         };
         Outcome {
@@ -546,6 +548,7 @@ impl UnappliedDecision<'_> {
                     call_number: call.call_number,
                     tool: call.tool.clone(),
                     digest: call.digest,
+                    proposal: call.proposal.as_ref().map(|proposal| proposal.digest()),
                 })
             }),
             approval_id: outcome.approval.clone(),
@@ -575,6 +578,13 @@ impl UnappliedDecision<'_> {
     /// never does.
     fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
+        // An agent cannot know the level of a call in advance, so these denials are not misbehavior.
+        if matches!(
+            decision.reason,
+            Reason::LevelExceeded(_) | Reason::EvidenceMissing | Reason::ApprovalVoid
+        ) {
+            return false;
+        }
         // A model call that lacks budget does not trip the breaker, so that its client keeps getting
         // the message that names the budget, and can continue as soon as the budget is raised.
         let is_exempt_model_call =

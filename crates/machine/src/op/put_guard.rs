@@ -23,10 +23,11 @@ use decision::{AgentId, GuardId, OrganizationId};
 use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
-use crate::guard::ancestors;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
+use crate::guard::{ancestors, owners};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
+use crate::row::level::{matches_user, needs_ownership};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
 use crate::row_overlay::SCAN_MAX;
@@ -79,7 +80,8 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
     let before = &*ctx.rows;
     let mut after = Overlay::over(&before);
     for put in puts {
-        let result = check_policy_signature(&before, put, &mut has_signed)
+        let result = check_ownership(&before, put)
+            .and_then(|()| check_policy_signature(&before, put, &mut has_signed))
             .and_then(|()| check(&after, put, signed.is_some()));
         if let Err(ApplyError::Refused(Refusal::PermissionDenied(error))) = result {
             return Err(ctx.permission_denied(&put.by, error));
@@ -89,6 +91,23 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
         after.put(Key::Guard(put.scope.clone()), row);
     }
     Ok(())
+}
+
+/// Checks that a user who is not an operator owns the stored guard, and changes only what an owner
+/// may change.
+fn check_ownership(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
+    if !needs_ownership(&put.by.name) {
+        return Ok(());
+    }
+    let error = match rows
+        .guard(&put.scope)?
+        .filter(|stored| matches_user(&stored.owners, &put.by.name))
+    {
+        Some(stored) if owners::is_owner_edit(&stored, &put.guard) => return Ok(()),
+        Some(_) => AccessError::OperatorSetting(put.scope.clone()),
+        None => AccessError::NotGuardOwner(put.scope.clone()),
+    };
+    Err(Refusal::PermissionDenied(error).into())
 }
 
 /// Checks that the change is signed if a guard requires it. A guard can list policy keys, and one
@@ -146,6 +165,10 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
     }
     put.guard.check()?;
     put.guard.check_size()?;
+    let has_misplaced_owners = !put.guard.owners.is_empty() && put.scope.named().is_none();
+    if has_misplaced_owners || owners::forbidden_setting(&put.guard).is_some() {
+        return Err(InvalidError::Owners.into());
+    }
     if put.scope == GuardScope::Ceiling && (put.guard.budget.is_some() || put.guard.mode == Mode::Observe) {
         return Err(InvalidError::CeilingSettings.into());
     }

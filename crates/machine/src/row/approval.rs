@@ -17,6 +17,10 @@ use decision::{
     Terminal, Timestamp, ToolName, Transition,
 };
 
+use crate::encoding;
+use crate::row::level::{Ballot, Requirement};
+use crate::row::proposal::ReviewedProposal;
+
 decision::stored! {
     /// A request to approve one pending call. It is retained for an hour after it has finished.
     pub struct Approval {
@@ -65,6 +69,10 @@ decision::stored! {
         21 subagent: Option<String>,
         /// The digest of the call's tags and directories, or `None` if it has none.
         22 tags: Option<Digest>,
+        /// The call's level and the votes, if a guard has a table of levels.
+        23 ballot: Option<Box<Ballot>>,
+        /// The call's proposal. The approval is valid only for the same proposal.
+        24 proposal: Option<Box<ReviewedProposal>>,
     }
 
     /// What a pending call would add to meters.
@@ -98,7 +106,8 @@ decision::string_enum! {
         6 Consumed "consumed",
         /// The approval was not decided or used in time.
         7 Expired "expired",
-        /// The session was resumed or ended, or the pause that requested the approval was released.
+        /// The approval was revoked or became void, the session was resumed or ended, or the pause
+        /// that requested the approval was released.
         8 Cancelled "cancelled",
     }
 }
@@ -222,7 +231,36 @@ impl Approval {
             append(b"subagent");
             append(subagent.as_bytes());
         }
+        // The votes are left out, so that approvers can vote at the same time.
+        if let Some(ballot) = &self.ballot {
+            append(b"level");
+            append(&encoding::bytes(&(
+                ballot.level,
+                ballot.points,
+                &ballot.requirements,
+            )));
+        }
+        if let Some(reviewed) = &self.proposal {
+            append(b"proposal");
+            append(reviewed.proposal.digest().as_bytes());
+            append(&encoding::bytes(&reviewed.sources));
+        }
         bytes
+    }
+
+    /// Returns the approvers that the call's level requires.
+    pub fn requirements(&self) -> &[Requirement] {
+        self.ballot.as_ref().map_or(&[], |ballot| &ballot.requirements)
+    }
+
+    /// Returns the identities that have approved at the current level.
+    pub fn votes(&self) -> &[String] {
+        self.ballot.as_ref().map_or(&[], |ballot| &ballot.votes)
+    }
+
+    /// Returns whether a user has approved the call, and that approval can still take effect.
+    pub(crate) fn has_unused_approval(&self) -> bool {
+        self.status.is_granted() || self.status.is_open() && !self.votes().is_empty()
     }
 
     /// Returns the message of the policy rule that required the approval.

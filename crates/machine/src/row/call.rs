@@ -52,6 +52,8 @@ decision::stored! {
         /// The digest of the guards that allowed the call. A retry is checked against the policy
         /// rules again if the guards have changed. It is set only while the hold is open.
         11 allowed_under: Option<Digest>,
+        /// `Some(true)` once the agent has reported success, so that the call can serve as evidence.
+        12 succeeded: Option<bool>,
     }
 
     /// The stage of a call's life cycle.

@@ -32,6 +32,7 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
 use crate::refusal::InvalidError;
+use crate::row::level::{Level, check_levels};
 use crate::row::price::{Prices, TokenPrice};
 
 /// The maximum length of a list in a guard. Guards are read for every call.
@@ -285,6 +286,16 @@ guard! {
     /// The directories in which the agent may change files and run project code. The item `.`
     /// stands for the project directory that a call reports.
     65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list;
+    /// The highest risk level that a call may have.
+    81 max_level: Option<u32> = None, min_limit;
+    /// The approvers and the evidence that calls need at each risk level, in ascending order.
+    82 levels: Vec<Level> = Vec::new(), not_merged, valid_levels;
+    /// The Ed25519 public keys whose signed statements this guard counts as evidence.
+    83 evidence_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
+    /// The tools whose successful calls this guard counts as evidence. `None` means every tool.
+    84 evidence_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
+    /// The users who may edit this named guard without being operators.
+    85 owners: Vec<Pattern> = Vec::new(), not_merged, bounded_list;
     /// The tool calls whose arguments are recorded.
     100 record_arguments: RecordArguments = RecordArguments::Approvals, larger;
     /// The number of days for which recorded arguments are stored.
@@ -1035,6 +1046,11 @@ fn valid_breakers(breakers: &Breakers) -> Result<(), InvalidError> {
 
 fn valid_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
     check_rules(rules).map_err(|error| InvalidError::PolicyRules(error.to_string()))
+}
+
+fn valid_levels(_: &str, levels: &[Level]) -> Result<(), InvalidError> {
+    check_levels(levels)
+        .map_err(|(field, requirement)| InvalidError::Levels(format!("{field} {requirement}")))
 }
 
 fn valid_prices(prices: &Prices) -> Result<(), InvalidError> {

@@ -261,5 +261,7 @@ decision::stored! {
         3 successor: Option<Successor>,
         /// Where the command was applied.
         4 position: CommitPosition,
+        /// The lowest number of further votes that an open request needs, if a level requires any.
+        5 votes_missing: Option<u32>,
     }
 }

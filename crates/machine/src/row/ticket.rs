@@ -42,5 +42,7 @@ decision::stored! {
         3 tool: ToolName,
         /// The digest of the parameters with which it may run.
         4 digest: Option<Digest>,
+        /// The digest of the call's proposal.
+        5 proposal: Option<Digest>,
     }
 }

@@ -6,16 +6,17 @@
 //! A proof is the user's certificate chain followed by signed statements. A trust store lists the
 //! certificate authorities (CAs) whose users can sign commands.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use audit::signed_command::{
     AdminCommand, CommandKind, Proof, SignatureError, Statement, TOKEN_SEPARATOR, TrustStore, parse_user,
 };
 use audit::{Detail, Entry, Kind};
-use decision::{Digest, Limit, hex};
+use decision::{Digest, Limit, Pattern, hex};
 
 use crate::principal::PROBE_ORGANIZATION;
 use crate::row::Guard;
+use crate::row::level::{matches_user, needs_ownership};
 
 /// Reconstructs the fields of a signed command that its audit entry records. Returns `None` if no
 /// signed command produces such an entry.
@@ -90,12 +91,16 @@ pub(crate) fn from_entry(entry: &Entry) -> Option<AdminCommand> {
         // This entry stores the decision in `reason` and the approver's note in `detail`. `shown`
         // is the digest of what the approver reviewed. A rejection only stops a call, so it is
         // never signed.
-        Kind::ApprovalDecided if entry.reason != "reject" => AdminCommand::new(CommandKind::Decide)
-            .with("request", &entry.request_id)
-            .with("reason", &entry.detail)
-            .with("approval", &entry.approval_id)
-            .with("decision", &entry.reason)
-            .with("shown", hex(&entry.info_digest)),
+        Kind::ApprovalDecided | Kind::ApprovalVoted
+            if !matches!(entry.reason.as_str(), "reject" | "revoke") =>
+        {
+            AdminCommand::new(CommandKind::Decide)
+                .with("request", &entry.request_id)
+                .with("reason", &entry.detail)
+                .with("approval", &entry.approval_id)
+                .with("decision", &entry.reason)
+                .with("shown", hex(&entry.info_digest))
+        }
         Kind::CircuitReset => with_session(CommandKind::ResetCircuit),
         Kind::SessionUnpaused => with_session(CommandKind::Resume),
         Kind::LabelsCleared => with_session(CommandKind::ClearLabels),
@@ -195,6 +200,8 @@ pub struct SignedCommandVerifier {
     revoked: BTreeSet<String>,
     /// The digests of the signed commands so far, to detect a replay.
     executed: BTreeSet<Digest>,
+    /// The owners of each guard as of the current entry, by scope.
+    owners: BTreeMap<String, Vec<Pattern>>,
 }
 
 impl SignedCommandVerifier {
@@ -216,7 +223,27 @@ impl SignedCommandVerifier {
             Kind::IdentityReinstated => self.revoked.remove(&entry.detail),
             _ => false,
         };
-        Ok(())
+        self.track_owners(entry)
+    }
+
+    /// Records the owners of a guard, and checks that its author was an operator or an owner.
+    fn track_owners(&mut self, entry: &Entry) -> Result<(), SignedCommandError> {
+        if !matches!(
+            entry.kind,
+            Kind::GuardPut | Kind::GuardDeleted | Kind::GuardRecorded
+        ) {
+            return Ok(());
+        }
+        let scope = entry.detail.split(' ').next().unwrap_or_default();
+        let guard = entry.guard_body().and_then(Guard::from_body).unwrap_or_default();
+        let earlier = self
+            .owners
+            .insert(scope.to_owned(), guard.owners)
+            .unwrap_or_default();
+        match needs_ownership(&entry.operator_id) && !matches_user(&earlier, &entry.operator_id) {
+            true => Err(SignedCommandError::NotPermitted),
+            false => Ok(()),
+        }
     }
 
     fn check_unsigned(&mut self, entry: &Entry, recorded: &AdminCommand) -> Result<(), SignedCommandError> {

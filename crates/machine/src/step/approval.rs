@@ -9,8 +9,8 @@
 //! guard is a set of limits and policy rules. A meter limits an account's cost, tokens or calls per
 //! calendar period.
 
+use audit::facts::{Map as _, Receipt};
 use audit::{Entry, Kind};
-use decision::session_labels::Findings;
 use decision::{ApprovalId, Digest, Reason};
 
 use crate::active_halts::ActiveHalts;
@@ -18,7 +18,10 @@ use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evaluate::RuleEvaluation;
+use crate::guard::levels;
 use crate::row::approval::Metering;
+use crate::row::level::required_role;
 use crate::row::{
     Approval, ApprovalStatus, Call, Fault, Key, PauseScope, PendingAction, PendingCall, Phase, Record,
     SESSION_RETENTION, Session, SessionStatus, Timer,
@@ -36,9 +39,9 @@ pub(crate) fn open(
     path: &GuardPath,
     accounts: &Accounts,
     reason: &Reason,
-    findings: &Findings,
+    evaluation: &RuleEvaluation,
 ) -> Option<ApprovalId> {
-    let guard = path.effective();
+    let (guard, risk) = (path.effective(), evaluation.risk);
     let id = ApprovalId::parse(&ctx.generate_id("apr_")).ok()?;
     let mut approval = Approval {
         session: call.session.clone(),
@@ -53,7 +56,7 @@ pub(crate) fn open(
         reason: reason.clone(),
         policy_digest: path.digest(),
         opened_at: ctx.now(),
-        expires_at: ctx.now().plus(guard.approval_ttl),
+        expires_at: ctx.now().plus(levels::approval_ttl(path, risk.level)),
         // This is a placeholder. The digest covers the other fields, so it is computed below.
         info_digest: Digest::sha256(&[]),
         status: ApprovalStatus::Pending,
@@ -62,7 +65,13 @@ pub(crate) fn open(
         calls_before: session.total_calls,
         subagent: call.subagent_name().map(str::to_owned),
         tags: call.tags,
-        findings: findings.clone().if_any(),
+        // INVARIANT: the level's requirements apply even if the request has another reason.
+        ballot: levels::ballot(path, risk.level, risk.points),
+        proposal: call
+            .proposal
+            .as_ref()
+            .map(|proposal| Box::new(evaluation.sources.review(path, proposal))),
+        findings: evaluation.approver_findings(path, reason).if_any(),
         metering: Box::new(Metering {
             model: call.model.clone().unwrap_or_default(),
             tokens: accounts.tokens(),
@@ -101,7 +110,7 @@ pub(crate) fn finish(
     status: ApprovalStatus,
 ) -> Result<(), Fault> {
     let id = approval.id.clone();
-    if approval.status.is_granted() {
+    if approval.has_unused_approval() {
         pending_actions::forget(ctx, &PendingAction::Approval(id.clone()))?;
     }
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
@@ -243,13 +252,22 @@ pub(crate) fn expire(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), 
     finish(ctx, approval, ApprovalStatus::Expired)
 }
 
-/// Cancels a granted approval whose approver has been revoked, and records that in the audit log.
+/// Cancels an approval whose approver has been revoked, and records that in the audit log.
 pub(crate) fn cancel_after_revocation(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
+    cancel(ctx, id, "its approver was revoked")
+}
+
+/// Cancels an approval that no longer satisfies the guards, and records that in the audit log.
+pub(crate) fn cancel_void(ctx: &mut ApplyContext<'_>, id: &ApprovalId) -> Result<(), Fault> {
+    cancel(ctx, id, "its guard or its level changed")
+}
+
+fn cancel(ctx: &mut ApplyContext<'_>, id: &ApprovalId, reason: &str) -> Result<(), Fault> {
     let approval = ctx.require::<Approval>(id)?;
     let mut session = ctx.require::<Session>(&approval.session)?;
     cancel_call(ctx, &mut session, &approval)?;
     ctx.record_after(Entry {
-        reason: "its approver was revoked".to_owned(),
+        reason: reason.to_owned(),
         ..entry(ctx, Kind::ApprovalExpired, &approval)
     });
     ctx.save(session);
@@ -268,6 +286,14 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: ApprovalId) -> Result<(), F
 /// Returns an audit entry for an approval.
 pub(crate) fn entry(ctx: &ApplyContext<'_>, kind: Kind, approval: &Record<Approval>) -> Entry {
     let digest = approval.digest.map(|digest| digest.as_bytes().to_vec());
+    let receipt = Receipt {
+        opened_at: approval.opened_at,
+        waited_ms: ctx.now().since(approval.opened_at).millis_rounded_up(),
+        required_role: required_role(approval.requirements()),
+        level: approval.ballot.as_ref().map_or(0, |ballot| ballot.level),
+        votes: approval.votes().to_vec(),
+        shown: summary(approval),
+    };
     Entry {
         session_id: approval.session.as_str().to_owned(),
         agent_id: approval.agent.as_str().to_owned(),
@@ -279,6 +305,35 @@ pub(crate) fn entry(ctx: &ApplyContext<'_>, kind: Kind, approval: &Record<Approv
         policy_digest: approval.policy_digest.as_bytes().to_vec(),
         approval_id: approval.id.as_str().to_owned(),
         info_digest: approval.info_digest.as_bytes().to_vec(),
+        facts: Some(receipt.bytes()),
         ..ctx.entry(kind)
     }
+}
+
+/// Summarizes what an approver sees. The audit log cannot be erased, so the summary has no
+/// arguments and no free text from the proposal.
+fn summary(approval: &Approval) -> String {
+    let Approval {
+        tool,
+        requested_by,
+        estimate,
+        reason,
+        ..
+    } = approval;
+    let mut sentences = vec![format!(
+        "Call to {tool} by {requested_by}, estimated at {estimate} USD. Reason: {reason}."
+    )];
+    sentences.extend(approval.findings.as_ref().map(ToString::to_string));
+    sentences.extend(
+        approval
+            .ballot
+            .as_ref()
+            .map(|ballot| format!("Risk points: {}.", ballot.points)),
+    );
+    if let Some(reviewed) = &approval.proposal {
+        sentences.push(format!("Proposal: {}.", reviewed.proposal.digest()));
+        let verified = reviewed.sources.iter().filter(|source| !source.is_empty());
+        sentences.extend(verified.map(|source| format!("Evidence: {source}.")));
+    }
+    sentences.join(" ")
 }

@@ -27,6 +27,7 @@ use crate::apply_context::ApplyContext;
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
+use crate::guard::levels;
 use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
@@ -229,12 +230,14 @@ impl CallApproval {
     }
 }
 
-/// Returns whether the decision on `approval` applies to the subagent, tags and directories of
-/// `call`. A rejection applies to all of them, so that an agent cannot ask again by delegating the
-/// call.
+/// Returns whether the decision on `approval` applies to the subagent, tags, directories and
+/// proposal of `call`. A rejection applies to all of them, so that an agent cannot ask again by
+/// delegating the call.
 fn applies_to_caller(approval: &Approval, call: &PreExec) -> bool {
     approval.status == ApprovalStatus::Rejected
-        || (approval.subagent.as_deref() == call.subagent_name() && approval.tags == call.tags)
+        || (approval.subagent.as_deref() == call.subagent_name()
+            && approval.tags == call.tags
+            && approval.proposal.as_ref().map(|reviewed| &reviewed.proposal) == call.proposal.as_deref())
 }
 
 /// Finds an approval in this session for the same tool, parameters, subagent and tags. A granted
@@ -396,6 +399,10 @@ impl CallFacts<'_> {
         let denied = select_denial(matched());
         let needs_params = guard.require_params || matched().any(|found| found.params_needed);
         let calls = session.total_calls.saturating_sub(session.total_calls_base);
+        let risk = match mode {
+            Mode::Enforce => &self.evaluation.risk,
+            Mode::Observe => &self.evaluation.observed_risk,
+        };
         Facts {
             halt: self.halts.halt.clone(),
             pause: self.halts.pause.clone(),
@@ -449,6 +456,15 @@ impl CallFacts<'_> {
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
+            level_hitl: risk.needs_approval.then_some(risk.level),
+            level_exceeded: risk.is_too_high.then_some(risk.level),
+            evidence_missing: risk.lacks_evidence,
+            approval_void: self.approval.granted().is_some()
+                && levels::is_void(
+                    self.path,
+                    self.approval.approval.as_deref(),
+                    self.evaluation.risk.level,
+                ),
             // A denied model call usually ends the run, so it is never denied at random.
             draw: guard
                 .probabilistic
@@ -504,6 +520,7 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
         input_tokens: model_call.map(|model_call| model_call.input_tokens),
         price_table: model_call.map(|model_call| model_call.quote.table.as_str()),
         hosted_tools: hosted_tools.map(ToString::to_string).collect(),
+        proposal: call.proposal.as_ref().map(|proposal| proposal.digest()),
         ..CallMetadata::default()
     }
 }

@@ -17,6 +17,23 @@ pub(crate) fn record(ctx: &mut ApplyContext<'_>, action: PendingAction, by: &Pri
     Ok(())
 }
 
+/// Adds `by` to the users who are responsible for an action. Revoking any of them cancels it.
+pub(crate) fn add_user(
+    ctx: &mut ApplyContext<'_>,
+    action: PendingAction,
+    by: &Principal,
+) -> Result<(), Fault> {
+    let Some(mut actor) = ctx.find::<Actor>(&action)? else {
+        return record(ctx, action, by);
+    };
+    for key in by.revocation_keys() {
+        ctx.put_key(Key::PendingActionIndex(key.clone(), action.clone()));
+        actor.revocation_keys.push(key.clone());
+    }
+    ctx.save(actor);
+    Ok(())
+}
+
 /// Removes an action that has taken effect or has been canceled.
 pub(crate) fn forget(ctx: &mut ApplyContext<'_>, action: &PendingAction) -> Result<(), Fault> {
     if let Some(actor) = ctx.find::<Actor>(action)? {

@@ -20,6 +20,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::guard::levels;
 use crate::row::reply::{Reply, VerdictReply};
 use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
 use crate::step::accounts::{BlockingAccounts, own_available};
@@ -55,6 +56,13 @@ pub(crate) fn answer_retry(
             }
             evaluation = RuleEvaluation::new(&*ctx.rows, &path, session, call, ctx.now())?;
             enforced = with_policy(enforced, &path, call, &earlier, &evaluation);
+            let approval = earlier
+                .approval
+                .as_ref()
+                .map(|id| ctx.find::<Approval>(id))
+                .transpose()?
+                .flatten();
+            enforced.approval_void = levels::is_void(&path, approval.as_deref(), evaluation.risk.level);
         }
     }
     let inputs = DecisionInputs {
@@ -223,6 +231,8 @@ fn with_policy<'f>(
         tool_not_allowed: path.refused_tool(call, Mode::Enforce).is_some(),
         type_not_allowed: evaluation.type_refused.contains(&Mode::Enforce),
         operation_not_allowed: evaluation.operation_refused.contains(&Mode::Enforce),
+        level_exceeded: evaluation.risk.is_too_high.then_some(evaluation.risk.level),
+        evidence_missing: evaluation.risk.lacks_evidence,
         policy_denied: denying_rule.map(|rule| rule.as_str()).or(missing_approval),
         params_missing: call.params == Params::HashOnly && needs_params && denying_rule.is_none(),
         ..facts

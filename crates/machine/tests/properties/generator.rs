@@ -383,6 +383,7 @@ impl Generator {
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
+            proposal: (call.params >= 12).then(|| super::sample_values::proposal(call.params >= 17)),
             ..PreExec::new(
                 agent_principal(agent),
                 session,
@@ -414,6 +415,10 @@ impl Generator {
             estimate: Some(approval.estimate),
             nonce: approval.nonce,
             approval: Some(id),
+            proposal: approval
+                .proposal
+                .as_ref()
+                .map(|reviewed| Box::new(reviewed.proposal.clone())),
             ..PreExec::new(
                 agent_principal(agent),
                 approval.session.clone(),

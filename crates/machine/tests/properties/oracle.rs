@@ -163,7 +163,7 @@ impl Oracle {
             Kind::ApprovalDecided => match entry.reason.as_str() {
                 "approve" => self.decide(&entry.approval_id, ApprovalState::Approve),
                 "modify" => self.decide(&entry.approval_id, ApprovalState::Modify),
-                "reject" => self.finish(&entry.approval_id),
+                "reject" | "revoke" => self.finish(&entry.approval_id),
                 _ => {}
             },
             Kind::TicketRedeemed if entry.reason == "redeemed" => {

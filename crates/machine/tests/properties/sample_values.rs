@@ -20,7 +20,9 @@ use decision::{
 use machine::command::{
     AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
 };
+use machine::row::level::Level;
 use machine::row::meter::{Meter, Unit};
+use machine::row::proposal::{Evidence, Proposal};
 use machine::{
     AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
     Unsettled, Window,
@@ -131,7 +133,7 @@ pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
 }
 
 /// The number of test guards.
-pub const GUARDS: usize = 22;
+pub const GUARDS: usize = 23;
 
 /// Returns the Nth test guard. Each one enables different limits.
 pub fn guards(index: usize) -> Guard {
@@ -270,6 +272,7 @@ pub fn guards(index: usize) -> Guard {
             ..guard
         },
         20 => with_labels(guard),
+        22 => with_levels(guard),
         21 => Guard {
             mode: Mode::Observe,
             allowed_types: Some(vec![Keyword::parse("other").unwrap()]),
@@ -359,6 +362,56 @@ pub fn allocation(kind: usize, amount: Option<i64>, id: u16) -> Command {
             justification,
         }),
     }
+}
+
+/// Adds approval levels to a guard. The tool, the arguments and the proposal each add 10 points.
+fn with_levels(guard: Guard) -> Guard {
+    let rule = |id: &str, expr: &str, irreversible| policy::Rule {
+        expr: Some(Expr::parse(expr).unwrap()),
+        given: Some(StateCondition {
+            irreversible,
+            ..StateCondition::default()
+        }),
+        points: Some(10),
+        ..policy::Rule::new(RuleId::parse(id).unwrap(), Effect::Note)
+    };
+    let level = |level: u32, eligible: &str| Level {
+        level,
+        points: Some(level * 10),
+        approvers: 2,
+        eligible: vec![decision::Pattern::parse(eligible).unwrap()],
+        evidence: level - 1,
+        ttl: Some(DurationNs::from_secs(600)),
+    };
+    Guard {
+        rules: vec![
+            rule("tool", "tool == 'tool-1'", false),
+            rule("arguments", "args.a == 2", false),
+            rule("proposal", "true", true),
+        ],
+        levels: vec![
+            level(1, "approver/*"),
+            level(2, "cluster/approver/*"),
+            level(3, "approver/*"),
+        ],
+        max_level: Some(2),
+        pause_scope: PauseScope::Call,
+        ticket_ttl: Some(DurationNs::from_secs(60)),
+        ..guard
+    }
+}
+
+/// Returns a proposal that cites the first request IDs that calls use.
+pub fn proposal(irreversible: bool) -> Box<Proposal> {
+    let cite = |id| Evidence::Call {
+        session: None,
+        request: RequestId::parse(&format!("r{id}")).unwrap(),
+    };
+    Box::new(Proposal {
+        evidence: (0..8).map(cite).collect(),
+        irreversible,
+        ..Proposal::default()
+    })
 }
 
 /// Adds label rules to a guard. Each call to `tool-0` adds the label `untrusted` to the session.

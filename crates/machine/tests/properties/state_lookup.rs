@@ -104,6 +104,7 @@ pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
                 DecisionKind::Reject => ApprovalDecision::Reject,
                 DecisionKind::Defer => ApprovalDecision::Defer,
                 DecisionKind::Escalate => ApprovalDecision::Escalate,
+                DecisionKind::Revoke => ApprovalDecision::Revoke,
                 DecisionKind::Modify(number, nonce) => ApprovalDecision::Modify(Successor {
                     call_number: 0,
                     nonce,
@@ -112,8 +113,13 @@ pub fn decide_approval(rows: &Rows, step: &Step) -> Option<Command> {
                 }),
             };
             let payload = format!("{id} {decision:?} {stale}");
+            let mut by = user(*by);
+            // The patterns of a level match only approvers.
+            if approval.ballot.is_some() {
+                by.name = by.name.replace("/admin/", "/approver/");
+            }
             Command::Decide(Decide {
-                by: user(*by),
+                by,
                 approval: id,
                 decision,
                 info_digest: if *stale {

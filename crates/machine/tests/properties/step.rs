@@ -151,6 +151,7 @@ pub enum DecisionKind {
     Modify(u8, u64),
     Defer,
     Escalate,
+    Revoke,
 }
 
 #[derive(Debug, Clone)]
@@ -333,6 +334,7 @@ fn decide_steps() -> impl Strategy<Value = Step> {
         3 => (0..3_u8, prop_oneof![Just(0_u64), 1..12_u64]).prop_map(|(digest, nonce)| DecisionKind::Modify(digest, nonce)),
         1 => Just(DecisionKind::Defer),
         1 => Just(DecisionKind::Escalate),
+        1 => Just(DecisionKind::Revoke),
     ];
     (0..USERS, 0..4_usize, decision, flag(0.1), request()).prop_map(
         |(by, approval, decision, stale, request)| Step::Decide {

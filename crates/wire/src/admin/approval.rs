@@ -15,10 +15,13 @@ use decision::{
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
 use machine::reply::ApprovalReply;
 use machine::row::approval::Metering;
+use machine::row::proposal::ReviewedProposal;
 use machine::row::{Approval, ApprovalStatus};
 
-use crate::admin::REASON_BYTES_MAX;
-use crate::agent::{PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, session_id, text_or_empty};
+use crate::admin::{REASON_BYTES_MAX, ballot};
+use crate::agent::{
+    PARAMS_BYTES_MAX, digest_bytes, labels, nanoseconds, proposal, session_id, text_or_empty,
+};
 use crate::proto::haltgate::admin::v1 as admin;
 use crate::proto::shackle::v1 as proto;
 use crate::request_fingerprint::Fingerprint;
@@ -48,6 +51,7 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         (admin::ApprovalDecision::Reject, None) => ApprovalDecision::Reject,
         (admin::ApprovalDecision::Defer, None) => ApprovalDecision::Defer,
         (admin::ApprovalDecision::Escalate, None) => ApprovalDecision::Escalate,
+        (admin::ApprovalDecision::Revoke, None) => ApprovalDecision::Revoke,
         (admin::ApprovalDecision::Modify, Some(input)) => {
             ApprovalDecision::Modify(successor(input).map_err(|invalid| invalid.nested_in("successor"))?)
         }
@@ -73,7 +77,8 @@ pub fn decide(message: &admin::ApprovalsDecideRequest, caller: Principal) -> Res
         ApprovalDecision::Approve
         | ApprovalDecision::Reject
         | ApprovalDecision::Defer
-        | ApprovalDecision::Escalate => fingerprint,
+        | ApprovalDecision::Escalate
+        | ApprovalDecision::Revoke => fingerprint,
     };
     Ok(Decide {
         by: caller,
@@ -129,6 +134,15 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
         params_json: params.call.json,
         secret_params: params.call.secrets,
         cwd: params.call.directory,
+        ballot: approval.ballot.as_deref().map(ballot::message),
+        proposal: approval
+            .proposal
+            .as_ref()
+            .map(|reviewed| proposal::message(&reviewed.proposal)),
+        evidence_sources: approval
+            .proposal
+            .as_ref()
+            .map_or_else(Vec::new, |reviewed| reviewed.sources.clone()),
         signals: findings.signals.names(),
         labels: labels::counts(&findings.labels),
         model: metering.model,
@@ -229,7 +243,7 @@ pub fn masked_info_digest(message: &admin::Approval) -> Result<Digest, Validatio
 fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError> {
     // Rebuild the stored record. The opening time, the tags, the digest itself and the fields that
     // describe the decision are not hashed, so they get placeholder values.
-    let approval = Approval {
+    let mut approval = Approval {
         session: session_id(&message.session_id)?,
         organization: id("organization_id", OrganizationId::parse(&message.organization_id))?,
         agent: id("agent_id", AgentId::parse(&message.agent_id))?,
@@ -260,12 +274,21 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
         calls_before: 0,
         subagent: Some(message.subagent.clone()).filter(|name| !name.is_empty()),
         tags: None,
+        ballot: message.ballot.as_ref().map(ballot::parse).transpose()?,
+        proposal: None,
         metering: Box::new(Metering {
             model: message.model.clone(),
             tokens: message.estimated_tokens,
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
+    let proposal = proposal::parse(message.proposal.as_ref(), &approval.session, &approval.tool)?;
+    approval.proposal = proposal.map(|proposal| {
+        Box::new(ReviewedProposal {
+            proposal: *proposal,
+            sources: message.evidence_sources.clone(),
+        })
+    });
     let id = approval_id(&message.approval_id)?;
     Ok(Digest::sha256(&approval.review_bytes(&id)))
 }
@@ -277,6 +300,7 @@ pub fn decide_response(reply: &ApprovalReply) -> admin::ApprovalsDecideResponse 
         status: status(reply.status).into(),
         successor: successor_message(reply.successor.as_ref(), MarkedParams::default()),
         log_index: reply.position.log_index,
+        votes_missing: reply.votes_missing.unwrap_or(0),
     }
 }
 

@@ -413,8 +413,10 @@ fn is_less_strict(
             let limit = |value: Option<&Value>| value.and_then(Value::as_f64).filter(|usd| *usd > 0.0);
             limit(old).is_some_and(|old| limit(new).is_none_or(|new| new > old))
         }
-        // `agents` grants access, so it is the one list whose absence is stricter.
-        (old, _) if *setting == Setting::agents => old.is_none(),
+        // These lists grant access or trust, so their absence is stricter.
+        (old, _) if [Setting::agents, Setting::owners, Setting::evidence_keys].contains(setting) => {
+            old.is_none()
+        }
         (old, Some(new)) if *setting == Setting::tool_prices => {
             let unlisted = money::to_dollars(before.effective().default_cost);
             number(new, "/cost_usd") < old.map_or(Some(unlisted), |old| number(old, "/cost_usd"))
@@ -454,7 +456,7 @@ impl Entry {
 
     /// Returns whether this entry is a new value of `old`, as opposed to a separate item.
     fn replaces(&self, old: &Entry) -> bool {
-        let has_same_name = ["id", "tool", "model", "type"]
+        let has_same_name = ["id", "tool", "model", "type", "level"]
             .iter()
             .find_map(|key| Some(self.value.get(key)? == old.value.get(key)?));
         self.key == old.key

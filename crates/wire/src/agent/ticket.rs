@@ -30,6 +30,7 @@ pub fn authorization(allowed: &Authorization, chain_id: &str, signer: &Signer) -
         policy_digest: allowed.ticket.policy_digest,
         issued_at: allowed.ticket.issued_at,
         expires_at: allowed.ticket.expires_at,
+        proposal: allowed.proposal,
     }
     .sign(signer)
 }

@@ -208,9 +208,6 @@ impl Setting<Vec<String>> for Option<Vec<String>> {
 /// Parses the `given` section of a policy rule.
 pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationError> {
     check_length("labels", given.labels.len())?;
-    if given.evidence_below > 0 {
-        return reject("evidence_below", "is not implemented and must be 0");
-    }
     let test = |test: &proto::LabelTest| {
         Ok(LabelTest {
             label: parse_name("label", &test.label)?,
@@ -227,6 +224,9 @@ pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationEr
             BlastRadius::ALL,
         )?,
         irreversible: given.irreversible,
+        evidence_below: super::above_zero(given.evidence_below),
+        purpose_shorter_than: super::above_zero(given.purpose_shorter_than),
+        alternatives_below: super::above_zero(given.alternatives_below),
     })
 }
 
@@ -241,7 +241,9 @@ pub(super) fn given_message(given: &StateCondition) -> proto::Given {
         types: texts(&given.types),
         blast_radius_at_least: text_or_empty(given.blast_radius_at_least),
         irreversible: given.irreversible,
-        evidence_below: 0,
+        evidence_below: given.evidence_below.unwrap_or(0),
+        purpose_shorter_than: given.purpose_shorter_than.unwrap_or(0),
+        alternatives_below: given.alternatives_below.unwrap_or(0),
     }
 }
 
@@ -285,7 +287,7 @@ fn one_of<T: Copy + ToString>(field: &'static str, name: &str, all: &[T]) -> Res
     found.ok_or_else(|| ValidationError::new(field, format!("must be one of {}", texts(all).join(", "))))
 }
 
-fn optional_one_of<T: Copy + ToString>(
+pub(crate) fn optional_one_of<T: Copy + ToString>(
     field: &'static str,
     name: &str,
     all: &[T],

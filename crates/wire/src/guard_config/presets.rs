@@ -18,7 +18,7 @@ pub const BASE: &str = "base";
 
 /// The name and the files of each preset. They are applied in this order, whatever the order in
 /// `extends`, so a preset must come after those that it extends.
-const FILES: [(&str, &[&str]); 8] = [
+const FILES: [(&str, &[&str]); 9] = [
     (
         BASE,
         &[
@@ -32,6 +32,7 @@ const FILES: [(&str, &[&str]); 8] = [
     ("team", &[include_str!("../../presets/team.toml")]),
     ("repo", &[include_str!("../../presets/repo.toml")]),
     ("prod", &[include_str!("../../presets/prod.toml")]),
+    ("risk", &[include_str!("../../presets/risk.toml")]),
     ("sp1", &[include_str!("../../presets/sp1.toml")]),
 ];
 
@@ -164,6 +165,30 @@ fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
             None => lower.rules.push(rule),
         }
     }
+    upper.levels.sort_by_key(|row| row.level);
+    for mut row in std::mem::take(&mut upper.levels) {
+        // A level keeps the values that it omits. Naming only the eligible approvers would otherwise
+        // make the level unreachable.
+        if let Some(old) = lower.levels.iter().find(|old| old.level == row.level) {
+            row.points = super::above_zero(row.points).unwrap_or(old.points);
+            row.approvers = super::above_zero(row.approvers).unwrap_or(old.approvers);
+            row.evidence = super::above_zero(row.evidence).unwrap_or(old.evidence);
+            if row.eligible.is_empty() {
+                row.eligible.clone_from(&old.eligible);
+            }
+        }
+        // The higher levels of a preset must not be easier to pass than this one.
+        for higher in lower.levels.iter_mut().filter(|higher| higher.level > row.level) {
+            higher.approvers = higher.approvers.max(row.approvers);
+            higher.evidence = higher.evidence.max(row.evidence);
+            if !row.eligible.is_empty() {
+                higher.eligible.clone_from(&row.eligible);
+            }
+        }
+        lower.levels.retain(|old| old.level != row.level);
+        lower.levels.push(row);
+    }
+    lower.levels.sort_by_key(|row| row.level);
     let mut tools = std::mem::take(&mut upper.tools);
     for entry in &mut tools {
         let is_same_tool = |other: &&mut ToolFact| other.tool.eq_ignore_ascii_case(&entry.tool);

@@ -104,6 +104,15 @@ impl HookCall<'_> {
         let session = self.connection.client.session_state(&decision.session).await;
         let may_ask = session.is_ok_and(|session| session.halted_by.is_empty());
         let approval_id = decision.approval.as_ref()?.id.clone();
+        // The tool runs as soon as the user confirms the prompt, which would bypass the approvers
+        // that a level requires.
+        let get = admin::ApprovalsGetRequest {
+            approval_id: approval_id.clone(),
+            show_secrets: false,
+        };
+        let pool = self.connection.local_node.as_ref()?.approver_pool().ok()?;
+        let approval = pool.call(&get, CLUSTER_TIMEOUT).await.ok()?.approval?;
+        let may_ask = may_ask && approval.required_approvers().is_none();
         (may_ask && self.remember(Some(approval_id))).then(|| {
             Reply::Ask(format!(
                 "Haltgate asks for your approval: {} ({})",

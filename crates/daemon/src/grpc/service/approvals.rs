@@ -111,9 +111,13 @@ async fn authorize_reveal(state: &ServerState, ctx: &RequestContext, id: Approva
     state.propose(ctx, reveal).await.map(drop)
 }
 
-/// Converts an approval request to its wire form, without the call's parameters.
+/// Converts an approval request to its wire form, without the call's parameters and proposal.
 fn summary(id: &ApprovalId, row: &Approval) -> proto::Approval {
-    approval::approval(id, row, ApprovalParams::default())
+    proto::Approval {
+        proposal: None,
+        evidence_sources: Vec::new(),
+        ..approval::approval(id, row, ApprovalParams::default())
+    }
 }
 
 pub fn not_found(id: &ApprovalId) -> RpcError {
@@ -213,7 +217,8 @@ async fn prepare_params(
         ApprovalDecision::Approve
         | ApprovalDecision::Reject
         | ApprovalDecision::Defer
-        | ApprovalDecision::Escalate => Ok(()),
+        | ApprovalDecision::Escalate
+        | ApprovalDecision::Revoke => Ok(()),
     }
 }
 

@@ -1,0 +1,123 @@
+//! Verifies the evidence in a proposal.
+//!
+//! Each guard counts only the sources that it accepts itself. A lower guard therefore cannot
+//! satisfy a higher one by listing a key of its own.
+
+use std::collections::BTreeSet;
+
+use decision::policy::Justification;
+use decision::{RequestId, SessionId, ToolName, hex};
+
+use crate::command::PreExec;
+use crate::guard::applicable_guards::GuardPath;
+use crate::row::level::count;
+use crate::row::proposal::{Evidence, Proposal, ReviewedProposal};
+use crate::row::{Call, Fault, Guard, IdempotencyRecord, Read as _, Requester, Rows, StoredReply};
+
+/// The source of each piece of evidence in a proposal, or `None` if it could not be verified.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Sources(Vec<Option<Source>>);
+
+#[derive(Debug, Clone)]
+enum Source {
+    Tool(ToolName),
+    Key([u8; 32]),
+}
+
+impl Sources {
+    /// Looks up the evidence that a call cites.
+    pub fn verify(rows: &(impl Rows + ?Sized), call: &PreExec, proposal: &Proposal) -> Result<Self, Fault> {
+        let source = |evidence: &Evidence| match evidence {
+            Evidence::Signed { key, is_valid, .. } => Ok(is_valid.then_some(Source::Key(*key))),
+            Evidence::Call { session, request } => match session.as_ref().unwrap_or(&call.session) {
+                id if *id == call.session => successful_tool(rows, id, request),
+                _ => Ok(None),
+            },
+        };
+        proposal
+            .evidence
+            .iter()
+            .map(source)
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
+
+    /// Returns the number of different sources that the guard accepts.
+    pub fn count_for(&self, guard: &Guard) -> u32 {
+        let accepted = self
+            .0
+            .iter()
+            .flatten()
+            .filter(|source| source.is_accepted_by(guard));
+        count(
+            accepted
+                .map(|source| source.name().to_ascii_lowercase())
+                .collect::<BTreeSet<_>>(),
+        )
+    }
+
+    /// Returns what the guard's rules can test about the call's proposal.
+    pub fn justification(&self, guard: &Guard, call: &PreExec) -> Justification {
+        call.proposal
+            .as_ref()
+            .map_or_else(Justification::default, |proposal| Justification {
+                evidence: self.count_for(guard),
+                purpose_chars: count(proposal.purpose.trim().chars()),
+                alternatives: count(&proposal.alternatives),
+            })
+    }
+
+    /// Returns the proposal with the sources that an enforced guard accepts.
+    pub fn review(&self, path: &GuardPath, proposal: &Proposal) -> ReviewedProposal {
+        let name = |source: &Option<Source>| {
+            let is_accepted =
+                |source: &&Source| path.enforced().any(|(_, guard)| source.is_accepted_by(guard));
+            source
+                .as_ref()
+                .filter(is_accepted)
+                .map(Source::name)
+                .unwrap_or_default()
+        };
+        ReviewedProposal {
+            proposal: proposal.clone(),
+            sources: self.0.iter().map(name).collect(),
+        }
+    }
+}
+
+impl Source {
+    fn is_accepted_by(&self, guard: &Guard) -> bool {
+        match self {
+            Self::Tool(tool) => {
+                let patterns = guard.evidence_tools.as_ref();
+                patterns.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(tool)))
+            }
+            Self::Key(key) => guard
+                .evidence_keys
+                .as_ref()
+                .is_some_and(|keys| keys.contains(key)),
+        }
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Self::Tool(tool) => format!("tool {tool}"),
+            Self::Key(key) => format!("key {}", hex(key)),
+        }
+    }
+}
+
+/// Returns the tool of a call if the agent has reported that the call succeeded.
+fn successful_tool(
+    rows: &(impl Rows + ?Sized),
+    session: &SessionId,
+    request: &RequestId,
+) -> Result<Option<Source>, Fault> {
+    let record = rows.get::<IdempotencyRecord>(&(Requester::Session(session.clone()), request.clone()))?;
+    let Some(StoredReply::Call(number)) = record.map(|record| record.reply) else {
+        return Ok(None);
+    };
+    let call = rows.get::<Call>(&(session.clone(), number))?;
+    let call = call.filter(|call| call.succeeded == Some(true) && !call.tool.is_model_call());
+    Ok(call.map(|call| Source::Tool(call.tool)))
+}

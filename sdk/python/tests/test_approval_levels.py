@@ -1,0 +1,343 @@
+"""Tests approval levels, proposals and guard owners against a real cluster of three nodes."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from haltgate import Denied, Haltgate, Proposal, Session, SignedEvidence, Unavailable, Verdict
+
+BINARY = os.environ.get("HALTGATE_BIN", "")
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs HALTGATE_BIN")
+
+ADMIN, ADA = "clients/admin", "clients/approver"
+LEVELS = """
+trip_policy = "every_denial"
+max_repeat_calls = 0
+max_level = 4
+tools = [
+  { tool = "restart", level = 2 },
+  { tool = "deploy", level = 3 },
+  { tool = "wipe", level = 4 },
+  { tool = "sh", inspect = [{ path = ["command"], as = "shell" }] },
+]
+rules = [
+  { id = "all", effect = "note", expr = "has(args.all)", points = 50 },
+  { id = "push", effect = "note", signals = ["shell.force_push"], points = 50 },
+  { id = "wide", effect = "note", given = { blast_radius_at_least = "critical" }, level = 5 },
+]
+levels = [
+  { level = 2, approvers = 1 },
+  { level = 3, points = 50, approvers = 2, eligible = ["approver/lead-*"] },
+  { level = 4, approvers = 2, eligible = ["approver/lead-*"], evidence = 2 },
+]
+"""
+
+
+class Cluster:
+    """Three node processes, with a client for each and certificates for eight leads."""
+
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory = directory
+        command = [BINARY, "local-cluster", str(directory), "--base-port", "0", "--output", "json"]
+        self.nodes = json.loads(subprocess.check_output(command))["nodes"]
+        for node in self.nodes:
+            server = subprocess.Popen([BINARY, "server", "--config", node["config"]])
+            stack.enter_context(server)
+            stack.callback(server.kill)
+        deadline = time.monotonic() + 60
+        while subprocess.call([BINARY, "init", "--config", self.nodes[0]["config"]]):
+            assert time.monotonic() < deadline
+        self.cli(ADMIN, "budget set org/acme unlimited")
+        for number in range(8):
+            self.issue(f"lead-{number}", f"org/acme/approver/lead-{number}")
+        files: dict[str, Any] = {
+            "ca": directory / "ca.crt",
+            "cert": directory / "clients/agent.crt",
+            "key": directory / "clients/agent.key",
+        }
+        self.clients = [
+            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **files))
+            for node in self.nodes
+        ]
+
+    def cli(self, user: str, command: str, node: int = 0) -> Any:
+        environment = {
+            "HALTGATE_ENDPOINTS": self.nodes[node]["grpc"],
+            "HALTGATE_CA": "ca.crt",
+            "HALTGATE_CERT": f"{user}.crt",
+            "HALTGATE_KEY": f"{user}.key",
+        }
+        args = [BINARY, *command.split(), "--output", "json"]
+        result = subprocess.run(
+            args, env=environment, cwd=self.directory, capture_output=True, text=True, check=False
+        )
+        if result.returncode:
+            raise RuntimeError(result.stdout + result.stderr)
+        return json.loads(result.stdout)
+
+    def issue(self, name: str, identity: str) -> None:
+        self.cli(ADMIN, f"pki issue {identity} --dir . --name {name}")
+
+    def put(self, name: str, text: str, user: str = ADMIN) -> None:
+        (self.directory / "guard.toml").write_text(f'agents = ["*"]\n{text}')
+        self.cli(user, f"guard put org/acme/guard/{name} guard.toml")
+
+    def session(self, text: str = LEVELS, name: str = "") -> Session:
+        name = name or uuid.uuid4().hex
+        self.put(name, text)
+        return self.clients[0].session(name, guard=name)
+
+    def decide(self, user: str, decision: str, verdict: Verdict, node: int = 0) -> Any:
+        assert verdict.approval, verdict
+        return self.cli(user, f"approvals {decision} {verdict.approval.id}", node)["status"]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with ExitStack() as stack:
+        cluster = Cluster(tmp_path_factory.mktemp("levels"), stack)
+        yield cluster
+        cluster.cli(ADMIN, "audit verify --replay")
+
+
+def finish(session: Session, tool: str, ok: bool = True) -> Verdict:
+    verdict = session.ask(tool, {})
+    session.report(verdict.request_id, ok=ok)
+    return verdict
+
+
+def test_example_reaches_level_3_and_redeems_its_ticket_once() -> None:
+    example = Path(__file__).parents[3] / "examples/python/approval_levels.py"
+    assert subprocess.check_output([sys.executable, example], text=True).splitlines() == [
+        "Without a proposal: level_exceeded:4",
+        "With a proposal: HITL level:3",
+        "After the vote of lead-ann: pending",
+        "After the vote of lead-bo: approved",
+        "First use of the ticket: the host is isolated",
+        "Second use of the ticket: refused (delegation:ticket_redeemed)",
+    ]
+
+
+def test_two_certificates_of_one_user_count_once(cluster: Cluster) -> None:
+    session = cluster.session()
+    pending = session.ask("deploy", {}, id="a")
+    assert cluster.decide("lead-0", "approve", pending) == "pending"
+    for name, prefix in ("second", "org/acme"), ("third", "cluster"):
+        cluster.issue(name, f"{prefix}/approver/lead-0")
+        with pytest.raises(RuntimeError, match="already approved"):
+            cluster.decide(name, "approve", pending)
+    assert session.ask("deploy", {}, id="a").verdict == "HITL"
+
+
+def test_eight_simultaneous_votes_on_three_nodes_give_one_allow(cluster: Cluster) -> None:
+    pending = cluster.session(name="race").ask("deploy", {}, id="a")
+
+    def vote_and_retry(number: int) -> tuple[str, bool]:
+        status = cluster.decide(f"lead-{number}", "approve", pending, number % 3)
+        session = cluster.clients[number % 3].session("race", guard="race")
+        return status, session.ask("deploy", {}, id="a").allowed
+
+    with ThreadPoolExecutor(8) as pool:
+        statuses, allowed = zip(*pool.map(vote_and_retry, range(8)), strict=True)
+    assert (statuses.count("pending"), allowed.count(True)) == (1, 1)
+
+
+def test_proposal_can_raise_the_level_but_not_lower_it(cluster: Cluster) -> None:
+    session = cluster.session(LEVELS.replace('"sh",', '"sh", blast_radius = "critical",'))
+    evidence = [finish(session, "scan"), finish(session, "read")]
+    mild = Proposal("This is a routine and harmless step.", evidence, ["None"], "read", "isolated")
+    assert session.ask("deploy", {}, proposal=mild).reason == "level:3"
+    assert session.ask("restart", {"all": True}, proposal=mild).reason == "level:3"
+    assert session.ask("sh", {"command": "ls"}, proposal=mild).reason == "level_exceeded:5"
+    severe = Proposal(blast_radius="critical")
+    assert session.ask("read", {}, proposal=severe).reason == "level_exceeded:5"
+    assert session.ask("read", {}).allowed
+
+
+def test_unresolved_command_gets_the_points_of_the_risks_that_it_may_hide(cluster: Cluster) -> None:
+    session = cluster.session()
+    assert session.ask("sh", {"command": "ls"}).allowed
+    assert session.ask("sh", {"command": "$(cat x) --force"}).reason == "level:3"
+
+
+def test_only_successful_calls_of_the_same_session_are_evidence(cluster: Cluster) -> None:
+    session = cluster.session(f'evidence_tools = ["scan", "read", "deploy"]{LEVELS}')
+    scan, unrelated = finish(session, "scan"), finish(cluster.session(), "read")
+    worthless: list[Verdict | str] = [
+        finish(session, "read", ok=False),
+        unrelated,
+        unrelated.request_id,
+        finish(session, "scan"),
+        finish(session, "unlisted"),
+        session.ask("read", {"still": "running"}),
+        session.ask("deploy", {}),
+    ]
+    proposal = Proposal(evidence=[scan, *worthless])
+    assert session.ask("wipe", {}, proposal=proposal).reason == "evidence_missing"
+    proposal = Proposal(evidence=[scan, finish(session, "read")])
+    assert session.ask("wipe", {}, proposal=proposal).reason == "level:4"
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_signed_evidence_counts_for_its_session_tool_and_guard(cluster: Cluster) -> None:
+    def openssl(command: str) -> bytes:
+        return subprocess.check_output(["openssl", *command.split()], cwd=cluster.directory)
+
+    def ask(session: Session, signed_session: str = "", tool: str = "wipe") -> Verdict:
+        scan = finish(session, "scan")
+        text = f"haltgate evidence v1\n{signed_session or session.id}\n{tool}\nIt is infected."
+        (cluster.directory / "text").write_text(text)
+        signature = openssl("pkeyutl -sign -rawin -inkey scanner.pem -in text").hex()
+        signed = SignedEvidence("It is infected.", key, signature)
+        return session.ask("wipe", {}, proposal=Proposal(evidence=[scan, signed]))
+
+    openssl("genpkey -algorithm ed25519 -out scanner.pem")
+    key = openssl("pkey -in scanner.pem -pubout -outform DER")[-32:].hex()
+    session = cluster.session(f'evidence_keys = ["{key}"]{LEVELS}')
+    assert cluster.decide("lead-0", "approve", ask(session)) == "pending"
+    assert ask(session, "ses_other").reason == "evidence_missing"
+    assert ask(session, tool="deploy").reason == "evidence_missing"
+    cluster.put("keyless", LEVELS)
+    child = cluster.session(f'parent_guard_id = "keyless"\nevidence_keys = ["{key}"]')
+    assert ask(child).reason == "evidence_missing"
+
+
+def test_only_eligible_approvers_decide_and_one_rejection_is_final(cluster: Cluster) -> None:
+    session = cluster.session()
+    pending = session.ask("deploy", {}, id="a")
+    for decision in "approve", "reject":
+        with pytest.raises(RuntimeError, match="not an eligible approver"):
+            cluster.decide(ADA, decision, pending)
+    cluster.decide("lead-0", "approve", pending)
+    cluster.decide("lead-1", "reject", pending)
+    assert session.ask("deploy", {}, id="a").reason == "hitl_transition:reject"
+
+
+def test_each_guard_needs_its_own_approvers(cluster: Cluster) -> None:
+    cluster.put("parent", LEVELS)
+    own = 'levels = [{ level = 1, approvers = 1, eligible = ["approver/ada"] }]'
+    pending = cluster.session(f'parent_guard_id = "parent"\n{own}').ask("deploy", {})
+    statuses = [cluster.decide(user, "approve", pending) for user in (ADA, "lead-0", "lead-1")]
+    assert statuses == ["pending", "pending", "approved"]
+
+
+def test_request_with_another_reason_needs_the_approvers_of_its_level(cluster: Cluster) -> None:
+    cluster.put("overrun", f'hitl_mode = "on_deny"\non_deny_rules = ["Q5"]\n{LEVELS}')
+    session = cluster.session('parent_guard_id = "overrun"\nmax_total_calls = 1')
+    finish(session, "read")
+    pending = session.ask("deploy", {})
+    assert pending.reason == "global_limit"
+    assert cluster.decide("lead-0", "approve", pending) == "pending"
+
+
+def test_observing_guard_only_records_its_levels(cluster: Cluster) -> None:
+    verdict = cluster.session(f'mode = "observe"{LEVELS}').ask("deploy", {})
+    assert (verdict.verdict, verdict.reason) == ("ALLOW", "observe:level:3")
+
+
+def test_escalation_raises_the_level_and_discards_the_votes(cluster: Cluster) -> None:
+    session = cluster.session()
+    pending = session.ask("restart", {}, id="a")
+    cluster.decide(ADA, "escalate", pending)
+    cluster.decide("lead-0", "approve", pending)
+    cluster.decide("lead-1", "escalate", pending)
+    with pytest.raises(RuntimeError, match="no level above 4"):
+        cluster.decide("lead-1", "escalate", pending)
+    assert cluster.decide("lead-1", "approve", pending) == "escalated"
+    assert cluster.decide("lead-0", "approve", pending) == "approved"
+    assert session.ask("restart", {}, id="a").allowed
+
+
+def test_edit_cannot_bypass_other_approvers(cluster: Cluster) -> None:
+    session, edit = cluster.session(), 'modify --params {"all":true}'
+    with pytest.raises(RuntimeError, match="needs several approvers"):
+        cluster.decide("lead-0", edit, session.ask("deploy", {}))
+    session = cluster.session(LEVELS.replace("every_denial", "behavior"))
+    cluster.decide(ADA, edit, session.ask("restart", {}, id="a"))
+    with pytest.raises(Denied, match="approval_void"), session.call("restart", {}, id="a"):
+        pass
+
+
+def test_revoked_approval_cannot_be_used(cluster: Cluster) -> None:
+    session = cluster.session()
+    pending = session.ask("restart", {}, id="a")
+    cluster.decide(ADA, "approve", pending)
+    assert cluster.decide("lead-0", "revoke", pending) == "cancelled"
+    assert session.ask("restart", {}, id="a").verdict == "DENY"
+
+
+def test_revoking_the_first_voter_cancels_the_approval(cluster: Cluster) -> None:
+    session = cluster.session()
+    pending = session.ask("deploy", {}, id="a")
+    cluster.issue("lead-x", "org/acme/approver/lead-x")
+    cluster.decide("lead-x", "approve", pending)
+    cluster.decide("lead-0", "approve", pending)
+    cluster.cli(ADMIN, "identity revoke org/acme/approver/lead-x --reason left")
+    assert session.ask("deploy", {}, id="a").verdict == "DENY"
+
+
+def test_changing_the_guard_voids_its_approvals(cluster: Cluster) -> None:
+    session = cluster.session(name="changed")
+    cluster.decide(ADA, "approve", session.ask("restart", {}, id="a"))
+    pending = session.ask("deploy", {})
+    cluster.put("changed", LEVELS.replace("lead-*", "chief-*"))
+    assert session.ask("restart", {}, id="a").reason == "approval_void"
+    with pytest.raises(RuntimeError, match="was canceled"):
+        cluster.decide("lead-0", "approve", pending)
+    assert session.ask("restart", {}, follow_approval=True).reason == "level:2"
+
+
+def test_approval_ticket_and_receipt_are_bound_to_the_proposal(cluster: Cluster) -> None:
+    session = cluster.session(f"ticket_ttl_seconds = 60{LEVELS}")
+
+    def ask(purpose: str) -> Verdict:
+        params = {"name": "confidential-argument"}
+        return session.ask("restart", params, proposal=Proposal(purpose), follow_approval=True)
+
+    pending = ask("confidential-purpose")
+    cluster.decide(ADA, "approve", pending)
+    other = ask("another purpose")
+    assert other.reason == "level:2"
+    ticket = base64.b64decode(ask("confidential-purpose").ticket or "")
+    sequences = range(int(pending.audit_sequence or 0), int(other.audit_sequence or 0))
+    entries = [json.dumps(cluster.cli(ADMIN, f"audit explain {number}")) for number in sequences]
+    (receipt,) = [entry for entry in entries if "approval_decided" in entry]
+    for text in "opened_at", "waited_ms", "1 of approver/*", f"Proposal: {ticket[-96:-64].hex()}":
+        assert text in receipt
+    assert "confidential" not in "".join(entries)
+
+
+def test_invalid_proposal_is_rejected_with_the_name_of_its_field(cluster: Cluster) -> None:
+    with pytest.raises(Unavailable, match=r"proposal\.evidence"):
+        cluster.session().ask("read", {}, proposal=Proposal(evidence=["a"] * 9))
+
+
+def test_owner_can_only_tighten_and_only_the_owned_guard(cluster: Cluster) -> None:
+    owners = 'owners = ["approver/ada"]\n'
+    session = cluster.session(owners, "owned")
+    cluster.put("owned", f'{owners}allowed_tools = ["read"]\nmax_repeat_calls = 0', ADA)
+    assert session.ask("write", {}).reason == "escalation:tool_not_allowed"
+    assert [session.ask("read", {}).allowed for _ in range(5)] == [True] * 4 + [False]
+    for name, text, user, error in [
+        ("owned", owners, "lead-0", "one of the guard's owners"),
+        ("new", owners, ADA, "one of the guard's owners"),
+        ("owned", 'owners = ["approver/*"]', ADA, "an owner can change only"),
+        ("owned", f'{owners}workspace = ["/srv"]', ADA, "an owner can change only"),
+        ("owned", f'{owners}mode = "observe"', ADA, "mode.* cannot be set"),
+    ]:
+        with pytest.raises(RuntimeError, match=error):
+            cluster.put(name, text, user)
