@@ -215,6 +215,11 @@ export class Channel {
   async request(attempt: Attempt, waitMs: number, signal?: AbortSignal): Promise<Verdict> {
     signal?.throwIfAborted();
     await this.open();
+    // A call counts as evidence only once it is reported, so a proposal waits longer for reports.
+    if ("proposal" in attempt.fields && attempt.fields.proposal) {
+      const reports = Promise.all(this.outbox.pending().map((report) => report.tried));
+      await resolvesWithin(reports, this.transport.timeoutMs);
+    }
     await this.#deliverReports(signal);
     const watcher = this.#watcher;
     const verdict = await this.#decide(attempt, waitMs, signal);

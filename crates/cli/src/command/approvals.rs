@@ -50,7 +50,9 @@ pub async fn run(command: Approvals, output: Output) -> Result<(), CliError> {
             if output == Output::Table {
                 adapt_for_table(&mut row);
             }
-            output.object(&row, FIELDS);
+            // Most requests have neither a level nor a proposal.
+            let is_present = |name: &&str| name.ends_with("_at") || row.get(*name).is_some();
+            output.object(&row, &Vec::from_iter(FIELDS.split(' ').filter(is_present)).join(" "));
             Ok(())
         }
         Approvals::Approve(args) => submit_decision(args, ApprovalDecision::Approve, None, output).await,
