@@ -259,6 +259,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("subagent", Changed, |message| message.subagent = text("a0")),
             ("cwd", Changed, |message| message.cwd = text("/a")),
             ("project_dir", Changed, |message| message.project_dir = text("/a")),
+("proposal", Changed, |message| message.proposal = Some(Box::default())),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );

@@ -55,6 +55,30 @@ def test_approval_shows_the_working_directory(cluster: Cluster, signed_in: OpenP
     expect(page.get_by_text("/srv/app")).to_be_visible()
 
 
+def test_two_leads_review_a_proposal_vote_and_revoke(cluster: Cluster, signed_in: OpenPage) -> None:
+    (cluster.directory / "levels.toml").write_text(
+        'agents = ["*"]\ntools = [{ tool = "deploy", level = 3 }]\n'
+        'levels = [{ level = 3, approvers = 2, eligible = ["approver/lead-*"] }]'
+    )
+    cluster.shell("haltgate guard put org/acme/guard/levels levels.toml").check_returncode()
+    proposal = {"purpose": "Fix the <b>outage</b>.", "evidence": [{"request_id": "unknown"}]}
+    body = {"session_key": "levels", "guard": "levels", "tool": "deploy", "params": {}}
+    approval = cluster.send(body | {"proposal": proposal}, "deploy").result(60)["approval"]["id"]
+    url = f"{cluster.url}/console/approvals/{approval}"
+    page = signed_in("approver")
+    page.goto(url)
+    for text in "Fix the <b>outage</b>.", "not verified", "2 of approver/lead-*", "not permitted":
+        expect(page.get_by_text(text)).to_be_visible()
+    for lead, confirmation in ("lead-a", "Your vote was recorded."), ("lead-b", "Approved."):
+        page = signed_in(cluster.add_user(f"org/acme/approver/{lead}"))
+        page.goto(url)
+        press(page, "Approve this call")
+        expect(page.get_by_text(confirmation)).to_be_visible()
+        page.screenshot(path=f"/tmp/lanes/levels/{lead}.png", full_page=True)
+    press(page, "Revoke the approval")
+    expect(page.get_by_text("Revoked.")).to_be_visible()
+
+
 def test_keyboard_alone_can_approve_halt_and_release(cluster: Cluster, signed_in: OpenPage) -> None:
     page = signed_in("approver", PHONE)
     response = cluster.submit_call("typed", amount=1)
