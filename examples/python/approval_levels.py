@@ -99,6 +99,6 @@ with (
 
     # The agent sends the call again, and passes its ticket to the tool's service.
     with session.call("isolate_host", host, id="isolate-1", proposal=proposal) as call:
-        assert call.verdict
+        assert call.verdict is not None
         print("First use of the ticket:", redeem(node, call.verdict.ticket))
         print("Second use of the ticket:", redeem(node, call.verdict.ticket))

@@ -84,6 +84,8 @@ decision::string_enum! {
         23 EraseArguments "erase_arguments",
         /// Issues a service token.
         80 IssueToken "issue_token",
+        /// Records the outcome of an unresolved call.
+        150 ReconcileCall "reconcile_call",
     }
 }
 
@@ -113,6 +115,7 @@ impl CommandKind {
             | Self::DeleteBudget
             | Self::ResetCircuit
             | Self::ResetLatch
+            | Self::ReconcileCall
             | Self::Resume
             | Self::ClearLabels
             | Self::IssueKey => is_operator,

@@ -364,6 +364,13 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
         (Reason::EvidenceMissing, "evidence_missing", D::PolicyViolation),
         (Reason::ApprovalVoid, "approval_void", D::PolicyViolation),
         (
+            Reason::UnresolvedExecution,
+            "unresolved_execution",
+            D::PolicyViolation,
+        ),
+        (Reason::OutcomePending, "outcome_pending", D::PolicyViolation),
+        (Reason::CallAborted, "call_aborted", D::PolicyViolation),
+        (
             Reason::OperationNotAllowed,
             "escalation:operation_not_allowed",
             D::PolicyViolation,

@@ -12,3 +12,4 @@ pub(crate) mod model_cost;
 pub mod model_price;
 pub mod owners;
 pub mod run_limits;
+pub(crate) mod unresolved;

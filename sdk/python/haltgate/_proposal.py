@@ -70,4 +70,4 @@ def _evidence_fields(item: Call | AsyncCall | Verdict | str | SignedEvidence) ->
         return {"request_id": item}
     if isinstance(item, Verdict):
         return {"request_id": item.request_id, "session": item.session}
-    return _evidence_fields(item.verdict or item.id)
+    return _evidence_fields(item.id if item.verdict is None else item.verdict)

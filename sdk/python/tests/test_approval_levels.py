@@ -111,7 +111,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with ExitStack() as stack:
         cluster = Cluster(tmp_path_factory.mktemp("levels"), stack)
         yield cluster
-        cluster.cli(ADMIN, "audit verify --replay")
+        cluster.cli(ADMIN, "audit export --to audit.jsonl")
+        (cluster.directory / "keys.json").write_text(json.dumps(cluster.cli(ADMIN, "audit key list")))
+        cluster.cli(ADMIN, "audit verify audit.jsonl --keys keys.json --replay")
 
 
 def finish(session: Session, tool: str, ok: bool = True) -> Verdict:
@@ -314,7 +316,7 @@ def test_approval_ticket_and_receipt_are_bound_to_the_proposal(cluster: Cluster)
     assert other.reason == "level:2"
     ticket = base64.b64decode(ask("confidential-purpose").ticket or "")
     sequences = range(int(pending.audit_sequence or 0), int(other.audit_sequence or 0))
-    entries = [json.dumps(cluster.cli(ADMIN, f"audit explain {number}")) for number in sequences]
+    entries = [json.dumps(cluster.cli(ADMIN, f"explain {number}")) for number in sequences]
     (receipt,) = [entry for entry in entries if "approval_decided" in entry]
     for text in "opened_at", "waited_ms", "1 of approver/*", f"Proposal: {ticket[-96:-64].hex()}":
         assert text in receipt

@@ -9,6 +9,7 @@
 
 use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
+use crate::row::outcome::Supervision;
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
 
@@ -54,6 +55,8 @@ decision::stored! {
         11 allowed_under: Option<Digest>,
         /// `Some(true)` once the agent has reported success, so that the call can serve as evidence.
         12 succeeded: Option<bool>,
+        /// The call's tracking, deadline and abort, if it has any of them.
+        13 supervision: Option<Box<Supervision>>,
     }
 
     /// The stage of a call's life cycle.

@@ -22,6 +22,7 @@ use machine::command::{
 };
 use machine::row::level::Level;
 use machine::row::meter::{Meter, Unit};
+use machine::row::outcome::UnresolvedPolicy;
 use machine::row::proposal::{Evidence, Proposal};
 use machine::{
     AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
@@ -195,6 +196,12 @@ pub fn guards(index: usize) -> Guard {
             ticket_ttl: Some(DurationNs::from_secs(60)),
             pause_scope: PauseScope::Call,
             warn_at: Some(PerBillion::ZERO),
+            unresolved: if index == 10 {
+                UnresolvedPolicy::Block
+            } else {
+                UnresolvedPolicy::Ignore
+            },
+            call_deadline: Some(DurationNs::from_secs(45)),
             ..Guard::unlimited()
         },
         11 => Guard {
@@ -280,6 +287,7 @@ pub fn guards(index: usize) -> Guard {
         },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
+            unresolved: UnresolvedPolicy::Serialize,
             ..guard
         },
     }
