@@ -43,7 +43,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters, tree_counters, outcomes, usage};
+use crate::step::{labels, meters, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -395,6 +395,7 @@ fn save_call_and_hold(
     ctx.remove::<Hold>(&hold.id);
     call.phase = settled_phase(report, hold.charged);
     call.allowed_under = None;
+    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
     close_call(ctx, session, call);
 }
 
@@ -426,7 +427,8 @@ fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Sessio
         return;
     }
     let call_number = tree_counters::history_number(&report.session, report.call_number);
-    if report.execution.has_run() { record_outcome(
+    if report.execution.has_run() {
+        record_outcome(
             root,
             &PostExec {
                 call_number,

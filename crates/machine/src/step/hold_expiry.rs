@@ -14,7 +14,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::trip_if_over_limit;
 use crate::step::dedup::close_call;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{meters, tree_counters, outcomes, usage};
+use crate::step::{meters, outcomes, tree_counters, usage};
 
 /// Settles a hold according to its `unsettled` policy, which either charges or releases the amount
 /// that is still reserved. Returns `true` if it did so. Returns `false`, and changes nothing, if

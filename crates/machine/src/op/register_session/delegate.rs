@@ -2,6 +2,7 @@
 //! of the specification).
 
 use audit::{Detail, Entry, Kind};
+use decision::tool_catalog::LEVEL_MAX;
 use decision::{CredentialId, Digest, Limit, NanoUsd, SessionId, Timestamp, ToolName};
 
 use super::{check_capacity, new_session_id};
@@ -135,10 +136,15 @@ fn child_guard(command: &Delegate, path: &GuardPath) -> Result<SharedGuard, Inva
         version: 1,
         allowed_tools: command.tools.clone(),
         budget: command.budget,
+        max_level: command.max_level,
         ..Guard::default()
     };
     guard.check()?;
     guard.check_size()?;
+    let max_level = path.effective().max_level.unwrap_or(LEVEL_MAX);
+    if command.max_level > Some(max_level) {
+        return Err(InvalidError::AboveMaximum("max_level".to_owned(), max_level));
+    }
     for pattern in command.tools.iter().flatten() {
         if !pattern.as_str().contains('*')
             && let Ok(tool) = ToolName::parse(pattern.as_str())
