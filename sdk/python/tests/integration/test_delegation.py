@@ -15,7 +15,7 @@ from uuid import uuid4
 import pytest
 from cluster import BINARY, ClusterAdmin, DevNode, ThreeNodeCluster, until
 
-from haltgate import AsyncHaltgate, Haltgate, Session, Unavailable
+from haltgate import AsyncHaltgate, Haltgate, Proposal, Session, Unavailable
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
 
@@ -90,6 +90,42 @@ def test_untrusted_input_of_a_grandchild_restricts_the_root(
         pass
     verdict = root.ask("mail", {})
     assert (verdict.verdict, verdict.reason) == ("HITL", "policy:untrusted-to-sink")
+
+
+def test_child_has_a_maximum_level_and_its_ancestors_evidence(
+    dev_node: DevNode, root: Session
+) -> None:
+    dev_node.put_guard(
+        'tools = [{ tool = "deploy", level = 2 }]\nlevels = [{ level = 2, evidence = 1 }]'
+    )
+    with root.call("scan", {}) as inherited:
+        pass
+    with root.delegate(max_level=1) as limited, limited.delegate() as grandchild:
+        assert grandchild.ask("deploy", {}).reason == "level_exceeded:2"
+        with pytest.raises(Unavailable, match="max_level must be at most 1"):
+            limited.delegate(max_level=2).__enter__()
+        with limited.call("scan", {}) as unrelated:
+            pass
+    with root.delegate() as child:
+        verdict = child.ask("deploy", {}, proposal=Proposal(evidence=[unrelated]))
+        assert verdict.reason == "evidence_missing"
+        assert child.ask("deploy", {}, proposal=Proposal(evidence=[inherited])).allowed
+
+
+def test_unknown_outcome_of_a_child_blocks_the_tree(dev_node: DevNode, root: Session) -> None:
+    dev_node.put_guard('unresolved = "block"')
+    with root.delegate() as child, child.call("pay", {}) as call:
+        call.unknown()
+    with root.delegate() as other:
+        assert {each.ask("pay", {}).reason for each in (root, other)} == {"unresolved_execution"}
+
+
+def test_operator_can_find_and_end_a_child(dev_node: DevNode, root: Session) -> None:
+    with root.delegate(budget="0.50") as child:
+        assert dev_node.cli("session", "show", root.id)["children"] == [child.id]
+        assert dev_node.cli("session", "show", child.id)["parent"] == root.id
+        dev_node.cli("session", "terminate", child.id, "--justification=test")
+        assert balance(dev_node, root) == (0, 0)
 
 
 def test_credential_is_limited_to_its_subtree(dev_node: DevNode, root: Session) -> None:
