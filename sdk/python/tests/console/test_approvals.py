@@ -74,7 +74,6 @@ def test_two_leads_review_a_proposal_vote_and_revoke(cluster: Cluster, signed_in
         page.goto(url)
         press(page, "Approve this call")
         expect(page.get_by_text(confirmation)).to_be_visible()
-        page.screenshot(path=f"/tmp/lanes/levels/{lead}.png", full_page=True)
     press(page, "Revoke the approval")
     expect(page.get_by_text("Revoked.")).to_be_visible()
 
