@@ -42,6 +42,7 @@ mod reference_page;
 mod run;
 mod session;
 mod setup;
+mod sidecar;
 mod time;
 mod usage;
 
@@ -68,6 +69,7 @@ pub use prices::*;
 pub use run::*;
 pub use session::*;
 pub use setup::*;
+pub use sidecar::*;
 pub use usage::*;
 
 pub use self::mcp::*;
@@ -235,6 +237,17 @@ pub enum Command {
         "haltgate mcp review files",
     ])]
     Mcp(Mcp),
+    /// Serve clients of the SHACKLE protocol (SP/1.0) on Unix sockets.
+    ///
+    /// The sidecar runs in the foreground on the agents' machine and holds the cluster credential.
+    /// It identifies each agent by the user or group ID of its process. If you use the reference
+    /// client, create it with `fallback_mode=False`, or it may run tools while the sidecar is down.
+    /// See docs/how-to/connect-a-shackle-client.md.
+    #[command(after_help = examples![
+        "haltgate sidecar",
+        "haltgate sidecar --config sidecar.toml --socket /run/shackle/http.sock --frame-socket /run/shackle/frames.sock",
+    ])]
+    Sidecar(Sidecar),
 
     /// Manage guards, the limits and policy rules that apply to sessions.
     #[command(subcommand, after_help = examples!["haltgate guard list", "haltgate guard put org/acme guard.toml"])]

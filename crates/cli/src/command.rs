@@ -24,6 +24,7 @@ mod proxy;
 mod run;
 mod session;
 mod setup;
+mod sidecar;
 mod usage;
 
 use tokio::signal::unix::{SignalKind, signal};
@@ -51,6 +52,7 @@ pub async fn run(cli: Cli) -> Result<(), CliError> {
         Command::Hook(args) => Box::pin(hook::run(args)).await,
         Command::Mcp(args) => Box::pin(mcp::run(args, output)).await,
         Command::Proxy(args) => Box::pin(proxy::run(args)).await,
+        Command::Sidecar(args) => Box::pin(sidecar::run(args)).await,
         Command::Guard(command) => guard::run(command, output).await,
         Command::Policy(command) => policy::run(command, output).await,
         Command::Check(args) => policy::check_text::run(&args, output),

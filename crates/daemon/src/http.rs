@@ -1,8 +1,8 @@
 //! The HTTP endpoints of a node.
 //!
 //! `router` builds the routes of `listen.https` and `listen.socket`: the HTTP API for agents, the
-//! admin API (`admin_api`), the web console (`console_auth` and `oidc`) and the Slack endpoint
-//! (`slack_buttons`).
+//! admin API (`admin_api`), the web console (`console_auth` and `oidc`), the Slack endpoint
+//! (`slack_buttons`) and SP/1.0's WebSocket transport (`websocket`).
 //!
 //! These routes authenticate the caller and then invoke the gRPC services in process, so both
 //! protocols share one implementation of authorization and limits. `probes` serves the
@@ -15,3 +15,4 @@ pub(crate) mod probes;
 pub(crate) mod router;
 pub(crate) mod slack_buttons;
 pub(crate) mod state;
+pub(crate) mod websocket;

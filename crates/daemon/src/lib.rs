@@ -43,6 +43,7 @@ pub use cluster::{Clock, SystemClock};
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;
 pub use identity::bearer_credential::ConsoleToken;
+pub use net::unix::bind as bind_unix_socket;
 pub use pipeline::{OfflineSession, prices};
 pub use restore::{check_restore, restore};
 pub use server::private_node::{PrivateNode, PrivateOptions};

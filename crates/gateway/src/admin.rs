@@ -37,7 +37,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The headers that are passed to the RPC as metadata.
 const FORWARDED_HEADERS: [&str; 2] = ["grpc-timeout", "haltgate-signature-bin"];
 /// Responses use the field names of the `.proto` files, and include fields with default values.
-const JSON_OPTIONS: SerializeOptions = SerializeOptions::new()
+pub(crate) const JSON_OPTIONS: SerializeOptions = SerializeOptions::new()
     .use_proto_field_name(true)
     .skip_default_fields(false);
 
@@ -102,7 +102,7 @@ async fn call(rpc: Rpc, client: CallerClient, body: Body) -> Result<Response, Pr
         .into_response())
 }
 
-fn descriptor(rpc: Rpc) -> Option<MethodDescriptor> {
+pub(crate) fn descriptor(rpc: Rpc) -> Option<MethodDescriptor> {
     static POOL: LazyLock<Option<DescriptorPool>> =
         LazyLock::new(|| DescriptorPool::decode(wire::proto::DESCRIPTORS).ok());
     let (service, name) = rpc.path().split_once('/')?;

@@ -12,6 +12,7 @@
 
 mod adapters;
 pub mod admin;
+pub mod envelope;
 mod extract;
 mod json_types;
 mod openapi;
@@ -29,6 +30,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn;
 use axum::routing::get;
+pub use extract::json::{lossy_string, quote_non_finite_numbers};
 pub use json_types::time;
 pub use openapi::openapi_document;
 pub use problem_details::{Problem, status};

@@ -23,6 +23,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
             "hook",
             "mcp",
             "proxy",
+            "sidecar",
         ],
     ),
     (

@@ -274,8 +274,8 @@ impl HookCall<'_> {
     }
 }
 
-/// Sends the requests of `gateway::hook` over the network.
-struct Remote(Client);
+/// Sends the requests of `gateway::hook` and `gateway::envelope` over the network.
+pub(super) struct Remote(pub Client);
 
 impl Caller for Remote {
     async fn call<M: Unary>(&self, message: M) -> Result<M::Reply, RpcError> {

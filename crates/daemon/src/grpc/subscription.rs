@@ -133,7 +133,8 @@ async fn receive(
     }
 }
 
-fn stopping() -> RpcError {
+/// Returns the error that ends a stream when the node shuts down.
+pub fn stopping() -> RpcError {
     RpcError::unavailable("this node is stopping; reconnect to another node")
 }
 

@@ -28,6 +28,7 @@ use crate::http::admin_api;
 use crate::http::console_auth;
 use crate::http::slack_buttons;
 use crate::http::state::{HttpState, NO_CALLER};
+use crate::http::websocket;
 use crate::identity::Identity;
 use crate::identity::bearer_credential::{ApiKey, TOKEN_PREFIX};
 use crate::identity::caller::{Caller, PresentedCredential};
@@ -48,11 +49,13 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     };
     let slack_routes = slack_buttons::routes(&http, rpc_client.clone());
     let admin_routes = admin_api::routes(&http, &rpc_client);
+    let websocket_routes = websocket::routes(&http, rpc_client.clone());
     let api_routes = gateway::router(rpc_client)
         .layer(from_fn_with_state(Arc::clone(&http), authenticate))
         .layer(from_fn(gateway::fail_closed));
     let all = api_routes
         .merge(admin_routes)
+        .merge(websocket_routes)
         .merge(console_routes)
         .merge(slack_routes);
     let all = all.layer(map_response(disable_proxy_buffering));
@@ -150,7 +153,7 @@ fn api_key(headers: &HeaderMap) -> Option<&str> {
 
 impl HttpState {
     /// Returns the holder of the request's API key or, if it has none, the connection's client.
-    async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
+    pub(super) async fn caller(&self, request: &Parts) -> Result<Arc<Caller>, RpcError> {
         let connection = request.extensions.get::<Arc<Caller>>();
         let connection = connection.ok_or_else(|| RpcError::internal(NO_CALLER))?;
         match api_key(&request.headers) {

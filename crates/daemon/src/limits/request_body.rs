@@ -25,7 +25,7 @@ pub const INCOMING_BYTES_MAX: usize = 256 << 20;
 /// The memory for complete requests that are buffered in `PreExecStream` calls.
 pub const STREAM_BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The time that a message may take from its headers to its last byte.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body that charges its bytes to the caller's quota as they arrive.
 pub struct LimitedRequestBody {

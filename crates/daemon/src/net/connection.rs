@@ -9,15 +9,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::Node;
+use futures::future::{BoxFuture, Either};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
+use tonic::codegen::http::header::UPGRADE;
 use tonic::codegen::http::{Request, Response, Version};
 use tower::{Service, ServiceExt as _};
 
@@ -63,6 +66,19 @@ impl ConnectionUse {
     /// Records that a request on the connection has been authenticated.
     pub fn mark_authenticated(&self) {
         self.is_unused.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A request extension in which a handler stores the future that serves an upgraded connection. The
+/// future runs in the connection's own task, so it keeps the connection's permit and its share of
+/// CPU time, and a shutdown waits for it.
+#[derive(Clone, Default)]
+pub struct UpgradeSlot(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+
+impl UpgradeSlot {
+    /// Stores the future, which must end when the node drains or a credential becomes invalid.
+    pub fn set(&self, serving: BoxFuture<'static, ()>) {
+        *self.0.lock() = Some(serving);
     }
 }
 
@@ -188,6 +204,7 @@ async fn serve_connection<I, S, B>(
     // A node that is out of service, such as a removed one, closes an agent's connection after the
     // response, so that a load balancer can send the retry to another node.
     let (may_be_agent, out_of_service) = (caller.is_agent() || caller.identity.is_err(), Notify::new());
+    let upgrade = UpgradeSlot::default();
     let handle = |mut request: Request<Incoming>| {
         if may_be_agent && node.health().out_of_service().is_some() {
             out_of_service.notify_one();
@@ -197,11 +214,19 @@ async fn serve_connection<I, S, B>(
             request.extensions_mut().insert(ConnectionUse { is_unused });
         } else {
             is_unused.store(false, Ordering::Relaxed);
+            if request.headers().contains_key(UPGRADE) {
+                request.extensions_mut().insert(upgrade.clone());
+            }
         }
         request.extensions_mut().insert(Arc::clone(&caller));
         service.clone().oneshot(request.map(Body::new))
     };
-    let mut serving = pin!(http.serve_connection(TokioIo::new(connection.stream), service_fn(handle)));
+    let (stream, handle) = (TokioIo::new(connection.stream), service_fn(handle));
+    // A connection that supports upgrades ignores `http2_only`.
+    let mut serving = pin!(match http.is_http1_available() {
+        true => Either::Left(http.serve_connection_with_upgrades(stream, handle)),
+        false => Either::Right(http.serve_connection(stream, handle)),
+    });
     let (mut was_invalid, mut is_draining) = (false, false);
     loop {
         tokio::select! {
@@ -211,18 +236,13 @@ async fn serve_connection<I, S, B>(
                 }
                 break;
             }
-            _ = draining.wait_for(|draining| *draining), if !is_draining => {
-                is_draining = true;
-                serving.as_mut().graceful_shutdown();
-            }
-            () = out_of_service.notified(), if !is_draining => {
-                is_draining = true;
-                serving.as_mut().graceful_shutdown();
-            }
+            _ = draining.wait_for(|draining| *draining), if !is_draining => {}
+            () = out_of_service.notified(), if !is_draining => {}
             () = &mut first_request_timeout, if is_unused.load(Ordering::Relaxed) => {
                 if is_unused.load(Ordering::Relaxed) {
                     break;
                 }
+                continue;
             }
             () = tokio::time::sleep(REVOCATION_CHECK_INTERVAL) => {
                 let is_valid = revocation.check(&caller).is_ok();
@@ -230,8 +250,19 @@ async fn serve_connection<I, S, B>(
                     break;
                 }
                 was_invalid = !is_valid;
+                continue;
             }
         }
+        // The node is draining or out of service.
+        is_draining = true;
+        match serving.as_mut().as_pin_mut() {
+            Either::Left(connection) => connection.graceful_shutdown(),
+            Either::Right(connection) => connection.graceful_shutdown(),
+        }
+    }
+    let upgraded = upgrade.0.lock().take();
+    if let Some(upgraded) = upgraded {
+        upgraded.await;
     }
     drop(connection.permit);
 }

@@ -59,7 +59,7 @@ impl<S: Send + Sync> FromRequest<S> for LenientBody {
 
 /// Encloses each bare `NaN`, `Infinity` and `-Infinity` in quotation marks. They are not valid JSON,
 /// but Python's `json.dumps` writes them by default.
-fn quote_non_finite_numbers(text: &str) -> String {
+pub fn quote_non_finite_numbers(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let (mut in_string, mut is_escaped) = (false, false);
     let mut chars = text.chars();

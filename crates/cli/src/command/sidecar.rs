@@ -1,0 +1,168 @@
+//! The `sidecar` command, which serves SP/1.0 clients on Unix sockets (docs/reference/sockets.md).
+//!
+//! The sidecar holds the cluster credential, and its clients have none. `agents` identifies a
+//! client by the user and group IDs of its process. `frames` serves the framing in the
+//! specification, and `http` and `calls` serve the different protocol of the reference client.
+
+mod agents;
+mod calls;
+mod frames;
+mod http;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, Credentials};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use self::agents::{Agents, CONNECTIONS_MAX};
+use crate::args::{self, AgentConnectionArgs};
+use crate::command::agent_connection::{AgentConnection, CLUSTER_TIMEOUT, Cluster};
+use crate::command::hook::Remote;
+use crate::error::CliError;
+use crate::output;
+
+/// The longest wait for an approver. It leaves time to send the approved call to the cluster before
+/// the response is due.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// The time in which a client must send or receive a frame. It also limits the lifetime of a
+/// rejected connection.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after a failed `accept`, which keeps the loop from spinning without file descriptors.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state that all connections share.
+struct Sidecar {
+    cluster: Remote,
+    /// How long a call of the reference client waits for an approver.
+    wait: Duration,
+    stopping: watch::Sender<bool>,
+}
+
+impl Sidecar {
+    /// Completes when the sidecar starts to shut down.
+    async fn stopped(&self) {
+        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+}
+
+/// Serves clients until SIGINT or SIGTERM.
+pub async fn run(args: args::Sidecar) -> Result<(), CliError> {
+    if args.wait > WAIT_MAX {
+        let hint = "the reference client times out after 30 seconds, and may then run the tool";
+        return Err(CliError::usage(format!("--wait must be at most {WAIT_MAX:?}")).with_hint(hint));
+    }
+    let agents = Agents::load(args.config.as_deref())?;
+    let sidecar = Arc::new(Sidecar {
+        cluster: Remote(Box::pin(connect(&args.connection)).await?),
+        wait: args.wait,
+        stopping: watch::Sender::new(false),
+    });
+    daemon::raise_file_limit();
+    let listen = |kind| signal(kind).map_err(CliError::failure);
+    let (mut interrupt, mut term) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let http_socket = Socket::bind(&args.socket).await?;
+    let mut announcement = format!("listening on {} (HTTP)", args.socket.display());
+    let mut frame_socket = None;
+    if let Some(path) = &args.frame_socket {
+        frame_socket = Some(Socket::bind(path).await?);
+        announcement.push_str(&format!(" and {} (frames)", path.display()));
+    }
+    output::announce_in_background(announcement);
+
+    let (mut connections, rejected) = (JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    loop {
+        let (stream, is_http) = tokio::select! {
+            stream = accept(Some(&http_socket)) => (stream, true),
+            stream = accept(frame_socket.as_ref()) => (stream, false),
+            Some(_ended) = connections.join_next() => continue,
+            _ = interrupt.recv() => break,
+            _ = term.recv() => break,
+        };
+        // A rejected client is still served, because it must receive a denial and not a reset.
+        let (agent, permit, lifetime) = match agents.admit(&stream) {
+            Ok((agent, permit)) => (Ok(agent), permit, Duration::MAX),
+            Err(error) => match Arc::clone(&rejected).try_acquire_owned() {
+                Ok(permit) => (Err(error), permit, TRANSFER_TIMEOUT),
+                Err(_) => continue,
+            },
+        };
+        let sidecar = Arc::clone(&sidecar);
+        connections.spawn(timeout(lifetime, async move {
+            match is_http {
+                true => Box::pin(http::serve(&sidecar, agent, stream)).await,
+                false => Box::pin(frames::serve(&sidecar, agent, stream)).await,
+            }
+            drop(permit);
+        }));
+    }
+    drop((http_socket, frame_socket));
+    sidecar.stopping.send_replace(true);
+    let drained = async { while connections.join_next().await.is_some() {} };
+    let _ = timeout(CLUSTER_TIMEOUT, drained).await;
+    Ok(())
+}
+
+/// Returns a client for the configured cluster, or else for the local node.
+async fn connect(args: &AgentConnectionArgs) -> Result<Client, CliError> {
+    let cluster = Cluster::configured(args)?;
+    // `AgentConnection` would reject the certificate of a sidecar identity.
+    if let Some(Cluster::Certificate {
+        endpoints,
+        ca,
+        cert,
+        key,
+    }) = cluster
+    {
+        return Ok(Client::open(&endpoints, &Credentials { ca, cert, key })?.timeout(CLUSTER_TIMEOUT));
+    }
+    let mut connection = AgentConnection::connect(cluster, None).await?;
+    if connection.is_local() {
+        output::note("no cluster is configured, so the sidecar uses the local node");
+    }
+    connection.keep_node_running();
+    Ok(connection.client)
+}
+
+/// A listening socket, whose file is removed when it is dropped.
+struct Socket {
+    listener: UnixListener,
+    path: PathBuf,
+}
+
+impl Socket {
+    async fn bind(path: &Path) -> Result<Self, CliError> {
+        let listener = daemon::bind_unix_socket(path).await.map_err(|error| {
+            CliError::failure(format!("cannot listen on {}: {error}", path.display()))
+                .with_hint("choose a path that is not in use, in a directory that you can write to")
+        })?;
+        Ok(Self {
+            listener,
+            path: path.to_owned(),
+        })
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Returns the next connection. It never completes if there is no socket.
+async fn accept(socket: Option<&Socket>) -> UnixStream {
+    let Some(socket) = socket else {
+        return std::future::pending().await;
+    };
+    loop {
+        match socket.listener.accept().await {
+            Ok((stream, _)) => return stream,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
+        }
+    }
+}
