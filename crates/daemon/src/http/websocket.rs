@@ -146,7 +146,7 @@ impl Connection {
             memory,
             quota_key: self.caller.quota_key.clone(),
             permits: Vec::new(),
-            message_bytes: 0,
+            pending_bytes: 0,
             started: None,
         };
         let config = WebSocketConfig::default()
@@ -198,7 +198,7 @@ impl Connection {
             match message.transpose().map_err(read_error)? {
                 None | Some(Message::Close(_)) => return Ok(None),
                 Some(Message::Text(text)) => {
-                    reader.message_bytes = 0;
+                    reader.pending_bytes = 0;
                     return Ok(Some(Box::new(envelope::from_json(text.as_str())?)));
                 }
                 // The library buffers its answer to a ping. Flushing keeps the answers from
@@ -288,7 +288,7 @@ struct MeteredReader {
     /// One permit for each [`READ_BUFFER_BYTES`] of the largest message.
     permits: Vec<Permit>,
     /// The number of bytes that have arrived since the previous envelope.
-    message_bytes: usize,
+    pending_bytes: usize,
     /// The time at which the current message started to arrive.
     started: Option<Instant>,
 }
@@ -296,14 +296,14 @@ struct MeteredReader {
 impl AsyncRead for MeteredReader {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        while this.permits.len() < this.message_bytes / READ_BUFFER_BYTES {
+        while this.permits.len() < this.pending_bytes / READ_BUFFER_BYTES {
             let permit = this.memory.try_acquire(&this.quota_key, READ_BUFFER_BYTES);
             this.permits.push(permit.ok_or(io::ErrorKind::QuotaExceeded)?);
         }
         let before = buf.filled().len();
         std::task::ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
         let read = buf.filled().len().saturating_sub(before);
-        this.message_bytes = this.message_bytes.saturating_add(read);
+        this.pending_bytes = this.pending_bytes.saturating_add(read);
         this.started.get_or_insert_with(Instant::now);
         Poll::Ready(Ok(()))
     }
