@@ -8,6 +8,7 @@ use crate::active_halts::ActiveHalts;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::unresolved::check_allowed_call;
 use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
+use crate::session_tree::add_inherited_stops;
 
 /// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.
 ///
@@ -26,7 +27,7 @@ pub fn rejection_reason(
     let failed = failed_check(now, &path, session, halts.epoch, call, ticket_id);
     // Reuse the rules for calls, so that a halt, a pause or a tripped circuit breaker takes
     // precedence over a problem with the ticket, and is reported with the same reason.
-    let decision = decide(&Facts {
+    let mut facts = Facts {
         halt: halts.blocking_scope().cloned(),
         status: match session.status {
             SessionStatus::Terminated => Status::Terminated,
@@ -45,7 +46,9 @@ pub fn rejection_reason(
             None => None,
         },
         ..Facts::default()
-    });
+    };
+    add_inherited_stops(&mut facts, session, path.ancestors(), now);
+    let decision = decide(&facts);
     Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
 }
 
@@ -77,6 +80,10 @@ fn failed_check(
     } else if ticket.policy_digest != path.digest()
         || ticket.halt_epoch < halt_epoch
         || ticket.sequence <= session.tickets_void_to
+        || path
+            .ancestors()
+            .iter()
+            .any(|ancestor| ticket.sequence <= ancestor.tickets_void_to)
     {
         Some("ticket_void")
     } else {

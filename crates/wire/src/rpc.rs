@@ -37,6 +37,7 @@ macro_rules! rpcs {
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  AGENTS          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
+                Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
                 WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
                 WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many(WatchControlStream)
                 Redeem                Redeem              redeem(RedeemRequest)                            RedeemResponse                AGENTS          one
@@ -63,7 +64,7 @@ macro_rules! rpcs {
                 UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
-                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
+                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             PUT_GUARD       one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsDelete          Delete              delete(GuardsDeleteRequest)                      GuardsDeleteResponse          OPERATE         one
                 GuardsPreview         Preview             preview(GuardsPreviewRequest)                    GuardsPreviewResponse         READ            one

@@ -51,7 +51,7 @@ fn order_and_repetition_of_presets_do_not_matter() {
 
 #[test]
 fn every_preset_except_sp1_protects_haltgate_first() {
-    for name in ["base", "content", "flow", "solo", "team", "repo", "prod"] {
+    for name in ["base", "content", "flow", "solo", "team", "repo", "prod", "risk"] {
         let config = stored(&format!(
             "extends = ['{name}']\nrules = [{{ id = 'own', tools = ['x'] }}]"
         ));
@@ -192,4 +192,23 @@ fn errors_name_the_cause() {
         let error = guard(&parse(text)).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
+}
+
+#[test]
+fn level_inherits_from_the_preset_and_raises_its_higher_levels() {
+    let config =
+        stored("extends = ['risk']\nlevels = [{ level = 3, evidence = 2, eligible = ['approver/lead-*'] }]");
+    let rows = config.levels.iter().map(|row| {
+        (
+            row.level,
+            row.points,
+            row.approvers,
+            row.evidence,
+            row.eligible.len(),
+        )
+    });
+    assert_eq!(
+        Vec::from_iter(rows),
+        [(2, 30, 1, 0, 0), (3, 50, 2, 2, 1), (4, 70, 3, 2, 1)]
+    );
 }

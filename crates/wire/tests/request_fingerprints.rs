@@ -122,6 +122,7 @@ fn check_fields<M: Clone + Debug>(
 fn fingerprint_covers_every_relevant_field() {
     let mut unchecked = requests_with_id();
     check_agent_requests(&mut unchecked);
+    check_delegation(&mut unchecked);
     check_session_commands(&mut unchecked);
     check_open_call_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
@@ -130,6 +131,33 @@ fn fingerprint_covers_every_relevant_field() {
     check_api_key_commands(&mut unchecked);
     let unchecked: Vec<_> = unchecked.into_keys().collect();
     assert_eq!(unchecked, NOT_RECORDED);
+}
+
+fn check_delegation(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = proto::DelegateRequest {
+        request_id: text("r"),
+        session_id: text("ses_1"),
+        ..Default::default()
+    };
+    let request = |message: &_| agent::delegation::delegate(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "DelegateRequest",
+        &base,
+        request,
+        &[
+            ("session_id", Changed, |message| {
+                message.session_id = text("ses_2")
+            }),
+            ("tools", Changed, |message| {
+                message.tools = Some(Default::default())
+            }),
+            ("budget_nanos", Changed, |message| message.budget_nanos = Some(1)),
+            ("ttl_seconds", Changed, |message| message.ttl_seconds = Some(1)),
+            ("max_level", Changed, |message| message.max_level = Some(0)),
+            ("secret", Changed, |message| message.secret = "a".repeat(43)),
+        ],
+    );
 }
 
 fn budget(usd: f64) -> proto::GuardConfig {
@@ -260,6 +288,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("subagent", Changed, |message| message.subagent = text("a0")),
             ("cwd", Changed, |message| message.cwd = text("/a")),
             ("project_dir", Changed, |message| message.project_dir = text("/a")),
+            ("proposal", Changed, |message| {
+                message.proposal = Some(Box::default())
+            }),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );
@@ -346,6 +377,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
     };
     let ticket = Ticket {
+        proposal: None,
         id: text("t"),
         chain_id: text("c"),
         session: SessionId::parse("ses_1").unwrap(),

@@ -22,11 +22,12 @@ from __future__ import annotations
 
 import copy
 import json
+import math
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
@@ -50,6 +51,7 @@ from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, 
 from haltgate._outbox import Report
 from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._requests import (
     CallRequest,
     already_allowed_error,
@@ -90,6 +92,9 @@ class BaseSession(Generic[CallType]):
     def __init__(self, transport: Transport, key: str | None, options: Mapping[str, Any]) -> None:
         self.id = ""
         """The session ID that the cluster assigned. Empty until the session is open."""
+        self.credential = ""
+        """An API key for only this session, once it is open, if `delegate` created it."""
+        self._parent: BaseSession[Any] | None = None
         self._transport = transport
         # Functions that send their last reports before this object stops using the session.
         self._exit_listeners: list[Callable[[], object]] = []
@@ -148,6 +153,7 @@ class BaseSession(Generic[CallType]):
         subagent: str | None = None,
         cwd: str | None = None,
         project_dir: str | None = None,
+        proposal: Proposal | None = None,
     ) -> CallType:
         """Returns a context manager that runs its block only if the cluster allows the call.
 
@@ -179,6 +185,8 @@ class BaseSession(Generic[CallType]):
             cwd: The tool's working directory, as an absolute path. Relative paths in `params` are
                 resolved against it, and an approval is valid only for the same directory.
             project_dir: The absolute path that `.` stands for in a guard's `workspace`.
+            proposal: The purpose of the call and the evidence for it. An approval is valid only for
+                the same proposal.
 
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
@@ -191,7 +199,56 @@ class BaseSession(Generic[CallType]):
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         fields |= {"cwd": cwd or None, "project_dir": project_dir or None}
+        fields["proposal"] = proposal_fields(proposal)
         return self._call_type(self, params, id, estimate, wait, fields)
+
+    def delegate(
+        self,
+        *,
+        tools: Collection[str] | None = None,
+        budget: Money | None = None,
+        ttl: Wait | None = None,
+        max_level: int | None = None,
+    ) -> Self:
+        """Returns a child session for a subagent, to use in a `with` statement.
+
+        Every guard, limit and stop of this session also applies to the child. Another process can
+        use the child with `child.credential` as its API key. Entering the block raises
+        `Unavailable` if the cluster refuses the delegation. Leaving it ends the child and returns
+        its unspent budget.
+
+        Args:
+            tools: The names or patterns of the tools that the child may call. The default is all
+                tools of this session.
+            budget: The amount in US dollars to reserve for the child. By default, the child shares
+                the budget of this session.
+            ttl: The time after which the child ends. The default is ten minutes.
+            max_level: The highest approval level of the child's calls.
+
+        Raises:
+            TypeError: `tools` is a string, or `budget` is not a `str` or `Decimal`.
+            ValueError: `budget` or `ttl` is invalid.
+        """
+        if isinstance(tools, str):
+            raise TypeError(f"tools must be a list of names, such as [{tools!r}]")
+        fields = {
+            "tools": None if tools is None else list(tools),
+            "budget": None if budget is None else format_dollars(budget),
+            "ttl_seconds": None if ttl is None else math.ceil(parse_wait(ttl, "ttl")),
+            "max_level": max_level,
+            "secret": os.urandom(22).hex()[:43],
+        }
+        child = self._new_delegate()
+        child._parent = self
+        # The path is known only once this session is open.
+        child._register_request = Request("POST", "", new_id(), encode_json(fields))
+        # A label restricts the whole tree, so every session must wait for its delivery.
+        child._label_reports = self._label_reports
+        return child
+
+    def _new_delegate(self) -> Self:
+        """Returns a session of the same kind that is not open yet."""
+        return type(self)(self._transport, None, {})
 
     def wrap(self, client: T, *, subagent: str | None = None) -> T:
         """Returns a copy of a provider's client whose requests count against this session.
@@ -396,7 +453,10 @@ class BaseSession(Generic[CallType]):
             if lock.acquire(blocking=False):
                 try:
                     if not self._is_open:
-                        self.id = yield from self._register()
+                        parent = self._parent
+                        self.id = yield from (
+                            self._register_under(parent) if parent else self._register()
+                        )
                         self._owner_pid = self._owner_pid or os.getpid()
                         self._watcher = Watcher(self._transport, session_path(self.id), self)
                         self._watcher.start()
@@ -426,6 +486,31 @@ class BaseSession(Generic[CallType]):
         while self._transport._outbox.has_outcomes(id) and monotonic() < deadline:
             yield 0.005
 
+    def _register_under(self, parent: BaseSession[Any]) -> Steps[str]:
+        """Creates the delegated session unless it exists, and returns its ID."""
+        if self.id:
+            return self.id
+        yield from parent._open()
+        # The parent's finished calls may still hold budget, or serve as the child's evidence.
+        yield from parent._wait_for_reports(parent.id)
+        path = f"{session_path(parent.id)}/delegations"
+        request = Request("POST", path, self._register_request.id, self._register_request.body)
+        id, self.credential = yield from self._transport._cluster.send(
+            request, lambda body: (_parse_session_id(body), str(body["credential"]))
+        )
+        return id
+
+    def _wait_for_end(self) -> Steps[None]:
+        """Waits briefly for a delegated session to end, so that its budget is available again."""
+        if not self._parent or self._owner_pid != os.getpid():
+            return
+        yield from self._wait_for_reports(self.id)
+        if self._transport._outbox.has_outcomes(self.id):
+            return
+        # If this request fails, the one in the outbox ends the session later.
+        with suppress(Unavailable):
+            yield from self._transport._cluster.send(end_request(self.id), lambda body: None)
+
     def _new_request(
         self,
         id: str | None,
@@ -444,6 +529,8 @@ class BaseSession(Generic[CallType]):
             lost = self._lost_attempts.pop((os.getpid(), call.id), None)
             if lost and self._transport._outbox.withdraw(lost[1]):
                 call = lost[0]
+        if proposal := fields.get("proposal"):
+            call.evidence_sessions = (*{item.get("session", "") for item in proposal["evidence"]},)
         call.body = encode_call(params, {**fields, "estimate": price, "attempt": call.attempt})
         return call
 
@@ -464,6 +551,9 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         yield from self._deliver_labels()
+        # A call counts as evidence only once it has been reported.
+        for cited in call.evidence_sessions:
+            yield from self._wait_for_reports(cited or self.id)
         if self._reports_first:
             yield from self._wait_for_reports(self.id)
         # Remember the current watcher. If another thread reopens the session during the request,

@@ -53,8 +53,10 @@ decision::stored! {
         /// The digest of the guards that allowed the call. A retry is checked against the policy
         /// rules again if the guards have changed. It is set only while the hold is open.
         11 allowed_under: Option<Digest>,
+        /// `Some(true)` once the agent has reported success, so that the call can serve as evidence.
+        12 succeeded: Option<bool>,
         /// The call's tracking, deadline and abort, if it has any of them.
-        12 supervision: Option<Box<Supervision>>,
+        13 supervision: Option<Box<Supervision>>,
     }
 
     /// The stage of a call's life cycle.
