@@ -255,7 +255,9 @@ decision::string_enum! {
         33 ApprovalDecided "approval_decided",
         /// An approval request expired.
         34 ApprovalExpired "approval_expired",
-        // The numbers 35–47 are reserved for approvals.
+        /// An approver approved a request that still needs more approvers.
+        35 ApprovalVoted "approval_voted",
+        // The numbers 36–47 are reserved for approvals.
         /// The first of two users requested the release of a halt under the two-person rule.
         48 ReleaseRequested "release_requested",
         /// The time limit of a halt in drain mode expired. That mode rejects only new sessions.
@@ -316,6 +318,14 @@ decision::string_enum! {
         110 TokenIssued "token_issued",
         /// A service token was revoked. `detail` contains its ID and identity.
         111 TokenRevoked "token_revoked",
+        /// The outcome of a call with side effects is unknown. `reason` is the cause.
+        130 CallUnresolved "call_unresolved",
+        /// An operator established the outcome of a call. `detail` contains the outcome.
+        131 CallReconciled "call_reconciled",
+        /// An operator or a deadline aborted a call.
+        132 CallAborted "call_aborted",
+        /// The attempt that ran an unresolved call reported its outcome after all.
+        133 CallResolved "call_resolved",
         /// A detector sent a report. `detail` contains the scope and the severity.
         140 DetectorReport "detector_report",
         /// A detector's check-in requirement was set or removed. `detail` contains the scope, the

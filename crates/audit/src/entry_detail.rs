@@ -227,11 +227,13 @@ impl Detail {
             Kind::AccessDenied
             | Kind::MembershipChanged
             | Kind::ApprovalDecided
+            | Kind::ApprovalVoted
             | Kind::KeyRetired
             | Kind::AuditPruned
             | Kind::LegalHoldPlaced
             | Kind::LegalHoldReleased
             | Kind::LatchReset
+            | Kind::CallReconciled
             | Kind::IdentityRevoked
             | Kind::IdentityReinstated
             | Kind::ReinstateRequested

@@ -84,6 +84,8 @@ decision::string_enum! {
         23 EraseArguments "erase_arguments",
         /// Issues a service token.
         80 IssueToken "issue_token",
+        /// Records the outcome of an unresolved call.
+        150 ReconcileCall "reconcile_call",
         /// Sets or removes a detector's check-in requirement.
         160 RequireCheckIn "require_check_in",
     }
@@ -99,6 +101,8 @@ impl CommandKind {
         let is_operator = matches!(role, "operator" | "admin");
         match self {
             Self::OpenConsole | Self::IssueToken => role != "detector",
+            // The state machine limits approvers and auditors to the guards that they own.
+            Self::PutGuards => is_operator || matches!(role, "approver" | "auditor"),
             Self::Decide => role == "approver",
             Self::Release | Self::ReinstateIdentity | Self::EraseArguments | Self::RequireCheckIn => {
                 role == "admin"
@@ -113,9 +117,9 @@ impl CommandKind {
             | Self::Allocate
             | Self::Return
             | Self::DeleteBudget
-            | Self::PutGuards
             | Self::ResetCircuit
             | Self::ResetLatch
+            | Self::ReconcileCall
             | Self::Resume
             | Self::ClearLabels
             | Self::IssueKey => is_operator,

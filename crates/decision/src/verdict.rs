@@ -242,6 +242,13 @@ reasons! {
     43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has reached its token limit.";
     44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has reached its cost limit.";
     45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many consecutive calls were denied.";
+    // Unknown outcomes and aborts
+    64 UnresolvedExecution: "unresolved_execution", PolicyViolation,
+        "The outcome of an earlier call is unknown, so only read-only tools can run until an operator \
+         reconciles it. The operator can find it with `haltgate session unresolved`.";
+    65 OutcomePending: "outcome_pending", PolicyViolation,
+        "This call must wait until the outcome of an earlier call has been reported.";
+    66 CallAborted: "call_aborted", PolicyViolation, "The call was aborted by an operator or by its deadline.";
     // The per-call cost limit
     46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
         "The estimated cost exceeds the limit for a single call.";
@@ -251,6 +258,18 @@ reasons! {
         "The guard does not allow this operation for tools of this type.";
     // Model calls
     49 ModelNotAllowed: "escalation:model_not_allowed", PolicyViolation, "The guard does not allow this model.";
+    // Approval levels
+    /// The payload is the call's level.
+    50 Level(u32): "level:", Unspecified, "The risk level of the call requires approval.";
+    /// The payload is the call's level.
+    51 LevelExceeded(u32): "level_exceeded:", PolicyViolation,
+        "The risk level of the call is higher than the guard allows.";
+    52 EvidenceMissing: "evidence_missing", PolicyViolation,
+        "The risk level of the call requires more evidence. Send a proposal that cites successful calls of \
+         different tools in this session, or signed statements.";
+    53 ApprovalVoid: "approval_void", PolicyViolation,
+        "The call needs a new approval, because its guard has changed or its risk level has risen. Make a new \
+         call to request one.";
 }
 
 impl Reason {
@@ -259,6 +278,7 @@ impl Reason {
         let (prefix, ..) = self.properties();
         let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
+            Reason::Level(level) | Reason::LevelExceeded(level) => level,
             Reason::Delegation(name) | Reason::Policy(name) | Reason::ParentGuardDenied(name) => name,
             Reason::Observed(inner) | Reason::DryRun(inner) => inner,
             _ => return Cow::Borrowed(prefix),

@@ -121,6 +121,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         // All other commands require an initialized cluster.
         _ if !ctx.initialized => Err(Refusal::NotInitialized.into()),
         Command::Register(register) => op::register_session::apply(ctx, register),
+        Command::Delegate(delegate) => op::register_session::delegate::apply(ctx, delegate),
         Command::PreExec(call) => op::pre_exec::apply(ctx, call),
         Command::PostExec(report) => op::post_exec::apply(ctx, report),
         Command::RecordHeartbeats(heartbeats) => op::session::record_heartbeats(ctx, heartbeats),
@@ -155,6 +156,8 @@ fn dispatch(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResult {
         Command::EraseArguments(erase) => op::recorded_arguments::erase(ctx, erase),
         Command::ActivateVersion(activate) => op::cluster::activate_version(ctx, activate),
         Command::ResetLatch(reset) => op::session::reset_latch(ctx, reset),
+        Command::AbortCall(command) => op::open_call::abort(ctx, command),
+        Command::ReconcileCall(command) => op::open_call::reconcile(ctx, command),
         Command::RetireKey(retire) => op::audit_log::retire_key(ctx, retire),
         Command::SetRevocation(command) => op::set_revocation::apply(ctx, command),
         Command::SetAuthorities(set) => op::cluster::set_authorities(ctx, set),

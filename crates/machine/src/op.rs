@@ -11,6 +11,7 @@ pub(crate) mod decide_approval;
 pub(crate) mod detector;
 pub(crate) mod fire_timers;
 pub(crate) mod kill_switch;
+pub(crate) mod open_call;
 pub(crate) mod post_exec;
 pub(crate) mod pre_exec;
 pub(crate) mod put_guard;

@@ -101,6 +101,14 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
             with_request(CommandKind::ResetLatch, &command.request, &command.justification)
                 .with("scope", &command.scope)
         }
+        Command::ReconcileCall(command) => with_request(
+            CommandKind::ReconcileCall,
+            &command.request,
+            &command.justification,
+        )
+        .with("session", &command.session)
+        .with("call_number", command.call_number)
+        .with("outcome", command.outcome),
         Command::ClearLabels(command) => {
             with_request(CommandKind::ClearLabels, &command.request, &command.justification)
                 .with("session", &command.session)
@@ -157,6 +165,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         Command::OpenConsole(command) => open_console(command.key.map(Into::into)),
         Command::Init(_)
         | Command::Register(_)
+        | Command::Delegate(_)
         | Command::PreExec(_)
         | Command::PostExec(_)
         | Command::RecordHeartbeats(_)
@@ -168,6 +177,7 @@ pub fn from_command(command: &Command) -> Option<AdminCommand> {
         | Command::RegisterKey(_)
         | Command::RecordRetention(_)
         | Command::Seal(_)
+        | Command::AbortCall(_)
         | Command::RecordMembership(_)
         | Command::RecordAuthFailure(_)
         | Command::Redeem(_)
@@ -231,15 +241,15 @@ fn with_guard(text: AdminCommand, scope: &GuardScope, guard: &Guard) -> AdminCom
         .with_each("replaces", replaces)
 }
 
-/// Returns the text to sign for an approver's decision, or `None` for a rejection, which only stops
-/// a call. The field `shown` is the digest of the details that the approver reviewed.
+/// Returns the text to sign for an approver's decision, or `None` if it only stops a call. The
+/// field `shown` is the digest of the details that the approver reviewed.
 fn decision(decide: &Decide) -> Option<AdminCommand> {
     let text = with_request(CommandKind::Decide, &decide.request, &decide.note)
         .with("approval", &decide.approval)
         .with("decision", decide.decision.as_str())
         .with("shown", decide.info_digest);
     match &decide.decision {
-        ApprovalDecision::Reject => None,
+        ApprovalDecision::Reject | ApprovalDecision::Revoke => None,
         ApprovalDecision::Approve | ApprovalDecision::Defer | ApprovalDecision::Escalate => Some(text),
         ApprovalDecision::Modify(successor) => Some(
             text.with("arguments", successor.digest)

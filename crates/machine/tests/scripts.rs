@@ -51,6 +51,8 @@ mod budgets;
 mod detectors;
 #[path = "script_runner/labels_and_rules.rs"]
 mod labels_and_rules;
+#[path = "script_runner/outcomes.rs"]
+mod outcomes;
 #[path = "script_runner/output.rs"]
 mod output;
 #[path = "script_runner/parse.rs"]
@@ -181,11 +183,13 @@ impl Script {
                         .transpose()?,
                 })
             }
+            "delegate" => Command::Delegate(self.delegate(args)?),
             "call" => Command::PreExec(self.pre_exec(args)?),
             "call-with-rules" | "add-labels" | "clear-labels" | "bundle" => {
                 self.policy_command(name, args)?
             }
             "post" => Command::PostExec(self.post_exec(args)?),
+            "abort" | "reconcile" => self.open_call_command(name, args)?,
             "heartbeat" => Command::RecordHeartbeats(RecordHeartbeats {
                 sessions: vec![self.session(args.next_pos().unwrap_or("1"))?],
             }),
@@ -355,11 +359,36 @@ impl Script {
             follow_approval: flag(args, "follow")?,
             subagent: args.take_key("subagent").map(str::to_owned),
             has_error_signal: false,
+            proposal: None,
             model_call: None,
             tags: args.take_key("tags").map(|tags| Digest::sha256(tags.as_bytes())),
             attempt: args.take_key("attempt").map(AttemptToken::parse).transpose()?,
             model: args.take_key("model").map(str::to_owned),
             tokens: args.take_key("tokens").map(str::parse).transpose()?,
+        })
+    }
+
+    fn delegate(&self, args: &mut ArgumentConsumer<'_>) -> Result<machine::command::Delegate, ScriptError> {
+        let parent = self.session(args.take_key("session").unwrap_or("1"))?;
+        let unique = machine::command::Request {
+            id: decision::RequestId::parse(&format!("delegate-{}", self.index))?,
+            payload: decision::Digest::sha256(&[]),
+        };
+        let patterns = |tools: &str| {
+            tools
+                .split(',')
+                .map(decision::ToolPattern::parse)
+                .collect::<Result<Vec<_>, _>>()
+        };
+        Ok(machine::command::Delegate {
+            by: self.owner(args, &parent)?,
+            parent,
+            request: request(args)?.unwrap_or(unique),
+            tools: args.take_key("tools").map(patterns).transpose()?,
+            budget: args.take_key("budget").map(str::parse).transpose()?,
+            ttl: args.take_key("ttl").map(parse_duration).transpose()?,
+            max_level: args.take_key("max_level").map(str::parse).transpose()?,
+            secret: Some(decision::Digest::sha256(b"secret")),
         })
     }
 

@@ -1,7 +1,8 @@
 //! Associates each command with the type of its reply, so that a caller cannot misinterpret a reply.
 
+use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
-    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
+Delegate,     AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole,
     PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn,
     ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities,
@@ -66,6 +67,7 @@ macro_rules! proposals {
 // followed by the account that received it.
 proposals! {
     Register    => Register    { Reply::Registered(value) => *value } -> Registered;
+    Delegate    => Delegate    { Reply::Registered(value) => *value } -> Registered;
     PreExec     => PreExec     { Reply::Verdict(value) => Ok(value), Reply::Reevaluate(at) => Err(at) } -> PreExecOutcome;
     PostExec    => PostExec    { Reply::Settled(value) => value } -> Settled;
     EndSession  => EndSession  { Reply::Session(value, _) => value } -> SessionStatus;
@@ -86,6 +88,8 @@ proposals! {
     ReturnAllocation => ReturnAllocation { Reply::Returned(id, value, at) => (id, value, at) } -> (AccountId, Account, CommitPosition);
     DeleteBudget => DeleteBudget { Reply::Account(value, at) => (value, at) } -> (Account, CommitPosition);
     ResetLatch  => ResetLatch  { Reply::Done(value) => value } -> CommitPosition;
+    AbortCall   => AbortCall   { Reply::Done(value) => value } -> CommitPosition;
+    ReconcileCall => ReconcileCall { Reply::Done(value) => value } -> CommitPosition;
     ClearLabels => ClearLabels { Reply::Done(value) => value } -> CommitPosition;
     PutBundle   => PutBundle   { Reply::Bundle(value, at) => (value, at) } -> (Vec<u64>, CommitPosition);
     RetireKey   => RetireKey   { Reply::Done(value) => value } -> CommitPosition;

@@ -15,12 +15,14 @@
 //! needed to undo a halt or a revocation.
 
 pub mod approval;
+mod ballot;
 pub mod detector;
 pub mod dry_run;
 pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
+pub mod open_call;
 pub mod recorded_arguments;
 pub mod run;
 pub mod service_token;

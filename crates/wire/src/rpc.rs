@@ -37,6 +37,7 @@ macro_rules! rpcs {
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  AGENTS          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
+                Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one
                 WaitApproval          WaitApproval        wait_approval(WaitApprovalRequest)               WaitApprovalResponse          AGENTS          many(WaitApprovalStream)
                 WatchControl          WatchControl        watch_control(WatchControlRequest)               WatchControlResponse          AGENTS          many(WatchControlStream)
                 Redeem                Redeem              redeem(RedeemRequest)                            RedeemResponse                AGENTS          one
@@ -70,7 +71,7 @@ macro_rules! rpcs {
                 UsageGet              Get                 get(UsageGetRequest)                             UsageGetResponse              READ            one
             }
             "haltgate.admin.v1.Guards" = admin_v1::guards_server::{Guards, GuardsServer}, guards, Urgent {
-                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             OPERATE         one
+                GuardsPut             Put                 put(GuardsPutRequest)                            GuardsPutResponse             PUT_GUARD       one
                 GuardsPutBundle       PutBundle           put_bundle(GuardsPutBundleRequest)               GuardsPutBundleResponse       OPERATE         one
                 GuardsDelete          Delete              delete(GuardsDeleteRequest)                      GuardsDeleteResponse          OPERATE         one
                 GuardsPreview         Preview             preview(GuardsPreviewRequest)                    GuardsPreviewResponse         READ            one
@@ -97,6 +98,9 @@ macro_rules! rpcs {
                 SessionsResume        Resume              resume(SessionsResumeRequest)                    SessionsResumeResponse        OPERATE         one
                 SessionsTerminate     Terminate           terminate(SessionsTerminateRequest)              SessionsTerminateResponse     OPERATE         one
                 SessionsClearLabels   ClearLabels         clear_labels(SessionsClearLabelsRequest)         SessionsClearLabelsResponse   OPERATE         one
+                SessionsListCalls     ListCalls           list_calls(SessionsListCallsRequest)             SessionsListCallsResponse     READ            one
+                SessionsAbortCall     AbortCall           abort_call(SessionsAbortCallRequest)             SessionsAbortCallResponse     OPERATE         one
+                SessionsReconcileCall ReconcileCall       reconcile_call(SessionsReconcileCallRequest)     SessionsReconcileCallResponse OPERATE         one
             }
             "haltgate.admin.v1.Cluster" = admin_v1::cluster_server::{Cluster, ClusterServer}, cluster, Urgent {
                 ClusterInit           Init                init(ClusterInitRequest)                         ClusterInitResponse           CLUSTER_INIT    one
@@ -230,6 +234,7 @@ impl Rpc {
                 | Self::DetectorsReport
                 | Self::SessionsPause
                 | Self::SessionsTerminate
+                | Self::SessionsAbortCall
                 | Self::IdentitiesRevoke
                 | Self::CredentialsRevoke
                 | Self::TokensRevoke

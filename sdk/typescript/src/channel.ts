@@ -7,7 +7,7 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { Denied, isTemporary, notify, stoppedError, unavailable } from "./errors.js";
+import { abortedError, Denied, isTemporary, notify, stoppedError, unavailable } from "./errors.js";
 import { dumpJson, type JsonObject } from "./json.js";
 import { type Outbox, type Report } from "./outbox.js";
 import type { ReportFields } from "./outcome.js";
@@ -79,11 +79,17 @@ export class Channel {
   readonly #key: string;
   readonly #registration: string;
   readonly #onApproval: ((approval: PendingApproval) => unknown) | undefined;
-  readonly #running = new Set<AbortController>();
+  /** The running calls, with their IDs if they are tool calls. */
+  readonly #running = new Map<AbortController, string | undefined>();
+  /** The reasons of aborts by call ID, because an abort can overtake the ALLOW of its call. */
+  readonly #aborts = new Map<string, string>();
   /** The attempts whose verdict was lost, with their delayed reports, by call ID. */
   readonly #lostAttempts = new Map<string, [Attempt, Report]>();
   /** The reports with labels that the cluster may not have accepted yet. */
-  readonly #labelReports = new Set<Report>();
+  #labelReports = new Set<Report>();
+  #credential = "";
+  /** The reports of unknown outcomes that the cluster may not have accepted yet. */
+  #unknownReports = new Set<Report>();
   #watcher: Watcher | undefined;
   #opening: Promise<void> | undefined;
   #isRegistered = false;
@@ -127,6 +133,32 @@ export class Channel {
     this.#isRegistered = true;
   }
 
+  /** The API key of a delegated session. */
+  get credential(): string {
+    return this.#credential;
+  }
+
+  /** Opens this session as a child of `parent`. `fields` are those of the delegation request. */
+  async openUnder(parent: Channel, fields: object): Promise<void> {
+    await parent.open();
+    await parent.#deliverReports(undefined);
+    const body = JSON.stringify({
+      ...fields,
+      secret: randomBytes(22).toString("hex").slice(0, 43),
+    });
+    const path = `${sessionPath(parent.id)}/delegations`;
+    [this.id, this.#credential] = await this.transport.send(
+      { method: "POST", path, id: newId(), body },
+      (child) => [text(child, "session"), text(child, "credential")] as const,
+    );
+    this.#isRegistered = true;
+    this.onPending = parent.onPending;
+    // These reports restrict the whole tree, so every session must wait for their delivery.
+    this.#labelReports = parent.#labelReports;
+    this.#unknownReports = parent.#unknownReports;
+    await this.open();
+  }
+
   /** Stops using the session. With `shouldEnd`, it also ends the session in the cluster. */
   async close(shouldEnd: boolean): Promise<void> {
     for (const listener of this.endListeners.splice(0)) void notify("onEnd", listener);
@@ -159,8 +191,10 @@ export class Channel {
   }
 
   /** Aborts `controller` with `RunStopped` on a halt, until the returned function is called. */
-  track(controller: AbortController): () => void {
-    this.#running.add(controller);
+  track(controller: AbortController, id?: string): () => void {
+    this.#running.set(controller, id);
+    const abortReason = id && this.#aborts.get(id);
+    if (abortReason) controller.abort(abortedError(abortReason));
     // An ALLOW suggests that the halt was released, although the session still shows it.
     const recheck = () => this.halted && controller.abort(stoppedError(this.halted));
     const timer = this.halted ? setTimeout(recheck, RELEASE_DELAY_MS).unref() : undefined;
@@ -171,8 +205,17 @@ export class Channel {
     };
   }
 
+  /** Aborts one call, without affecting the others. */
+  abortCall(id: string, reason: string): void {
+    if (this.#aborts.size >= MAX_REMEMBERED_IDS) this.#aborts.clear();
+    this.#aborts.set(id, reason);
+    for (const [controller, running] of this.#running) {
+      if (running === id) controller.abort(abortedError(reason));
+    }
+  }
+
   #abortRunning(reason: string): void {
-    for (const controller of this.#running) controller.abort(stoppedError(reason));
+    for (const controller of this.#running.keys()) controller.abort(stoppedError(reason));
     this.#running.clear();
   }
 
@@ -215,6 +258,11 @@ export class Channel {
   async request(attempt: Attempt, waitMs: number, signal?: AbortSignal): Promise<Verdict> {
     signal?.throwIfAborted();
     await this.open();
+    // A call counts as evidence only once it is reported, so a proposal waits longer for reports.
+    if ("proposal" in attempt.fields && attempt.fields.proposal) {
+      const reports = Promise.all(this.outbox.pending().map((report) => report.tried));
+      await resolvesWithin(reports, this.transport.timeoutMs);
+    }
     await this.#deliverReports(signal);
     const watcher = this.#watcher;
     const verdict = await this.#decide(attempt, waitMs, signal);
@@ -234,6 +282,8 @@ export class Channel {
       attempt: attempt.token,
     });
     if (fields.labels) this.#labelReports.add(report);
+    else if (fields.execution === "unknown" || fields.execution === "aborted")
+      this.#unknownReports.add(report);
     return report;
   }
 
@@ -261,6 +311,15 @@ export class Channel {
     if (fresh.length > 0) {
       const tried = Promise.all(fresh.map((report) => report.tried));
       await resolvesWithin(tried, this.transport.timeoutMs / 4);
+    }
+    // An unknown outcome can block the next call. If the cluster refuses it, its hold expires.
+    for (const report of this.#unknownReports) {
+      try {
+        if (!report.isAccepted) await this.outbox.send(report, { signal });
+      } catch (error) {
+        if (!(error instanceof Denied) || isTemporary(error)) throw error;
+      }
+      this.#unknownReports.delete(report);
     }
     // Labels restrict the session, so no call is evaluated without them.
     for (const report of this.#labelReports) {

@@ -3,11 +3,11 @@
 //! Facts are the inputs of a decision that an audit entry records, such as the remaining budget.
 //! The `describe!` table below covers each type that a fact can have.
 
-use decision::facts::{Mode, Shortfall};
+use decision::facts::{Mode, OutcomeBlock, Shortfall};
 use decision::policy::{Hits, RULES_MAX, RuleMask};
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
-    RuleSet, Signals, Status, Terminal, Transition,
+    RuleSet, Signals, Status, Terminal, Timestamp, Transition,
 };
 
 use super::{CostSource, Execution};
@@ -43,12 +43,13 @@ macro_rules! describe {
 
 describe! {
     &str, String, u32, u64, Digest, HaltScope, Shortfall, Terminal, Signals, Labels, Keyword => |value| value;
-    CostSource, Execution => |value| value;
+    CostSource, Execution, OutcomeBlock => |value| value;
     // The policy rules that matched, followed by those whose conditions could not be decided.
     Hits => |value| [(" not evaluated ", value.unevaluable), (" unresolved ", value.unresolved)]
         .into_iter()
         .filter(|(_, rules)| !rules.is_empty())
         .fold(indexes(value.matching), |text, (label, rules)| text + label + &indexes(rules));
+    Timestamp => |value| value.utc();
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");
     // A fraction in billionths has the same decimal format as an amount in nano-USD.

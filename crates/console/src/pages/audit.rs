@@ -268,6 +268,10 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::CircuitTripped => "Circuit breaker tripped",
         Kind::CircuitReset => "Circuit breaker reset",
         Kind::LatchReset => "Shared circuit breaker reset",
+        Kind::CallUnresolved => "Call outcome unknown",
+        Kind::CallReconciled => "Call reconciled",
+        Kind::CallResolved => "Call resolved by a late report",
+        Kind::CallAborted => "Call aborted",
         Kind::LabelsCleared => "Session labels cleared",
         Kind::LimitsSet => "Run limits set",
         Kind::BudgetSet => "Budget changed",
@@ -288,6 +292,7 @@ const fn kind_title(kind: Kind) -> &'static str {
         Kind::ReleaseRequested => "Kill switch release requested",
         Kind::ApprovalShown => "Secret arguments revealed",
         Kind::ApprovalDecided => "Approval decided",
+        Kind::ApprovalVoted => "Approval vote",
         Kind::ApprovalExpired => "Approval expired",
         Kind::TicketRedeemed => "Execution ticket presented",
         Kind::ArgumentsViewed => "Arguments viewed",
@@ -371,7 +376,7 @@ pub fn description(entry: &AuditEntry, messages: &RuleMessages) -> Markup {
     };
     let reason = match kind {
         // For these kinds, the reason only repeats the title or the badge.
-        Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalShown => "",
+        Kind::ArgumentsViewed | Kind::ApprovalDecided | Kind::ApprovalVoted | Kind::ApprovalShown => "",
         Kind::SessionRegistered if entry.reason.starts_with("continues ") => "continues an earlier session",
         _ => entry.reason.as_str(),
     };
@@ -450,6 +455,7 @@ fn detail_summary(kind: Kind, detail: &str) -> String {
         (
             Kind::AccessDenied
             | Kind::ApprovalDecided
+            | Kind::ApprovalVoted
             | Kind::MembershipChanged
             | Kind::IdentityRevoked
             | Kind::IdentityReinstated

@@ -22,6 +22,7 @@ use crate::data::arguments::RecordedArguments;
 use crate::data::search::{index_warning, rule_messages};
 use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, incomplete_response};
+use crate::pages::open_calls::{call_number, unreported_card, unresolved_banner};
 use crate::pages::sessions::status_badges;
 use crate::view::chart::bar;
 use crate::view::format::{
@@ -88,6 +89,16 @@ async fn apply_action(ctx: &PageContext, id: &str, fields: &CsrfForm) -> Result<
             ctx.call(request).await?;
             Ok("The session was terminated permanently.")
         }
+        "abort" => {
+            let request = admin::SessionsAbortCallRequest {
+                request_id,
+                session_id,
+                justification,
+                call_number: call_number(fields)?,
+            };
+            ctx.call(request).await?;
+            Ok("The abort was requested. The call stays in the list until the agent reports it.")
+        }
         "clear" => {
             let request = admin::SessionsClearLabelsRequest {
                 request_id,
@@ -147,6 +158,11 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
         }
     };
     let scope = format!("org/{}/agent/{}", summary.organization_id, summary.agent_id);
+    let unresolved = unresolved_banner(ctx, &scope).boxed().await;
+    let unreported = match &state {
+        Some(state) if state.status() != SessionStatus::Terminated => unreported_card(ctx, id).boxed().await,
+        Some(_) | None => Markup::default(),
+    };
     let links = html! {
         a.button href=(url("/console/audit").query("session", &summary.session_id)) { "View audit entries" }
         @if ctx.can_call(Rpc::HaltsEngage) {
@@ -157,11 +173,13 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
         (breadcrumb(&url("/console/sessions"), "All sessions"))
         (heading(session_label(&summary.name, &summary.session_id), description, links))
         @if let Some(state) = &state { (restrictions(state)) }
+        (unresolved)
         @if summary.first_activity_ns > 0 { (tiles(&summary)) }
         @if let Some(state) = state.as_ref().filter(|state| ctx.can_call(Rpc::SessionsPause) && !is_over(state)) {
             (actions_form(ctx, state))
         }
         (card("Timeline", html! { span.quiet { "Times are in UTC" } }, or_unavailable(timeline.as_ref().cloned())))
+        (unreported)
         (card("Details", Markup::default(), details(&summary, state.as_ref())))
     })
 }
@@ -209,6 +227,11 @@ fn tiles(summary: &AuditSession) -> Markup {
     }
 }
 
+/// Returns links to the sessions, or `None` if there are none.
+fn session_links(ids: &[String]) -> Option<Markup> {
+    (!ids.is_empty()).then(|| html! { @for id in ids { div { a href=(session_url(id)) { code { (id) } } } } })
+}
+
 fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
     let mut properties = PropertyList::default()
         .row("Session ID", html! { code { (summary.session_id) } })
@@ -224,6 +247,17 @@ fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
         let held = (state.budget_held_nanos > 0).then(|| dollars(state.budget_held_nanos));
         properties = properties
             .row("Guards", guards)
+            .optional(
+                "Delegated by",
+                state.ancestor_session_ids.get(..1).and_then(session_links),
+            )
+            .optional(
+                "Delegation expires",
+                Some(state.delegation_expires_at_ns)
+                    .filter(|nanos| *nanos > 0)
+                    .map(absolute_time),
+            )
+            .optional("Delegated to", session_links(&state.child_session_ids))
             .row("Labels", describe_findings(&[], &state.labels))
             .row("Last tool", &state.last_tool_name)
             .optional("Budget on hold", held);
@@ -385,6 +419,9 @@ impl Timeline {
                     (identity(&entry.operator_id)) " decided on " a href=(approval_url(&entry.approval_id)) { (name) }
                     @if !entry.detail.is_empty() { q.note { (entry.detail) } }
                     @if entry.reason == "modify" { (self.arguments.summary(entry).unwrap_or_default()) }
+                },
+                "approval_voted" => {
+                    (identity(&entry.operator_id)) " voted to approve " a href=(approval_url(&entry.approval_id)) { (name) }
                 },
                 "session_registered" => { span.quiet { "The session started." } },
                 "session_ended" if entry.operator_id.is_empty() => { span.quiet { "The session ended." } },

@@ -3,8 +3,9 @@
 //! Handlers can propose only types that implement [`TargetedProposal`], so they cannot skip the
 //! access check.
 
+use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
-    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
+Delegate,     AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
     EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole,
     PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn,
     ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities,
@@ -36,6 +37,7 @@ macro_rules! targets {
 // (`Target::CheckedLater`).
 targets! {
     Register         => |_| Target::CheckedLater;
+    Delegate         => |_| Target::CheckedLater;
     PreExec          => |_| Target::CheckedLater;
     PostExec         => |_| Target::CheckedLater;
     EndSession       => |_| Target::CheckedLater;
@@ -56,6 +58,8 @@ targets! {
     ReturnAllocation => |command| account_target(&command.account);
     DeleteBudget     => |command| account_target(&command.account);
     ResetLatch       => |command| account_target(&command.scope);
+    AbortCall        => |_| Target::CheckedLater;
+    ReconcileCall    => |_| Target::CheckedLater;
     ClearLabels      => |_| Target::CheckedLater;
     PutBundle        => |_| Target::CheckedLater;
     RetireKey        => |_| Target::Cluster;

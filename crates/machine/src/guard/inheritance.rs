@@ -20,6 +20,7 @@ use decision::{HitlRule, NanoUsd, Rule, RuleSet};
 use crate::row::guard::{
     BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, SharedGuard, Unsettled,
 };
+use crate::row::outcome::UnresolvedPolicy;
 use crate::scope::GuardScope;
 
 /// The settings that select and open the session's own account.
@@ -64,8 +65,10 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         if combined.unsettled == Unsettled::Release && !charges {
             settings = settings.without(SettingSet::of(&[Setting::hold_ttl]));
         }
+        // An owned guard cannot even replace a default.
+        let is_owned = !guard.owners.is_empty();
         for setting in settings.iter().filter(|setting| setting.is_merged) {
-            if fixed.contains(setting) {
+            if is_owned || fixed.contains(setting) {
                 setting.tighten(&mut combined, guard);
             } else {
                 setting.copy(&mut combined, guard);
@@ -75,6 +78,7 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         final_denials = final_denials.union(denying_rules(scope, guard).without(approvable_rules(&combined)));
         set_only_by_ceiling = match scope {
             GuardScope::Ceiling => settings,
+            _ if is_owned => set_only_by_ceiling,
             _ => set_only_by_ceiling.without(settings),
         };
     }
@@ -143,7 +147,7 @@ pub(super) fn guard_limiting_subagents<'g>(
 /// The budget of a run is applied to that account separately.
 pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     match scope {
-        GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) => {
+        GuardScope::Named(..) | GuardScope::Ceiling | GuardScope::Run(..) | GuardScope::Delegation(..) => {
             guard.explicit_settings().without(OWN_ACCOUNT)
         }
         GuardScope::Default | GuardScope::Organization(_) | GuardScope::Agent(..) => {
@@ -170,6 +174,10 @@ fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     {
         protected.insert(&Setting::unsettled);
         protected.insert(&Setting::max_overdraft);
+    }
+    // A longer hold would delay the moment at which an unreported call becomes unresolved.
+    if guard.unresolved != UnresolvedPolicy::Ignore {
+        protected.insert(&Setting::hold_ttl);
     }
     if guard.budget.is_some() && scope.named().is_none() {
         protected.insert(&Setting::budget_scope);

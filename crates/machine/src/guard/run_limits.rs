@@ -26,13 +26,18 @@ use crate::scope::{GuardScope, RunId};
 pub const LIMIT_LAYERS_MAX: u8 = 8;
 
 /// The settings whose values are tightened in the first layer.
-const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
+pub(super) const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::budget,
     Setting::max_call,
+    Setting::max_level,
     Setting::max_cost,
     Setting::max_tokens,
     Setting::max_total_calls,
+    Setting::max_delegation_depth,
+    Setting::max_delegation_fanout,
+    Setting::max_delegation_ttl,
     Setting::timeout,
+    Setting::call_deadline,
     Setting::max_repeat_calls,
     Setting::error_amplification,
     Setting::error_signals_in_params,
@@ -63,7 +68,7 @@ const MERGED_SETTINGS: SettingSet = SettingSet::of(&[
 ]);
 
 /// The settings that apply separately for each layer.
-const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
+pub(super) const LAYERED_SETTINGS: SettingSet = SettingSet::of(&[
     Setting::rules,
     Setting::tools,
     Setting::workspace,

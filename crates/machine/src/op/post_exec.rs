@@ -43,7 +43,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters, usage};
+use crate::step::{labels, meters, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -139,7 +139,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
         Phase::Denied | Phase::DeniedRetryable | Phase::AwaitingApproval | Phase::Cancelled => {
             match report.execution {
                 Execution::NotStarted => Ok(Some(unchanged)),
-                Execution::Completed | Execution::Paused => {
+                Execution::Completed | Execution::Paused | Execution::Aborted | Execution::Unknown => {
                     Err(PreconditionError::CallNotAllowed(number).into())
                 }
             }
@@ -165,7 +165,7 @@ fn check_phase(report: &PostExec, call: &Call) -> ApplyResult<Option<Settled>> {
 /// received the ALLOW. The tool may be running elsewhere. A completed report is always applied,
 /// because its cost and labels must not be lost.
 fn is_release_by_other_attempt(report: &PostExec, call: &Call) -> bool {
-    report.execution != Execution::Completed && report.attempt != call.attempt
+    !report.execution.has_run() && report.attempt != call.attempt
 }
 
 /// Applies a report to its call. This charges the accounts and meters, updates the session, which
@@ -189,7 +189,13 @@ fn settle_call(
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
-    trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    if let Some(mut root) = tree_counters::root(ctx, &session)? {
+        before.carry_over(ctx, &root, &hold, tokens(report))?;
+        record_outcome_on_root(report, path, &mut root, &call);
+        tree_counters::count_usage(ctx, root, path, amount, tokens(report))?;
+    } else {
+        trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
+    }
     let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
     let detail = Detail::Settled {
         held: hold.amount,
@@ -201,7 +207,7 @@ fn settle_call(
     let kind = match (report.partial, charge.is_late, report.execution) {
         (true, _, _) => "partial",
         (false, true, _) => "late",
-        (false, false, Execution::Completed) => "settled",
+        (false, false, execution) if execution.has_run() => "settled",
         (false, false, execution) => execution.as_str(),
     };
     let request = report.request.as_ref();
@@ -236,6 +242,7 @@ fn settle_call(
     if let Phase::Expired(charged_at_expiry) = &mut call.phase {
         *charged_at_expiry = charged_at_expiry.saturating_sub(charge.replaced);
     }
+    outcomes::record_report(ctx, &mut session, &call, report)?;
     save_call_and_hold(ctx, report, &session, call, hold);
     ctx.save(session);
     Ok(settled)
@@ -337,7 +344,7 @@ fn charge_accounts_and_meters<'r>(
     let usage = Usage {
         basis: Some(charge.source),
         labels: Vec::new(),
-        success: (is_completed && !report.partial).then_some(report.success),
+        success: (report.execution.has_run() && !report.partial).then_some(report.success && is_completed),
         model,
         tokens_in: report.tokens_in,
         tokens_out: report.tokens_out,
@@ -388,6 +395,7 @@ fn save_call_and_hold(
     ctx.remove::<Hold>(&hold.id);
     call.phase = settled_phase(report, hold.charged);
     call.allowed_under = None;
+    call.succeeded = (report.success && report.execution == Execution::Completed).then_some(true);
     close_call(ctx, session, call);
 }
 
@@ -408,8 +416,28 @@ fn update_session(
         _ if report.partial => {}
         // The detectors examine only tool calls.
         _ if call.tool.is_model_call() => {}
-        Execution::Completed => record_outcome(session, report),
+        Execution::Completed | Execution::Aborted | Execution::Unknown => record_outcome(session, report),
         Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
+    }
+}
+
+/// Passes the outcome of a delegated session's tool call to the detectors of its root.
+fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Session, call: &Record<Call>) {
+    if report.partial || call.tool.is_model_call() {
+        return;
+    }
+    let call_number = tree_counters::history_number(&report.session, report.call_number);
+    if report.execution.has_run() {
+        record_outcome(
+            root,
+            &PostExec {
+                call_number,
+                ..report.clone()
+            },
+        );
+    } else if path.ignores_subagents() {
+        let call = Record::new((report.session.clone(), call_number), call.row.clone());
+        forget_incomplete_call(root, path, &call);
     }
 }
 
@@ -452,9 +480,9 @@ impl<'p> Charge<'p> {
             .ticket
             .as_ref()
             .is_some_and(|ticket| ticket.redeemed_by.is_some());
-        let is_completed = report.execution == Execution::Completed;
-        let at_least = hold.at_least || (is_redeemed && !is_completed);
-        let is_released = !is_completed && !at_least;
+        let has_run = report.execution.has_run();
+        let at_least = hold.at_least || (is_redeemed && !has_run);
+        let is_released = !has_run && !at_least;
         let reported = report.actual.map(|actual| (actual, CostSource::Reported));
         let priced = usage_cost(path, report, hold);
         let known = reported.or(priced.map(|(cost, _)| (cost, CostSource::Priced)));

@@ -28,13 +28,14 @@
 use audit::Entry;
 use audit::facts::Bytes;
 use decision::policy::Denied;
-use decision::{ApprovalId, Decision, NanoUsd, Reason, Rule, Verdict};
+use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, Rule, Verdict};
 
-use crate::active_halts::ActiveHalts;
+use crate::active_halts::{ActiveHalts, ancestor_halt};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::reply::{Reply, VerdictReply, Warning};
@@ -52,7 +53,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels, usage};
+use crate::step::{approval, labels, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
@@ -73,6 +74,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // match them again. The sequence number 0 means that no audit entry was written.
     if !is_evaluated(&path, call) {
         return Ok(Reply::Reevaluate(ctx.position(0)));
+    }
+    if let Some(root) = path.root() {
+        tree_counters::copy(root, &mut session, &path);
     }
     // Complete that node's results with the conditions on replicated state, such as labels.
     let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
@@ -103,6 +107,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         evaluation,
         halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
         nonces: &nonces,
+        outcome_block: check_new_call(&*ctx.rows, &session, &path, call)?,
         now: ctx.now(),
         random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
@@ -246,6 +251,7 @@ impl UnappliedDecision<'_> {
         let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
         let pending_request_id = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
+        let was_tripped = session.trip.is_some();
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
         let outcome = match verdict {
@@ -264,6 +270,10 @@ impl UnappliedDecision<'_> {
         usage::count_verdict(ctx, &session, call, verdict)?;
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
+        if session.delegation.is_some() {
+            tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
+            name_stopped_ancestor(ctx, &session, self.path, &mut reply)?;
+        }
         if !outcome.stays_pending {
             // If the number belongs to a call that was not denied, keep that row and do not store
             // this call. Only clients without request IDs can cause this.
@@ -296,6 +306,11 @@ impl UnappliedDecision<'_> {
                 labels_added,
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
+                succeeded: None,
+                supervision: match verdict {
+                    Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,
+                    Verdict::Deny | Verdict::Hitl => None,
+                },
             };
             if is_number_free {
                 store_call(ctx, call, row);
@@ -303,6 +318,9 @@ impl UnappliedDecision<'_> {
             move_window(ctx, &mut session, call.call_number)?;
         }
         ctx.save(session);
+        if let (Reason::ApprovalVoid, Some(id)) = (&reply.reason, &reply.approval_id) {
+            approval::cancel_void(ctx, id)?;
+        }
         Ok(Reply::Verdict(reply))
     }
 
@@ -369,7 +387,7 @@ impl UnappliedDecision<'_> {
             let history = session.histories.get_mut(subagent(self.path, self.call));
             remember_call(
                 history,
-                self.call,
+                &tree_counters::history_call(self.call, self.path),
                 &guard.breakers,
                 observed.map(|observed| &observed.breakers),
             );
@@ -463,9 +481,7 @@ impl UnappliedDecision<'_> {
                 self.path,
                 accounts,
                 &self.decision.reason,
-                &self
-                    .evaluation
-                    .approver_findings(self.path, &self.decision.reason),
+                self.evaluation,
             ),
         };
         Outcome {
@@ -492,6 +508,7 @@ impl UnappliedDecision<'_> {
         let meter = accounts.denying_meter(&decision.reason);
         let retry_delay = || match meter {
             Some(_) => accounts.meters_cover_at().map(|then| then.since(now)),
+            None if decision.reason == Reason::OutcomePending => Some(DurationNs::from_secs(1)),
             None => retry_after(self.path, session, call, &decision.reason, now),
         };
         let is_allowed = decision.verdict == Verdict::Allow;
@@ -546,6 +563,7 @@ impl UnappliedDecision<'_> {
                     call_number: call.call_number,
                     tool: call.tool.clone(),
                     digest: call.digest,
+                    proposal: call.proposal.as_ref().map(|proposal| proposal.digest()),
                 })
             }),
             approval_id: outcome.approval.clone(),
@@ -562,6 +580,7 @@ impl UnappliedDecision<'_> {
         match &self.decision.reason {
             Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
             Reason::RateExceeded | Reason::WindowExceeded => true,
+            Reason::UnresolvedExecution | Reason::OutcomePending => true,
             reason if accounts.denying_meter(reason).is_some() => true,
             Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_is_blocked_by_holds(),
             Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
@@ -575,6 +594,13 @@ impl UnappliedDecision<'_> {
     /// never does.
     fn trips(&self, session: &Session, is_transient: bool) -> bool {
         let decision = &self.decision;
+        // An agent cannot know the level of a call in advance, so these denials are not misbehavior.
+        if matches!(
+            decision.reason,
+            Reason::LevelExceeded(_) | Reason::EvidenceMissing | Reason::ApprovalVoid
+        ) {
+            return false;
+        }
         // A model call that lacks budget does not trip the breaker, so that its client keeps getting
         // the message that names the budget, and can continue as soon as the budget is raised.
         let is_exempt_model_call =
@@ -607,9 +633,10 @@ impl UnappliedDecision<'_> {
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),
             // A retransmitted request (rule R3) is not misbehavior, and neither is a call that
-            // arrives while another one is pending.
+            // arrives while another one is pending or unresolved (U1).
             TripPolicy::EveryDenial
-                if decision.rule == Rule::R3 || decision.reason == Reason::SessionPaused =>
+                if matches!(decision.rule, Rule::R3 | Rule::U1)
+                    || decision.reason == Reason::SessionPaused =>
             {
                 false
             }
@@ -619,6 +646,26 @@ impl UnappliedDecision<'_> {
             TripPolicy::Never => false,
         }
     }
+}
+
+/// Names the ancestor whose halt or open circuit breaker stopped a call, because an operator must act
+/// on that session.
+fn name_stopped_ancestor(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    reply: &mut VerdictReply,
+) -> Result<(), Fault> {
+    if matches!(reply.reason, Reason::RunHalted(_)) {
+        let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), path)?;
+        if let Some((scope, _)) = ancestor_halt(&*ctx.rows, session, &halts)? {
+            reply.blocked_by = Some(scope.to_string());
+        }
+    } else if reply.reason == Reason::CircuitOpen {
+        let tripped = path.ancestors().iter().rfind(|ancestor| ancestor.trip.is_some());
+        reply.blocked_by = tripped.map(|ancestor| format!("session/{}", ancestor.id));
+    }
+    Ok(())
 }
 
 /// Creates the ticket for an allowed call, if the guard issues tickets. A ticket is a single-use

@@ -32,6 +32,9 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use crate::encoding::Canonical;
 use crate::principal::AgentPattern;
 use crate::refusal::InvalidError;
+use crate::row::delegation::{DELEGATION_DEPTH_MAX, DELEGATION_FANOUT_MAX};
+use crate::row::level::{Level, check_levels};
+use crate::row::outcome::UnresolvedPolicy;
 use crate::row::price::{Prices, TokenPrice};
 
 /// The maximum length of a list in a guard. Guards are read for every call.
@@ -278,6 +281,12 @@ guard! {
     60 max_stopped_runs: u32 = DEFAULT_MAX_STOPPED_RUNS, smaller, not_zero;
     /// The number of idle runs with labels at which an agent cannot start new runs.
     61 max_labeled_runs: u32 = DEFAULT_MAX_LABELED_RUNS, smaller, not_zero;
+    /// The number of levels of delegated sessions below a root. Zero forbids delegation.
+    87 max_delegation_depth: u32 = 3, smaller, valid_delegation_depth;
+    /// The maximum number of open children of one session.
+    88 max_delegation_fanout: u32 = 16, smaller, valid_delegation_fanout;
+    /// The longest lifetime of a delegated session.
+    89 max_delegation_ttl: DurationNs = DurationNs::from_secs(3600), smaller;
     /// Whether an error marker in a call's parameters lowers the repeat limit by one.
     62 error_signals_in_params: bool = false, either;
     /// The models that may be called. `None` allows every model, and an empty list allows none.
@@ -285,10 +294,24 @@ guard! {
     /// The directories in which the agent may change files and run project code. The item `.`
     /// stands for the project directory that a call reports.
     65 workspace: Option<Vec<String>> = None, not_merged, bounded_optional_list;
+    /// The highest risk level that a call may have.
+    81 max_level: Option<u32> = None, min_limit;
+    /// The approvers and the evidence that calls need at each risk level, in ascending order.
+    82 levels: Vec<Level> = Vec::new(), not_merged, valid_levels;
+    /// The Ed25519 public keys whose signed statements this guard counts as evidence.
+    83 evidence_keys: Option<Vec<[u8; 32]>> = None, not_merged, bounded_optional_list;
+    /// The tools whose successful calls this guard counts as evidence. `None` means every tool.
+    84 evidence_tools: Option<Vec<ToolPattern>> = None, not_merged, bounded_optional_list;
+    /// The users who may edit this named guard without being operators.
+    85 owners: Vec<Pattern> = Vec::new(), not_merged, bounded_list;
     /// The tool calls whose arguments are recorded.
     100 record_arguments: RecordArguments = RecordArguments::Approvals, larger;
     /// The number of days for which recorded arguments are stored.
     101 argument_retention_days: u32 = 30, larger, valid_retention;
+    /// What happens if the outcome of a call with side effects is unknown.
+    93 unresolved: UnresolvedPolicy = UnresolvedPolicy::Ignore, larger;
+    /// The time after which a tool call that has not been reported is aborted.
+    94 call_deadline: Option<DurationNs> = None, min_limit;
     /// Whether this row only records that the guard was deleted. It keeps the version, so that an
     /// old signed change cannot be replayed, and the parent, which ended sessions still need.
     63 deleted: bool = false, not_merged;
@@ -968,6 +991,26 @@ fn positive(setting: &str, amount: &Option<NanoUsd>) -> Result<(), InvalidError>
     }
 }
 
+fn valid_delegation_depth(setting: &str, value: &u32) -> Result<(), InvalidError> {
+    match *value <= DELEGATION_DEPTH_MAX {
+        true => Ok(()),
+        false => Err(InvalidError::AboveMaximum(
+            setting.to_owned(),
+            DELEGATION_DEPTH_MAX,
+        )),
+    }
+}
+
+fn valid_delegation_fanout(setting: &str, value: &u32) -> Result<(), InvalidError> {
+    match *value <= DELEGATION_FANOUT_MAX {
+        true => Ok(()),
+        false => Err(InvalidError::AboveMaximum(
+            setting.to_owned(),
+            DELEGATION_FANOUT_MAX,
+        )),
+    }
+}
+
 fn not_zero(setting: &str, limit: &u32) -> Result<(), InvalidError> {
     match limit {
         0 => Err(InvalidError::NotPositive(setting.to_owned())),
@@ -1035,6 +1078,11 @@ fn valid_breakers(breakers: &Breakers) -> Result<(), InvalidError> {
 
 fn valid_rules(_: &str, rules: &[Rule]) -> Result<(), InvalidError> {
     check_rules(rules).map_err(|error| InvalidError::PolicyRules(error.to_string()))
+}
+
+fn valid_levels(_: &str, levels: &[Level]) -> Result<(), InvalidError> {
+    check_levels(levels)
+        .map_err(|(field, requirement)| InvalidError::Levels(format!("{field} {requirement}")))
 }
 
 fn valid_prices(prices: &Prices) -> Result<(), InvalidError> {

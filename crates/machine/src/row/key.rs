@@ -90,6 +90,8 @@ decision::stored! {
         80 TokenIndex(String, CredentialId),
         /// The tombstone of erased arguments, by the ID of its scope.
         40 Erasure(String),
+        /// The calls of an agent whose outcome is not known.
+        150 TrackedCalls(OrganizationId, AgentId),
         /// The check-in requirement of a detector.
         160 CheckIn(DetectorId),
     }
@@ -137,6 +139,8 @@ decision::stored! {
         20 UsageHourEnd(UsageOwner),
         /// Deletes the usage rows of the period that starts at this time.
         21 UsageExpiry(Interval, Timestamp),
+        /// Aborts a call that has not been reported by its deadline.
+        150 CallDeadline(SessionId, u64),
         /// Pauses the scope of a detector that has not checked in.
         160 CheckInDeadline(DetectorId),
     }

@@ -15,11 +15,11 @@
 
 use audit::facts::{Bytes, CallMetadata, DecisionInputs};
 use decision::breaker::session_limits::{timed_out, total_calls_reached};
-use decision::facts::Mode;
+use decision::facts::{Mode, OutcomeBlock};
 use decision::policy::{Denied, Matched};
 use decision::{
-    ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, ProbabilisticDraw,
-    Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
+    ApprovalId, BudgetFacts, Decision, Digest, Facts, HitlRule, HumanDecision, NanoUsd, PerBillion,
+    ProbabilisticDraw, Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
 };
 
 use crate::active_halts::ActiveHalts;
@@ -27,10 +27,12 @@ use crate::apply_context::ApplyContext;
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
+use crate::guard::levels;
 use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
 };
+use crate::session_tree::add_inherited_stops;
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
     candidate, current_call, identical_last_call, subagent, window_exceeded,
@@ -229,12 +231,14 @@ impl CallApproval {
     }
 }
 
-/// Returns whether the decision on `approval` applies to the subagent, tags and directories of
-/// `call`. A rejection applies to all of them, so that an agent cannot ask again by delegating the
-/// call.
+/// Returns whether the decision on `approval` applies to the subagent, tags, directories and
+/// proposal of `call`. A rejection applies to all of them, so that an agent cannot ask again by
+/// delegating the call.
 fn applies_to_caller(approval: &Approval, call: &PreExec) -> bool {
     approval.status == ApprovalStatus::Rejected
-        || (approval.subagent.as_deref() == call.subagent_name() && approval.tags == call.tags)
+        || (approval.subagent.as_deref() == call.subagent_name()
+            && approval.tags == call.tags
+            && approval.proposal.as_ref().map(|reviewed| &reviewed.proposal) == call.proposal.as_deref())
 }
 
 /// Finds an approval in this session for the same tool, parameters, subagent and tags. A granted
@@ -314,6 +318,7 @@ pub(crate) struct CallFacts<'a> {
     pub model: Option<&'a ModelPlan>,
     pub halts: ActiveHalts,
     pub nonces: &'a Nonces,
+    pub outcome_block: Option<OutcomeBlock>,
     pub now: Timestamp,
     /// A random value for probabilistic denial.
     pub random_draw: u32,
@@ -346,8 +351,11 @@ impl CallFacts<'_> {
         let Some(approval) = &self.approval.approval else {
             return facts;
         };
-        // An approval never lets a model call exceed a limit.
-        let is_unchanged = approval.calls_before == self.session.total_calls && self.model.is_none();
+        // An approval never lets a model call exceed a limit. The count of a delegated session does
+        // not show whether other sessions of its tree have made calls.
+        let is_unchanged = approval.calls_before == self.session.total_calls
+            && self.model.is_none()
+            && self.session.delegation.is_none();
         if is_unchanged || !decide(&facts).approved {
             return facts;
         }
@@ -395,8 +403,13 @@ impl CallFacts<'_> {
         let approval_rule = matched().find_map(|found| found.approval_rule.as_ref());
         let denied = select_denial(matched());
         let needs_params = guard.require_params || matched().any(|found| found.params_needed);
-        let calls = session.total_calls.saturating_sub(session.total_calls_base);
-        Facts {
+        let root = self.path.root().unwrap_or(session);
+        let calls = root.total_calls.saturating_sub(root.total_calls_base);
+        let risk = match mode {
+            Mode::Enforce => &self.evaluation.risk,
+            Mode::Observe => &self.evaluation.observed_risk,
+        };
+        let mut facts = Facts {
             halt: self.halts.halt.clone(),
             pause: self.halts.pause.clone(),
             status: match self.approval.can_proceed {
@@ -416,6 +429,7 @@ impl CallFacts<'_> {
             nonce: Some(call.nonce),
             digest: self.approval.digest(call, accounts),
             nonce_seen: self.nonces.has(call.nonce),
+            outcome_block: self.outcome_block,
             transition: self.approval.transition,
             delegation_failed: self.delegation_failed(),
             model_not_allowed: self.path.refuses_model(call, mode),
@@ -449,6 +463,15 @@ impl CallFacts<'_> {
             on_deny_rules: guard.on_deny_rules,
             opaque: call.params == Params::Opaque,
             policy_hitl: approval_rule.map(|rule| rule.as_str()),
+            level_hitl: risk.needs_approval.then_some(risk.level),
+            level_exceeded: risk.is_too_high.then_some(risk.level),
+            evidence_missing: risk.lacks_evidence,
+            approval_void: self.approval.granted().is_some()
+                && levels::is_void(
+                    self.path,
+                    self.approval.approval.as_deref(),
+                    self.evaluation.risk.level,
+                ),
             // A denied model call usually ends the run, so it is never denied at random.
             draw: guard
                 .probabilistic
@@ -459,7 +482,17 @@ impl CallFacts<'_> {
                 }),
             mode,
             ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
+        };
+        if let Some(root) = self.path.root() {
+            add_inherited_stops(&mut facts, session, self.path.ancestors(), self.now);
+            // A new budget is always full, so the threshold must also apply to that of the root.
+            if let HitlRule::OnThreshold(ratio) = facts.hitl
+                && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
+            {
+                facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
+            }
         }
+        facts
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -471,8 +504,11 @@ impl CallFacts<'_> {
     }
 
     /// Returns the name of the failed check if the session's named guard no longer permits its
-    /// agent.
+    /// agent, or if a guard no longer permits a delegation of this depth.
     fn delegation_failed(&self) -> Option<&'static str> {
+        if self.session.depth() > self.path.effective().max_delegation_depth {
+            return Some("depth_exceeded");
+        }
         let named = self.session.guard.as_ref()?;
         let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
         (!guard.permits_agent(&self.session.agent)).then_some("guard_not_permitted")
@@ -504,6 +540,7 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
         input_tokens: model_call.map(|model_call| model_call.input_tokens),
         price_table: model_call.map(|model_call| model_call.quote.table.as_str()),
         hosted_tools: hosted_tools.map(ToString::to_string).collect(),
+        proposal: call.proposal.as_ref().map(|proposal| proposal.digest()),
         ..CallMetadata::default()
     }
 }

@@ -50,6 +50,31 @@ pub struct Generator {
 /// The number of recent commands that are kept for resending.
 const MAX_RECENT_COMMANDS: usize = 64;
 
+/// Returns a command that reconciles each tracked call.
+pub fn reconcile_commands(rows: &Rows) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for entry in rows {
+        let (machine::row::Key::TrackedCalls(organization, agent), machine::row::Row::TrackedCalls(tracked)) =
+            entry
+        else {
+            continue;
+        };
+        commands.extend(tracked.calls.iter().map(|call| {
+            Command::ReconcileCall(machine::command::ReconcileCall {
+                by: root(),
+                session: call.session.clone(),
+                call_number: call.number,
+                justification: "test".into(),
+                request: request(&format!("reconcile-{}-{}", call.session, call.number), ""),
+                organization: organization.clone(),
+                agent: agent.clone(),
+                outcome: machine::row::outcome::ReconciledOutcome::Executed,
+            })
+        }));
+    }
+    commands
+}
+
 impl Generator {
     /// Returns the commands that initialize a cluster with the given default guard, budgets for two
     /// organizations, a guard tree and three sessions.
@@ -179,6 +204,7 @@ impl Generator {
                 self.recent_commands.get(index)?.clone()
             }
             Step::Register { .. } => Command::Register(self.register(rows, step)?),
+            Step::Delegate { .. } => self.delegate(rows, step)?,
             Step::Restart(index) => {
                 let (id, agent) = self.session_at(*index)?;
                 let session = rows.session(id).unwrap()?;
@@ -271,6 +297,8 @@ impl Generator {
                 justification: "test".into(),
                 request: admin_request(*request, &format!("{action:?} {session}")),
             }),
+            Step::AbortCall(session, hold, request) => self.abort_call(rows, *session, *hold, *request)?,
+            Step::ReconcileCall(index) => reconcile_commands(rows).into_iter().nth(*index)?,
             Step::ClearLabels(session, request) => Command::ClearLabels(machine::command::ClearLabels {
                 by: root(),
                 session: self.session_at(*session)?.0.clone(),
@@ -317,7 +345,8 @@ impl Generator {
             return None;
         };
         if resume.is_none() {
-            self.free_slot(rows)?;
+            // The last two slots are for delegated sessions.
+            self.free_slot(rows).filter(|slot| *slot < SESSIONS - 2)?;
         }
         let resume = match resume {
             Some(index) => Some(self.session_at(*index)?.0.clone()),
@@ -345,6 +374,31 @@ impl Generator {
             limits: None,
             software: None,
         })
+    }
+
+    fn delegate(&self, rows: &Rows, step: &Step) -> Option<Command> {
+        let Step::Delegate {
+            session,
+            budget,
+            ttl,
+            has_one_tool,
+            request,
+        } = step
+        else {
+            return None;
+        };
+        self.free_slot(rows)?;
+        let (parent, agent) = self.session_at(*session)?.clone();
+        Some(Command::Delegate(machine::command::Delegate {
+            by: agent_principal(agent),
+            parent,
+            request: admin_request(*request, &format!("{step:?}")),
+            tools: has_one_tool.then(|| vec![decision::ToolPattern::parse("tool-0").unwrap()]),
+            budget: budget.map(NanoUsd::new),
+            ttl: Some(DurationNs::from_secs(*ttl)),
+            max_level: request.is_multiple_of(4).then_some(1),
+            secret: Some(digest(0)),
+        }))
     }
 
     fn pre_exec(&self, rows: &Rows, call: &Call) -> Option<PreExec> {
@@ -386,6 +440,7 @@ impl Generator {
             // Only the calls with sample arguments 1 name a model, so that some calls have none.
             model: (call.digest == 1).then(|| "model-1".to_owned()),
             tokens: call.cost.map(i64::unsigned_abs),
+            proposal: (call.params >= 12).then(|| super::sample_values::proposal(call.params >= 17)),
             ..PreExec::new(
                 agent_principal(agent),
                 session,
@@ -417,6 +472,10 @@ impl Generator {
             estimate: Some(approval.estimate),
             nonce: approval.nonce,
             approval: Some(id),
+            proposal: approval
+                .proposal
+                .as_ref()
+                .map(|reviewed| Box::new(reviewed.proposal.clone())),
             ..PreExec::new(
                 agent_principal(agent),
                 approval.session.clone(),
@@ -438,6 +497,18 @@ impl Generator {
         call.rules = rule_results(rows, &call, arguments.unwrap_or(7), false);
         call.request = request.map(|id| call_request(&call, id));
         Some(call)
+    }
+
+    fn abort_call(&self, rows: &Rows, session: usize, hold: usize, request: u16) -> Option<Command> {
+        let session = self.session_at(session)?.0.clone();
+        let call_number = hold_at(rows, &session, hold)?;
+        Some(Command::AbortCall(machine::command::AbortCall {
+            by: root(),
+            request: admin_request(request, &format!("abort {session} {call_number}")),
+            session,
+            call_number,
+            justification: "test".into(),
+        }))
     }
 
     fn post_exec(&self, rows: &Rows, report: &Report) -> Option<PostExec> {
@@ -467,7 +538,11 @@ impl Generator {
             }),
             tokens_in: *tokens,
             tokens_out: 0,
-            execution: machine::command::Execution::Completed,
+            execution: match (success, partial, number % 3) {
+                (false, false, 1) => machine::command::Execution::Unknown,
+                (false, false, 2) => machine::command::Execution::Aborted,
+                _ => machine::command::Execution::Completed,
+            },
             attempt: None,
             // Only reports with ten or more tokens name a model, so that both cases occur.
             model: (*tokens > 9).then(|| "model-1".to_owned()),

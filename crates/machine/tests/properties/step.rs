@@ -46,6 +46,14 @@ pub enum Step {
     },
     Report(Report),
     Heartbeat(usize),
+    /// Opens a child session. `ttl` is in seconds.
+    Delegate {
+        session: usize,
+        budget: Option<i64>,
+        ttl: u64,
+        has_one_tool: bool,
+        request: u16,
+    },
     End(usize),
     /// Ends a session and registers again with its session key, as an agent does when it restarts.
     Restart(usize),
@@ -107,6 +115,10 @@ pub enum Step {
     },
     /// Clears the labels of a session. The fields are the session index and the request ID.
     ClearLabels(usize, u16),
+    /// Aborts a call. The fields are the session index, the index of a hold, and the request ID.
+    AbortCall(usize, usize, u16),
+    /// Reconciles a call. The field is the index of a tracked call.
+    ReconcileCall(usize),
     ControlSession {
         session: usize,
         action: SessionAction,
@@ -153,6 +165,7 @@ pub enum DecisionKind {
     Modify(u8, u64),
     Defer,
     Escalate,
+    Revoke,
 }
 
 #[derive(Debug, Clone)]
@@ -203,8 +216,12 @@ pub fn step() -> impl Strategy<Value = Step> {
         6 => follow_steps(),
         9 => reports().prop_map(Step::Report),
         1 => session().prop_map(Step::Heartbeat),
+        1 => (session(), 0..2_usize, request()).prop_map(|(session, hold, request)| Step::AbortCall(session, hold, request)),
+        1 => (0..2_usize).prop_map(Step::ReconcileCall),
         1 => session().prop_map(Step::End),
         2 => session().prop_map(Step::Restart),
+        3 => (session(), proptest::option::of(0..12_i64), 50..400_u64, flag(0.2), request())
+            .prop_map(|(session, budget, ttl, has_one_tool, request)| Step::Delegate { session, budget, ttl, has_one_tool, request }),
         4 => Just(Step::FireTimers),
         9 => budget_steps(),
         2 => (0..GUARD_SCOPES.len(), 0..GUARDS, flag(0.1), request())
@@ -223,7 +240,7 @@ pub fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The number of sessions that steps can refer to.
-pub const SESSIONS: usize = 3;
+pub const SESSIONS: usize = 5;
 
 fn session() -> impl Strategy<Value = usize> {
     0..SESSIONS
@@ -336,6 +353,7 @@ fn decide_steps() -> impl Strategy<Value = Step> {
         3 => (0..3_u8, prop_oneof![Just(0_u64), 1..12_u64]).prop_map(|(digest, nonce)| DecisionKind::Modify(digest, nonce)),
         1 => Just(DecisionKind::Defer),
         1 => Just(DecisionKind::Escalate),
+        1 => Just(DecisionKind::Revoke),
     ];
     (0..USERS, 0..4_usize, decision, flag(0.1), request()).prop_map(
         |(by, approval, decision, stale, request)| Step::Decide {

@@ -252,6 +252,7 @@ fn kind(command: &Command) -> &'static str {
     match command {
         Command::Init(_) => "Init",
         Command::Register(_) => "Register",
+        Command::Delegate(_) => "Delegate",
         Command::PreExec(_) => "PreExec",
         Command::PostExec(_) => "PostExec",
         Command::RecordHeartbeats(_) => "RecordHeartbeats",
@@ -286,6 +287,8 @@ fn kind(command: &Command) -> &'static str {
         Command::Redeem(_) => "Redeem",
         Command::ActivateVersion(_) => "ActivateVersion",
         Command::ResetLatch(_) => "ResetLatch",
+        Command::AbortCall(_) => "AbortCall",
+        Command::ReconcileCall(_) => "ReconcileCall",
         Command::RetireKey(_) => "RetireKey",
         Command::SetRevocation(_) => "SetRevocation",
         Command::IssueCredential(_) => "IssueCredential",

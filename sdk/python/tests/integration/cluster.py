@@ -158,7 +158,10 @@ class ThreeNodeCluster(ClusterAdmin):
     def post(self, node: int, path: str, body: Any, token: str = "") -> Any:
         """Sends a request to the node with this index, and returns the body of its response."""
         tls = ssl.create_default_context(cafile=self.ca)
-        headers = {"authorization": f"Bearer {token or self.api_key}"}
+        headers = {
+            "authorization": f"Bearer {token or self.api_key}",
+            "idempotency-key": os.urandom(16).hex(),
+        }
         with closing(HTTPSConnection(self.https[node], context=tls, timeout=60)) as connection:
             connection.request("POST", path, json.dumps(body), headers)
             response = connection.getresponse()
