@@ -217,6 +217,12 @@ bench-inspection: setup-build ## Measure the time to inspect a shell command.
 bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the default of 5 million.
 	@ENTRIES=$(ENTRIES) $(CARGO) bench --locked --package haltgate-server --bench audit_search
 
+.PHONY: bench-simulation
+bench-simulation: release setup-test ## Check and time the policy simulation of 20,000 calls, or CALLS.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate SIMULATED_CALLS=$(or $(CALLS),20000) \
+	  UV_PYTHON_DOWNLOADS=never uv run --quiet --no-project --with ./sdk/python --with pytest \
+	  python -B -m pytest -qs sdk/python/tests/test_policy_simulation.py -k equal_real_verdicts
+
 .PHONY: bench-retention
 bench-retention: release ## Check disk use, memory and archive size; CALLS and NODES replace 3 million and 3.
 	@$(CARGO) test --locked --release --package chaos --test process_tests -- \

@@ -85,6 +85,7 @@ const LAYERS: &[&str] = &[
     "step::session",
     "step",
     "breaker_sim",
+    "policy_sim",
     "op::",
     "op",
     "apply",

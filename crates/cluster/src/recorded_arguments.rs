@@ -18,7 +18,7 @@ use decision::params::redact::{RECORDED_BYTES_MAX, redact};
 use decision::params::secret::MarkedParams;
 use decision::{ApprovalId, Digest, DurationNs, SessionId, Timestamp, ToolName};
 use futures::future::join_all;
-use machine::recorded_call::{CallQuery, RecordedCall, Stage};
+use machine::recorded_call::{CallAttributes, CallQuery, RecordedCall, Stage};
 use machine::row::{Cluster, Erasure, Fault, Read as _, Session};
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
@@ -64,6 +64,7 @@ pub struct NewRecord {
     pub approval: Option<ApprovalId>,
     pub digest: Digest,
     pub params: MarkedParams,
+    pub attributes: Option<CallAttributes>,
     pub called_at: Timestamp,
     pub retention: DurationNs,
 }
@@ -135,6 +136,7 @@ impl ArgumentRecorder {
         };
         let parts = record.params.secrets.iter().map(String::len);
         let parts = parts.chain([record.params.json.len()]);
+        let parts = parts.chain(record.attributes.as_ref().map(CallAttributes::size));
         match memory.try_acquire(caller, parts.fold(QUEUED_RECORD_BYTES, usize::saturating_add)) {
             Some(permit) => {
                 self.queue.lock().push((record, permit));
@@ -169,6 +171,18 @@ impl ArgumentRecorder {
         self.retain_current(&mut records)?;
         let calls = query.merge(records);
         Ok(FoundCalls { calls, unreachable })
+    }
+
+    /// Returns this node's records of the calls that received these verdicts. This blocks. The
+    /// caller must first perform a linearizable read, so that this node has applied all erasures.
+    ///
+    /// # Errors
+    /// Fails if the database or the replicated state cannot be read.
+    pub fn for_verdicts(&self, verdicts: &[&audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
+        self.write_queue();
+        let mut records = self.store.for_verdicts(verdicts)?;
+        self.retain_current(&mut records)?;
+        Ok(records)
     }
 
     /// Returns the number of calls on this node that an erasure would apply to.
@@ -312,6 +326,7 @@ impl ArgumentRecorder {
             truncated: params.truncated,
             called_at: new.called_at,
             expires_at: new.called_at.plus(new.retention),
+            attributes: new.attributes.filter(CallAttributes::can_be_recorded),
         })
     }
 

@@ -16,6 +16,7 @@ mod postings;
 mod query;
 #[cfg(feature = "testing")]
 mod sample_log;
+mod simulation;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ use self::database::Database;
 pub use self::indexer::Indexer;
 #[cfg(feature = "testing")]
 pub use self::sample_log::SampleLog;
+pub use self::simulation::SimulationEntries;
 
 /// The name of the index's directory in the data directory.
 pub const DIRECTORY: &str = "search";

@@ -37,8 +37,9 @@ mod telemetry;
 mod tls;
 mod verdict_pipeline;
 
-#[cfg(feature = "testing")]
 pub use audit_index::{AuditIndex, SampleLog};
+#[cfg(feature = "testing")]
+pub use cluster::PROBE_ORGANIZATION;
 pub use cluster::{Clock, SystemClock};
 pub use config::{Config, ConfigError};
 pub use http::probes::LimitedListener;

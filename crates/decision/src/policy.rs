@@ -44,7 +44,7 @@ pub use value::Scalar;
 use crate::inspector_signal::{Signal, Signals};
 use crate::session_labels::Labels;
 use crate::tool_catalog::{LEVEL_MAX, Tool};
-use crate::value::id::{Keyword, RuleId};
+use crate::value::id::{Keyword, RuleId, ToolName};
 use crate::value::money::NanoUsd;
 use crate::value::wildcard_pattern::{Pattern, ToolPattern};
 use crate::work_limit::Fuel;
@@ -365,8 +365,18 @@ impl Rule {
             && !self.given.as_ref().is_some_and(StateCondition::tests_tool)
     }
 
+    /// Returns whether the rule is evaluated for calls to `tool`.
+    pub fn applies_to(&self, tool: &ToolName) -> bool {
+        if tool.is_model_call() && !self.applies_to_model_calls() {
+            return false;
+        }
+        // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
+        // changing the case of a tool name.
+        self.tools.is_empty() || self.tools.iter().any(|pattern| pattern.matches_ignore_case(tool))
+    }
+
     /// Returns whether the rule denies a call or requires approval for it.
-    fn stops_calls(&self) -> bool {
+    pub fn stops_calls(&self) -> bool {
         matches!(self.effect, Effect::Deny { .. } | Effect::Ask)
     }
 
@@ -402,14 +412,7 @@ impl Rule {
         context: &CallContext<'_>,
         fuel: &mut Fuel,
     ) -> Option<bool> {
-        if call.tool.is_model_call() && !self.applies_to_model_calls() {
-            return Some(false);
-        }
-        // Rules only restrict, so it is safe to ignore case. This prevents bypassing a rule by
-        // changing the case of a tool name.
-        let matches_tool = |pattern: &ToolPattern| pattern.matches_ignore_case(call.tool);
-        let tool_matches = self.tools.is_empty() || self.tools.iter().any(matches_tool);
-        if !tool_matches || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
+        if !self.applies_to(call.tool) || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
         if let Some(patterns) = &self.signals

@@ -48,6 +48,9 @@ impl RpcClient {
     }
 }
 
+/// The timeout of a policy simulation, which can take longer than the default deadline.
+const SIMULATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
+
 /// Calls RPCs on behalf of the caller of one HTTP request. Handlers receive it as an Axum
 /// extractor.
 #[derive(Debug)]
@@ -117,7 +120,11 @@ impl CallerClient {
         let mut grpc = self.ready().await;
         let path = PathAndQuery::from_static(M::RPC.route());
         let codec = ProstCodec::<M, M::Reply>::default();
-        grpc.unary(self.request(message), path, codec).await
+        let mut request = self.request(message);
+        if M::RPC == wire::rpc::Rpc::GuardsSimulate {
+            request.set_timeout(SIMULATION_TIMEOUT);
+        }
+        grpc.unary(request, path, codec).await
     }
 
     /// Calls a server-streaming RPC.

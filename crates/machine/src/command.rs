@@ -1051,6 +1051,8 @@ decision::stored! {
         0 by: Principal,
         /// The calls whose arguments the node returns.
         1 sessions: Vec<ViewedCalls>,
+        /// For a policy simulation, the number of each organization's records that it has read.
+        2 simulated: Option<BTreeMap<OrganizationId, u64>>,
     }
 
     /// Some calls of one session. The session's own row may no longer exist.

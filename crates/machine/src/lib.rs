@@ -43,6 +43,7 @@ pub mod guard;
 #[cfg(feature = "invariants")]
 pub mod invariants;
 mod op;
+pub mod policy_sim;
 mod principal;
 pub mod query;
 pub mod recorded_call;

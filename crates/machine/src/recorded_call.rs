@@ -5,13 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use decision::{AgentId, ApprovalId, Digest, OrganizationId, SessionId, Timestamp, ToolName};
+use decision::params::redact::has_secret;
+use decision::{AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, SessionId, Timestamp, ToolName};
 
 use crate::row::erasure::{Erasure, ErasureScope};
 use crate::row::{Fault, Key, Read as _, Row, Rows};
 
 /// The maximum number of calls or approvals in one query.
 pub const CALLS_PER_QUERY_MAX: usize = 200;
+/// The maximum size of a call's recorded tags and directories, in bytes. It is a fourth of the
+/// limit for arguments, so that the records of one query still fit into a gRPC message.
+const ATTRIBUTE_BYTES_MAX: usize = 2 << 10;
 
 decision::stored! {
     /// The redacted arguments of a call at one stage. A record never changes, so nodes can merge
@@ -41,6 +45,21 @@ decision::stored! {
         10 called_at: Timestamp,
         /// The log time at which the record is deleted.
         11 expires_at: Timestamp,
+        /// The other inputs of policy rules, or `None` if they were not recorded.
+        12 attributes: Option<CallAttributes>,
+    }
+
+    /// The inputs of policy rules that are neither arguments nor in the audit log. Only policy
+    /// simulation reads them.
+    pub struct CallAttributes {
+        /// The call's tags.
+        0 tags: BTreeMap<String, String>,
+        /// The working directory that the call reported.
+        1 cwd: Option<String>,
+        /// The project directory that the call reported.
+        2 project_dir: Option<String>,
+        /// The agent's estimate of the cost.
+        3 estimate: Option<NanoUsd>,
     }
 
     /// Selects recorded calls.
@@ -68,6 +87,32 @@ decision::numbers! {
         3 Requested,
         /// The call was allowed without an approval.
         4 Allowed,
+    }
+}
+
+impl CallAttributes {
+    /// Returns the length of the tags and directories, in bytes.
+    pub fn size(&self) -> usize {
+        self.texts()
+            .map(|(name, text)| name.len().saturating_add(text.len()))
+            .sum()
+    }
+
+    /// Returns whether the attributes are within their size limit and contain no detected secret.
+    pub fn can_be_recorded(&self) -> bool {
+        self.size() <= ATTRIBUTE_BYTES_MAX && !self.texts().any(|(name, text)| has_secret(name, text))
+    }
+
+    fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
+        let directories = self
+            .cwd
+            .iter()
+            .chain(&self.project_dir)
+            .map(|path| ("", path.as_str()));
+        self.tags
+            .iter()
+            .map(|(name, text)| (name.as_str(), text.as_str()))
+            .chain(directories)
     }
 }
 

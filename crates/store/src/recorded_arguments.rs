@@ -225,6 +225,29 @@ impl RecordedArguments {
         })
     }
 
+    /// Returns the record of each verdict's call, if there is one. The caller must remove the
+    /// records that have expired or been erased.
+    ///
+    /// # Errors
+    /// Fails if the database fails.
+    pub fn for_verdicts(&self, verdicts: &[&audit::Entry]) -> Result<Vec<RecordedCall>, StoreError> {
+        self.run(false, |connection| {
+            // A call that was sent several times can have several records.
+            let mut statement = connection.prepare(
+                "SELECT record FROM calls WHERE session = ? AND call_number = ? AND digest = ? \
+                 ORDER BY called_at = ? DESC LIMIT 1",
+            )?;
+            let mut found = Vec::new();
+            for entry in verdicts {
+                let (number, time) = (integer(entry.call_number), integer(entry.timestamp.nanos()));
+                let key = params![entry.session_id, number, entry.tool_params_hash, time];
+                let bytes: Option<Vec<u8>> = statement.query_row(key, |row| row.get(0)).optional()?;
+                found.extend(bytes.and_then(|bytes| minicbor::decode::<RecordedCall>(&bytes).ok()));
+            }
+            Ok(found)
+        })
+    }
+
     /// Returns the next encoded records after `position` in the order of their insertion, each with
     /// its position.
     ///

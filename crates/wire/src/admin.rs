@@ -20,6 +20,7 @@ pub mod effective_guard;
 pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
+pub mod policy_simulation;
 pub mod recorded_arguments;
 pub mod run;
 pub mod service_token;

@@ -148,7 +148,7 @@ pub fn find_sessions(message: &proto::AuditFindSessionsRequest) -> Result<FindSe
 }
 
 /// Returns a filter that has only a time range.
-fn time_range(since_ns: i64, until_ns: i64) -> Result<Filter, ValidationError> {
+pub(crate) fn time_range(since_ns: i64, until_ns: i64) -> Result<Filter, ValidationError> {
     let time = |field, nanos| match u64::try_from(nanos) {
         Ok(nanos) => Ok((nanos > 0).then_some(Timestamp::from_nanos(nanos))),
         Err(_) => reject(field, "must be 0 or more"),

@@ -22,6 +22,7 @@ pub(crate) mod setting;
 
 use std::collections::BTreeMap;
 
+pub(crate) use self::limits::setting_key;
 use decision::{Pattern, ToolPattern};
 pub use limits::limits;
 use machine::row::guard::LIST_MAX;

@@ -70,6 +70,7 @@ macro_rules! rpcs {
                 GuardsGet             Get                 get(GuardsGetRequest)                            GuardsGetResponse             READ            one
                 GuardsList            List                list(GuardsListRequest)                          GuardsListResponse            READ            one
                 GuardsCheck           Check               check(GuardsCheckRequest)                        GuardsCheckResponse           READ            one
+                GuardsSimulate        Simulate            simulate(GuardsSimulateRequest)                  GuardsSimulateResponse        READ            one
             }
             "haltgate.admin.v1.Approvals" = admin_v1::approvals_server::{Approvals, ApprovalsServer}, approvals, Urgent {
                 ApprovalsList         List                list(ApprovalsListRequest)                       ApprovalsListResponse         READ            one

@@ -58,6 +58,19 @@ pub enum Audit {
         "haltgate audit verify recent.jsonl --archive s3://acme-audit/haltgate --keys keys.json",
     ])]
     Verify(Box<VerifyAudit>),
+    /// Write a compliance evidence report from an exported audit log.
+    ///
+    /// The report cites the audit entries that are evidence for each control, and lists controls
+    /// without evidence as gaps. It does not claim compliance. It is HTML unless you pass `--output
+    /// json` or the name of the output file ends in `.json`.
+    ///
+    /// The export is verified first. No report is written if it is invalid (exit status 1) or not
+    /// authenticated (exit status 5).
+    #[command(after_help = examples![
+        "haltgate audit report soc2 audit.jsonl --keys keys.json --from 2026-01-01 --to 2026-07-01 --out soc2.html",
+        "haltgate audit report gdpr audit.jsonl --keys keys.json --redact --output json",
+    ])]
+    Report(Box<ReportAudit>),
     /// Print a signed checkpoint of the audit log.
     ///
     /// Store the checkpoint outside the cluster. `haltgate audit verify --checkpoint` can then
@@ -230,7 +243,53 @@ pub struct TakeCheckpoint {
     pub cache: Option<PathBuf>,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Framework {
+    Soc2,
+    Iso27001,
+    Gdpr,
+    EuAiAct,
+}
+
 #[derive(Debug, Args)]
+pub struct ReportAudit {
+    /// Standard or regulation whose controls are listed.
+    pub framework: Framework,
+    /// File created by `haltgate audit export`.
+    #[arg(required_unless_present = "archive")]
+    pub export: Option<PathBuf>,
+    /// Start of the period: a date, an RFC 3339 time or an age such as `90d`. Dates and times are
+    /// in UTC. The default is the start of the export.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub from: Option<i64>,
+    /// End of the period, which is not included. The default is the end of the export.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub to: Option<i64>,
+    /// Output file. The default is standard output.
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+    /// Replace identities with pseudonyms, and omit free text such as justifications.
+    #[arg(long)]
+    pub redact: bool,
+    /// Trusted public keys: the stored output of `haltgate audit key list --output json`.
+    #[arg(long, value_name = "FILE")]
+    pub keys: Option<PathBuf>,
+    /// Trusted checkpoint, which reveals whether entries were truncated or replaced.
+    #[arg(long, value_name = "FILE")]
+    pub checkpoint: Option<PathBuf>,
+    /// Write the report even if no trusted key or checkpoint authenticates the export. The report
+    /// then contains a warning.
+    #[arg(long)]
+    pub self_signed_ok: bool,
+    /// Directory or `s3://BUCKET/PREFIX` of an audit archive that contains the older entries.
+    #[arg(long, value_name = "LOCATION")]
+    pub archive: Option<store::Location>,
+    /// Expect the log to start at this entry, because the earlier ones were discarded.
+    #[arg(long, value_name = "SEQUENCE", requires = "keys", value_parser = clap::value_parser!(u64).range(2..))]
+    pub first_entry: Option<u64>,
+}
+
+#[derive(Debug, Default, Args)]
 pub struct VerifyAudit {
     /// File created by `haltgate audit export`.
     #[arg(required_unless_present = "archive")]

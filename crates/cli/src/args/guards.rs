@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::time::parse_time;
 use super::{MeterArgs, RemoteArgs, parse_pair};
 
 #[derive(Debug, Subcommand)]
@@ -236,6 +237,14 @@ pub enum Policy {
         r#"haltgate policy check --agent org/acme/agent/bot-1 --tool pay --params '{"amount": 500}'"#,
     ])]
     Check(Box<CheckPolicy>),
+    /// Show how a guard file would have changed the verdicts of recorded calls.
+    ///
+    /// This prints a matrix of recorded and predicted verdicts, with examples. A call whose verdict
+    /// depends on something that was not recorded is counted as undecidable. The guard is not saved.
+    #[command(after_help = examples![
+        "haltgate policy simulate guard.toml --scope org/acme --since 7d",
+    ])]
+    Simulate(Box<SimulatePolicy>),
     /// Run a file of test calls against a guard file, without a cluster.
     ///
     /// This lists each call that gets an unexpected verdict, and exits with status 1 if there are
@@ -263,6 +272,29 @@ pub enum Policy {
         #[arg(long, value_name = "FILE")]
         guard: Option<PathBuf>,
     },
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("timeout", |timeout| timeout.default_value("60s")))]
+pub struct SimulatePolicy {
+    #[command(flatten)]
+    pub remote: RemoteArgs,
+    /// Candidate guard file.
+    pub file: PathBuf,
+    /// Scope whose guard the file replaces, as in `haltgate guard put`. The default is your
+    /// organization, or `default` if you have a cluster-wide role.
+    #[arg(long)]
+    pub scope: Option<String>,
+    /// Start of the time range: an age such as `2h`, `today`, `yesterday`, a date, or an RFC 3339
+    /// time. Dates and times are in UTC.
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
+    pub since: i64,
+    /// End of the time range, which is not included. It has the same forms as `--since`.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub until: Option<i64>,
+    /// Maximum number of examples for each kind of change.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(..=1_000))]
+    pub examples: u32,
 }
 
 #[derive(Debug, Args)]

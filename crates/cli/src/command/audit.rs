@@ -29,6 +29,7 @@ pub mod archive;
 mod checkpoint;
 pub mod explain;
 mod inclusion_proof;
+mod report;
 mod search;
 pub mod signing_keys;
 pub mod verify;
@@ -45,6 +46,7 @@ pub async fn run(command: Audit, output: Output) -> Result<(), CliError> {
         Audit::Search(args) => search::run(*args, output).await,
         Audit::Tail(args) => tail(args, output).await,
         Audit::Verify(args) => Box::pin(verify::run(&args, output)).await,
+        Audit::Report(args) => Box::pin(report::run(*args, output)).await,
         Audit::Export { remote, to, from } => {
             let remote = remote.connect()?;
             let first = match from {

@@ -12,6 +12,7 @@
 pub mod check_text;
 mod evaluate_calls;
 mod run_test_file;
+mod simulate;
 pub mod simulate_breakers;
 mod text_kind;
 
@@ -32,6 +33,7 @@ use crate::output;
 pub async fn run(command: Policy, output: Output) -> Result<(), CliError> {
     match command {
         Policy::Check(args) => check(*args, output).await,
+        Policy::Simulate(args) => Box::pin(simulate::run(*args, output)).await,
         Policy::Test { file, guard } => run_test_file::run(&file, guard, output),
         Policy::Evaluate { file, guard } => evaluate_calls::run(&file, guard.as_deref(), output),
     }

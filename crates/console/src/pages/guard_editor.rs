@@ -1,7 +1,10 @@
 //! Edits a guard in the TOML format of `haltgate guard put`.
 //!
-//! Before saving, the user can validate the draft, see how it differs from the stored guard, and
-//! test a call against it. The page is a single form, so every button preserves all fields.
+//! Before saving, the user can validate the draft, see how it differs from the stored guard, test a
+//! call against it, and simulate it on recorded calls. The page is a single form, so every button
+//! preserves all fields.
+
+mod simulation;
 
 use axum::response::Response;
 use maud::{Markup, html};
@@ -42,6 +45,8 @@ struct Draft {
     params: String,
     cost: String,
     model: String,
+    /// The age of the oldest call to simulate, such as `7d`.
+    since: String,
 }
 
 pub async fn show(query: QueryParams, ctx: PageContext) -> Response {
@@ -75,6 +80,7 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
         params: fields.text("params"),
         cost: fields.text("cost"),
         model: fields.text("model"),
+        since: fields.text("since"),
     };
     let (result, failure_summary) = match fields.text("act").as_str() {
         "put" => {
@@ -95,6 +101,7 @@ pub async fn submit(ctx: PageContext, fields: CsrfForm) -> Response {
             );
         }
         "check" => (test_call(&ctx, &draft, &fields).await, "Could not test the call."),
+        "simulate" => (simulate(&ctx, &draft).await, "Could not simulate the draft."),
         _ => (preview(&ctx, &draft).await, "The draft is not valid."),
     };
     let result = result.map_err(|failure| with_rule_id(&failure, &draft).unwrap_or(failure));
@@ -210,6 +217,16 @@ async fn preview(ctx: &PageContext, draft: &Draft) -> Result<Markup, RpcError> {
         badge(Tone::Good, "The draft is valid"),
         content,
     ))
+}
+
+async fn simulate(ctx: &PageContext, draft: &Draft) -> Result<Markup, RpcError> {
+    Box::pin(simulation::run(
+        ctx,
+        &draft.scope,
+        parse_config(draft)?,
+        &draft.since,
+    ))
+    .await
 }
 
 /// Renders the lines that differ, with a few lines around them.
@@ -332,7 +349,10 @@ fn editor(ctx: &PageContext, draft: &Draft, result: Markup) -> Markup {
         (hidden("scope", &draft.scope))
         div.columns.detail {
             (card("Settings and rules", Markup::default(), file))
-            (card("Test a call", Markup::default(), test))
+            div {
+                (card("Test a call", Markup::default(), test))
+                (simulation::controls(&draft.since))
+            }
         }
     };
     let (name, description) = scope_name(&draft.scope);

@@ -25,6 +25,8 @@ pub struct Indexer {
     /// Admits one query at a time. The others wait here, where they occupy no thread and can be
     /// canceled.
     pub queries: Arc<Semaphore>,
+    /// Admits one policy simulation at a time, because each occupies a processor core.
+    pub simulations: Arc<Semaphore>,
     thread: OnceLock<Thread>,
     is_stopping: AtomicBool,
     /// Locked while the thread runs.
@@ -36,6 +38,7 @@ impl Indexer {
         Self {
             index,
             queries: Arc::new(Semaphore::new(1)),
+            simulations: Arc::new(Semaphore::new(1)),
             thread: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             running: Arc::default(),

@@ -139,7 +139,11 @@ fn read_permitted(log: &impl Log, sequence: u64, filter: &Filter) -> Result<Entr
 
 /// Returns the indexed entries that are in the filter's time range. Log time never decreases, so a
 /// binary search of the log finds them.
-fn time_range(database: &Database, log: &impl Log, filter: &Filter) -> Result<Range<u64>, IndexError> {
+pub(super) fn time_range(
+    database: &Database,
+    log: &impl Log,
+    filter: &Filter,
+) -> Result<Range<u64>, IndexError> {
     let end = database.head.sequence.saturating_add(1);
     let first = log.first()?.min(end);
     let first_at_or_after = |time: Timestamp| {

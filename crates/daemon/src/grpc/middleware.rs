@@ -34,7 +34,7 @@ use crate::telemetry::otlp;
 /// The longest time from a request's headers to the response headers, including the time to receive
 /// the message. A shorter client timeout takes precedence. Streams send their response headers
 /// immediately.
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// The client errors per second that one identity receives without delay. Legitimate clients stay
 /// far below this rate, and unlimited error responses would take CPU time from other callers.

@@ -18,7 +18,7 @@ use decision::inspect::Inspectors;
 use decision::{SessionId, Verdict};
 use machine::command::{PreExec, RuleFacts};
 use machine::query;
-use machine::recorded_call::Stage;
+use machine::recorded_call::{CallAttributes, Stage};
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows};
 use pipeline::evaluate::{self, evaluate_call};
@@ -353,6 +353,12 @@ fn record_arguments(
         approval,
         digest,
         params: marked_params(&message.params_json, &message.secret_params),
+        attributes: Some(CallAttributes {
+            tags: message.tags.clone().into_iter().collect(),
+            cwd: Some(message.cwd.clone()).filter(|path| !path.is_empty()),
+            project_dir: Some(message.project_dir.clone()).filter(|path| !path.is_empty()),
+            estimate: call.estimate,
+        }),
         called_at: reply.position.time,
         retention,
     };

@@ -85,12 +85,27 @@ async fn guard_editor_tests_a_draft_without_saving_it() {
             ("whose", "org/acme/agent/bot-1"),
             ("tool", "pay"),
             ("params", "{}"),
+            ("since", "7d"),
         ];
         post(&node, browser(&ann), "/console/guards/edit", "", &fields).await
     };
     let draft = r#"rules = [{ id = "no-pay", tools = ["pay"] }]"#;
     for (action, scope, config, status, expected) in [
         ("check", "org/acme", draft, 200, "Would be denied"),
+        (
+            "simulate",
+            "org/acme",
+            draft,
+            200,
+            "1 of 1 call would get another verdict",
+        ),
+        (
+            "simulate",
+            "org/globex",
+            draft,
+            403,
+            "Could not simulate the draft.",
+        ),
         ("check", "org/acme/agent/bot-1", "", 200, "Would require approval"),
         ("compare", "org/acme", draft, 200, "<del><samp>- hitl_mode"),
         (

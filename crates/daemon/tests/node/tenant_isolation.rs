@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 46] = [
+const LOOKUPS: [&str; 47] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -125,6 +125,7 @@ const LOOKUPS: [&str; 46] = [
     "Budgets.PreviewDelete, session",
     "Guards.Delete",
     "Guards.Preview",
+    "Guards.Simulate",
     "Guards.Get",
     "Guards.Put",
     "Guards.PutBundle",
@@ -438,6 +439,14 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             })
             .await
             .map(drop),
+        "Guards.Simulate" => {
+            let simulate = admin::GuardsSimulateRequest {
+                scope,
+                config: Some(Default::default()),
+                ..Default::default()
+            };
+            guards.simulate(simulate).await.map(drop)
+        }
         "Guards.Delete" => {
             let delete = admin::GuardsDeleteRequest {
                 request_id,

@@ -57,6 +57,14 @@ pub fn redact(params: &MarkedParams) -> Option<Redacted> {
     Some(Redacted { json, truncated })
 }
 
+/// Returns whether [`redact`] would remove anything from an argument with this name and text.
+pub fn has_secret(name: &str, text: &str) -> bool {
+    let original = Value::Object(vec![(name.into(), Value::String(text.into()))]);
+    let mut redacted = original.clone();
+    remove_secrets(&mut redacted);
+    redacted != original
+}
+
 fn remove_secrets(value: &mut Value<'_>) {
     match value {
         Value::String(text) => remove_from_text(text),

@@ -56,6 +56,14 @@ impl Expr {
         reads(Variable::Model) && !tool_variables.into_iter().any(reads)
     }
 
+    /// Iterates over the names of the variables that the expression reads.
+    pub fn variables(&self) -> impl Iterator<Item = &'static str> {
+        self.nodes.iter().filter_map(|node| match node {
+            Node::Variable(variable) => Some(variable.as_str()),
+            _ => None,
+        })
+    }
+
     /// Returns `false` if the expression can be shown never to be true, without evaluating it for a
     /// specific call.
     pub fn can_be_true(&self) -> bool {

@@ -25,7 +25,7 @@ impl RuleMask {
     }
 
     /// Adds the rule at `index`.
-    pub(super) fn insert(&mut self, index: usize) {
+    pub fn insert(&mut self, index: usize) {
         if let Some(word) = self.0.get_mut(index / 64) {
             *word |= 1 << (index % 64);
         }

@@ -303,7 +303,7 @@ impl RuleEvaluation {
 
     /// Applies the conditions on the tool's catalog entries and on labels to the first phase's
     /// results.
-    fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
+    pub(crate) fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
         (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
         let enforced_tool = self.describe_tool(path, Mode::Enforce, call);
         let observed_tool = path

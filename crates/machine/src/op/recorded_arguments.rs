@@ -28,7 +28,20 @@ pub(crate) fn view(ctx: &mut ApplyContext<'_>, view: &ViewArguments) -> ApplyRes
             .or_default()
             .push(calls);
     }
+    for (organization, _) in view.simulated.iter().flatten() {
+        let error = || AccessError::Scope(Scope::Organization(organization.clone()));
+        ctx.check_access(&view.by, Some(organization), error)?;
+    }
     let mut sequence = 0;
+    for (organization, calls) in view.simulated.iter().flatten() {
+        sequence = ctx.record(Entry {
+            operator_id: view.by.name.clone(),
+            organization_id: organization.to_string(),
+            reason: "recorded arguments were used in a policy simulation".to_owned(),
+            detail: format!("org/{organization} records {calls}"),
+            ..ctx.entry(Kind::ArgumentsViewed)
+        });
+    }
     for (organization, sessions) in by_organization {
         let mut entry = Entry {
             operator_id: view.by.name.clone(),

@@ -32,7 +32,7 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
     let Some(setting) = forbidden_setting(&limits) else {
         return Ok(limits);
     };
-    let key = key(&limits, setting);
+    let key = setting_key(&limits, setting);
     let subject = match key.as_str() {
         "mode" | "budget_scope" | "unsettled_policy" | "hitl_mode" => "cannot have this value",
         _ => "cannot be set",
@@ -58,8 +58,8 @@ fn parse(config: &proto::GuardConfig) -> Result<Guard, ValidationError> {
 }
 
 /// Returns the key with which a guard file expresses a setting, such as `breakers.polling_tools`.
-fn key(limits: &Guard, setting: &Setting) -> String {
-    let config = guard_config(&limits.only(SettingSet::of(&[*setting])));
+pub(crate) fn setting_key(guard: &Guard, setting: &Setting) -> String {
+    let config = guard_config(&guard.only(SettingSet::of(&[*setting])));
     let config = serde_json::to_value(config).unwrap_or_default();
     let first_key = |value: &Value| value.as_object()?.keys().next().cloned();
     match config.get("breakers").and_then(first_key) {

@@ -25,6 +25,7 @@ use self::restore_link::Restores;
 use crate::args::{Output, VerifyAudit};
 use crate::command::audit::archive::Record;
 use crate::command::audit::key_lines;
+use crate::command::audit::report::evidence::Collector;
 use crate::error::{CliError, ExitStatus, file_error};
 use crate::trust_anchors::{self, Cosignature};
 use crate::{output, progress};
@@ -34,6 +35,7 @@ mod restore_link;
 mod with_archive;
 
 const VERIFY_LABEL: &str = "Verifying the audit log";
+const TRUST_HINT: &str = "pass --keys or --checkpoint with a file that you stored outside the cluster";
 /// The maximum length of a line in bytes. The longest line is an entry that contains a guard.
 const LINE_MAX: u64 = 4 << 20;
 
@@ -70,19 +72,72 @@ struct Report {
     archived_to: Option<u64>,
     /// The result of recomputing the verdicts, or `None` without `--replay`.
     replayed: Option<Replayed>,
+    evidence: Collector,
 }
 
 pub async fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     let trusted = TrustedInputs::read(args)?;
+    let report = check(args, &trusted, Collector::default()).await?;
+    let restores = &report.restores;
+    let mut value = report_json(&report, &trusted);
+    output::add_fields(&mut value, restores.to_json());
+    let lines = [describe(&report, &trusted), restores.describe()].concat();
+    output.summary(value, lines.join("\n"));
+
+    if let Some(message) = not_authenticated(&report.verified) {
+        warn_or_fail(args.self_signed_ok, &message, TRUST_HINT)?;
+    }
+    if let Some(message) = not_witnessed(&report.verified, &trusted) {
+        let hint = "pass a newer witnessed checkpoint, or --allow-unwitnessed";
+        warn_or_fail(args.allow_unwitnessed, &message, hint)?;
+    }
+    Ok(())
+}
+
+/// What a compliance report states about the verification of its export.
+#[derive(Debug, serde::Serialize)]
+pub(super) struct Verification {
+    pub chain_id: String,
+    pub first: u64,
+    pub last: u64,
+    pub head_hash: String,
+    pub authenticated: bool,
+    pub replayed_verdicts: Option<u64>,
+}
+
+/// Verifies a log and passes its entries to `evidence`, which is returned only if the log is valid.
+pub(super) async fn collect_evidence(
+    args: &VerifyAudit,
+    evidence: Collector,
+) -> Result<(Verification, Collector), CliError> {
+    let report = check(args, &TrustedInputs::read(args)?, evidence).await?;
+    let problem = not_authenticated(&report.verified);
+    if let Some(message) = &problem {
+        warn_or_fail(args.self_signed_ok, message, TRUST_HINT)?;
+    }
+    let verification = Verification {
+        head_hash: hex(&report.verified.head.hash),
+        chain_id: report.verified.head.chain_id,
+        first: report.verified.first,
+        last: report.verified.last,
+        authenticated: problem.is_none(),
+        replayed_verdicts: report.replayed.map(|replayed| replayed.verdicts),
+    };
+    Ok((verification, report.evidence))
+}
+
+/// Checks the integrity of the export and the archive that `args` name.
+async fn check(args: &VerifyAudit, trusted: &TrustedInputs, evidence: Collector) -> Result<Report, CliError> {
     let unsealed = if args.allow_unsealed {
         Unsealed::Allow
     } else {
         Unsealed::Refuse
     };
-    let mut checker = ExportChecker::new(&trusted, args.replay)?;
+    let mut checker = ExportChecker::new(trusted, args.replay)?;
+    checker.evidence = evidence;
     checker.restores = Restores::new(args.restored_as.as_deref())?;
     let report = match (&args.archive, args.file.as_deref()) {
-        (Some(archive), file) => with_archive::verify(archive, file, &trusted, checker, unsealed).await?,
+        (Some(archive), file) => with_archive::verify(archive, file, trusted, checker, unsealed).await?,
         (None, Some(file)) => verify_file(file, checker, unsealed)?,
         (None, None) => return Err(CliError::usage("pass an export, --archive or both")),
     };
@@ -91,21 +146,7 @@ pub async fn run(args: &VerifyAudit, output: Output) -> Result<(), CliError> {
     if trusted.chain.as_ref().is_some_and(|expected| *expected != found) {
         return Err(audit::Error::OtherChain { found }.into());
     }
-    let restores = &report.restores;
-    let mut value = report_json(&report, &trusted);
-    output::add_fields(&mut value, restores.to_json());
-    let lines = [describe(&report, &trusted), restores.describe()].concat();
-    output.summary(value, lines.join("\n"));
-
-    if let Some(message) = not_authenticated(&report.verified) {
-        let hint = "pass --keys or --checkpoint with a file that you stored outside the cluster";
-        warn_or_fail(args.self_signed_ok, &message, hint)?;
-    }
-    if let Some(message) = not_witnessed(&report.verified, &trusted) {
-        let hint = "pass a newer witnessed checkpoint, or --allow-unwitnessed";
-        warn_or_fail(args.allow_unwitnessed, &message, hint)?;
-    }
-    Ok(())
+    Ok(report)
 }
 
 /// Reports entries that no trust anchor covers. This is an error unless the user has accepted it.
@@ -217,6 +258,8 @@ fn verify_file(path: &Path, checker: ExportChecker, unsealed: Unsealed) -> Resul
 struct ExportChecker {
     verifier: Verifier,
     replayer: Option<Replayer>,
+    /// Collects the entries for a compliance report. By default, it has no queries.
+    evidence: Collector,
     /// The verifier of signed commands, or its first error. That error is reported last, because an
     /// altered entry also fails other checks. A partial log has no verifier, because it lacks the
     /// entries that define the command-signing CAs.
@@ -242,6 +285,7 @@ impl ExportChecker {
         Ok(Self {
             verifier: trusted.verifier()?,
             replayer: replay.then(Replayer::default),
+            evidence: Collector::default(),
             commands: Ok(trusted.from.is_none().then(SignedCommandVerifier::default)),
             restores: Restores::default(),
             keys_as_of: u64::MAX,
@@ -302,6 +346,7 @@ impl ExportChecker {
                 self.last_sequence = entry.sequence;
                 self.verifier.push_entry(entry).map_err(CliError::failure)?;
                 self.restores.push(entry);
+                self.evidence.push(entry);
                 // `commands` is `Err` after its first error, and later entries are then skipped.
                 if let Ok(Some(commands)) = &mut self.commands
                     && let Err(error) = commands.push(entry)
@@ -341,6 +386,7 @@ impl ExportChecker {
         Ok(Report {
             verified,
             restores: self.restores,
+            evidence: self.evidence,
             archived_to: None,
             commands: self.commands.map_err(CliError::failure)?,
             replayed: replayed.map_err(CliError::failure)?,

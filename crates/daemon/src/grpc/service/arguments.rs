@@ -40,7 +40,16 @@ pub async fn get(
     if !calls.is_empty() {
         let sessions = calls.chunk_by(|(one, _), (other, _)| one.session == other.session);
         let sessions = sessions.filter_map(viewed_calls).collect();
-        state.propose(ctx, ViewArguments { by, sessions }).await?;
+        state
+            .propose(
+                ctx,
+                ViewArguments {
+                    by,
+                    sessions,
+                    simulated: None,
+                },
+            )
+            .await?;
     }
     let has_more = matches!(query, CallQuery::After(..)) && calls.len() == CALLS_PER_QUERY_MAX;
     let last = calls.last().filter(|_| has_more);
@@ -175,6 +184,7 @@ pub(super) fn records_for_decision(
         approval: Some(id.clone()),
         digest,
         params,
+        attributes: None,
         // Both records get the time of the original call, so that an erasure covers them even if it
         // was committed while the call was waiting for approval.
         called_at: approval.opened_at,

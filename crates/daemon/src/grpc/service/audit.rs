@@ -23,7 +23,7 @@ use wire::proto::haltgate::audit::v1 as proto;
 use wire::proto::haltgate::audit::v1::audit_stream_response::Item;
 use wire::{Code, RpcError};
 
-pub use self::search::{count_denials, find_sessions, search};
+pub use self::search::{count_denials, find_sessions, query as query_index, search};
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::Target;
 use crate::grpc::service::{ResponseStream, Sender, send, spawn_stream};

@@ -4,6 +4,8 @@
 //! applies. A bundle is a group of guards that are stored in one command and can be signed
 //! together.
 
+mod simulate;
+
 use std::sync::Arc;
 
 use decision::{NanoUsd, SessionId};
@@ -20,6 +22,7 @@ use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
 use wire::{Code, RpcError};
 
+pub use self::simulate::simulate;
 use crate::auth::admission::RequestContext;
 use crate::auth::rbac::{self, Target};
 use crate::state::ServerState;

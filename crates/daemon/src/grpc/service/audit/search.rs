@@ -89,7 +89,7 @@ fn restrict_to_tenant(
 
 /// Waits briefly for the index to catch up, and runs a query on a blocking thread. Returns its
 /// result and the sequence number of the newest entry when the request arrived.
-async fn query<T: Send + 'static>(
+pub async fn query<T: Send + 'static>(
     state: &ServerState,
     ctx: &RequestContext,
     query: impl FnOnce(&AuditIndex, &StateReader) -> Result<T, IndexError> + Send + 'static,

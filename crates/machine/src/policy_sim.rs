@@ -1,0 +1,286 @@
+//! Predicts the verdicts that recorded calls would have received under a candidate guard.
+//!
+//! The simulator reads audit entries in order. For each verdict, it rebuilds the guard path of that
+//! time, checks it against the entry's digest, and replaces one guard with the candidate. It then
+//! recomputes the facts that depend on the guards and passes them to `decide`. Earlier calls keep
+//! their real effects, so a prediction never influences a later one.
+//!
+//! INVARIANT: the simulator never guesses. If an input was not recorded, it decides the call with
+//! the most lenient and the strictest possible value. Unless both give the same verdict, the call
+//! is undecidable.
+
+mod call;
+mod facts;
+mod rules;
+mod support;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use audit::facts::DecisionInputs;
+use audit::{Detail, Entry, Kind};
+use decision::{
+    AgentId, Decision, Digest, GuardId, Keyword, OrganizationId, Rule, SessionKey, Status, Verdict,
+};
+
+pub use self::call::Undecidable;
+use self::call::{PastCall, PastSession, Paths};
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evaluate::Surroundings;
+use crate::recorded_call::RecordedCall;
+use crate::row::guard::SettingSet;
+use crate::row::session::SharedBy;
+use crate::row::{Guard, Key, Row, Session, SharedGuard};
+use crate::row_overlay::{Overlay, RowsMut as _};
+use crate::scope::GuardScope;
+
+/// The kinds of entries that contain guards. The simulator needs them from the start of the log.
+pub const GUARD_KINDS: &[Kind] = &[
+    Kind::Genesis,
+    Kind::GuardPut,
+    Kind::GuardDeleted,
+    Kind::GuardRecorded,
+    Kind::LimitsSet,
+];
+/// The kinds of entries that the simulator needs from the start of each session.
+pub const SESSION_KINDS: &[Kind] = &[Kind::SessionRegistered, Kind::CircuitReset, Kind::Verdict];
+/// The number of sessions whose guard paths are cached, which bounds the memory for them.
+const CACHED_PATHS_MAX: usize = 1024;
+
+/// The result for one recorded verdict.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Prediction {
+    /// The call would have received this decision.
+    Decided(Decision),
+    /// The verdict depends on something that was not recorded.
+    Undecidable(Undecidable),
+    /// The agent sent an earlier call again, for example after its approval.
+    Resent,
+}
+
+/// Evaluates one candidate guard against an audit log.
+#[derive(Debug)]
+pub struct PolicySimulator {
+    scope: GuardScope,
+    candidate: SharedGuard,
+    /// The guards according to the entries so far.
+    logged: BTreeMap<Key, Row>,
+    /// The guards in `logged`, and the current guard of every other scope. This replaces entries
+    /// that have been pruned.
+    completed: BTreeMap<Key, Row>,
+    run_limits: BTreeMap<Digest, SharedGuard>,
+    /// The labels that any guard so far has used. A session cannot have others.
+    used_labels: BTreeSet<Keyword>,
+    sessions: BTreeMap<String, PastSession>,
+    paths: BTreeMap<String, Arc<Paths>>,
+    /// The changed settings whose effects on later calls the predictions do not include.
+    pub indirect_changes: SettingSet,
+    /// Whether the candidate adds other labels than the guard that it replaces.
+    pub changes_labels: bool,
+}
+
+impl PolicySimulator {
+    /// Creates a simulator for `candidate` as the guard of `scope`. `current` has the stored guards.
+    pub fn new(scope: GuardScope, candidate: SharedGuard, current: Vec<(GuardScope, SharedGuard)>) -> Self {
+        let rows = current
+            .into_iter()
+            .map(|(scope, guard)| (Key::Guard(scope), Row::SharedGuard(guard)));
+        Self {
+            scope,
+            candidate,
+            logged: BTreeMap::new(),
+            completed: rows.collect(),
+            run_limits: BTreeMap::new(),
+            used_labels: BTreeSet::new(),
+            sessions: BTreeMap::new(),
+            paths: BTreeMap::new(),
+            indirect_changes: SettingSet::EMPTY,
+            changes_labels: false,
+        }
+    }
+
+    /// Predicts the verdict of an entry, given that all earlier entries were passed to
+    /// [`advance`](Self::advance). Returns `None` if the candidate does not apply to the call.
+    pub fn predict(
+        &mut self,
+        entry: &Entry,
+        record: Option<&RecordedCall>,
+        node: Surroundings<'_>,
+    ) -> Option<Prediction> {
+        let unknown = Some(Prediction::Undecidable(Undecidable::History));
+        let Some(inputs) = DecisionInputs::from_entry(entry) else {
+            return unknown;
+        };
+        let paths = self.paths(entry, &inputs);
+        let (Some(paths), Some(session)) = (paths, self.sessions.get(&entry.session_id)) else {
+            return unknown;
+        };
+        if paths.old.digest() == paths.new.digest() {
+            return None;
+        }
+        if session.answered.contains(&entry.call_number)
+            || inputs.enforced.transition.is_some()
+            || matches!(
+                inputs.enforced.status,
+                Status::Paused {
+                    is_pending_call: true,
+                    ..
+                }
+            )
+        {
+            return Some(Prediction::Resent);
+        }
+        self.indirect_changes = self.indirect_changes.union(paths.indirect_changes);
+        self.changes_labels |= paths.changes_labels;
+        // No guard can override these denials.
+        let recorded = inputs.decide();
+        if recorded.verdict == Verdict::Deny
+            && matches!(recorded.rule, Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3)
+        {
+            return Some(Prediction::Decided(recorded));
+        }
+        if !paths.is_supported
+            || !support::knows_facts(&inputs.enforced)
+            || !support::knows_call(&inputs.metadata)
+        {
+            return Some(Prediction::Undecidable(Undecidable::Unsupported));
+        }
+        let Some(call) = PastCall::new(entry, &inputs, record, session, &paths) else {
+            return unknown;
+        };
+        let decision = facts::predict(&call, &rules::evaluate(&call, node, &self.used_labels));
+        Some(decision.map_or_else(Prediction::Undecidable, Prediction::Decided))
+    }
+
+    /// Applies the real effects of the next entry.
+    pub fn advance(&mut self, entry: &Entry) {
+        match entry.kind {
+            Kind::SessionRegistered => {
+                self.sessions
+                    .extend(registered(entry).map(|session| (entry.session_id.clone(), session)));
+            }
+            Kind::CircuitReset => {
+                // The detail names the run's open session if the operator named an earlier one.
+                let id = entry.detail.strip_prefix("session/").unwrap_or(&entry.session_id);
+                if let Some(session) = self.sessions.get_mut(id) {
+                    session.has_counters = false;
+                }
+            }
+            Kind::Verdict if entry.verdict != Some(Verdict::Deny) => {
+                let inputs = DecisionInputs::from_entry(entry).unwrap_or_default();
+                let paths = self.paths(entry, &inputs);
+                if let Some(session) = self.sessions.get_mut(&entry.session_id) {
+                    session.count(entry, &inputs, paths.as_deref());
+                }
+            }
+            _ => self.store_guard(entry),
+        }
+    }
+
+    fn store_guard(&mut self, entry: &Entry) {
+        let Some(guard) = entry.guard_body().and_then(Guard::from_body) else {
+            return;
+        };
+        let guard = SharedGuard::from(guard);
+        self.used_labels.extend(guard.used_labels().cloned());
+        let scope = match Detail::from_entry(entry) {
+            Ok(Detail::GuardVersion { guard, .. }) => guard.parse().ok(),
+            _ => Some(GuardScope::Default),
+        };
+        // An entry does not name the layer of a run's limits, so they are found by their digest.
+        let Some(scope) = scope else {
+            self.run_limits.insert(guard.digest(), guard);
+            return;
+        };
+        for rows in [&mut self.logged, &mut self.completed] {
+            rows.insert(Key::Guard(scope.clone()), Row::SharedGuard(guard.clone()));
+        }
+        self.paths.clear();
+    }
+
+    /// Returns the guard paths of a verdict, or `None` if the log lacks its session or its guards.
+    fn paths(&mut self, entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<Arc<Paths>> {
+        let digest = Digest::from_slice(&entry.policy_digest)?;
+        if let Some(paths) = self
+            .paths
+            .get(&entry.session_id)
+            .filter(|paths| paths.old.digest() == digest)
+        {
+            return Some(Arc::clone(paths));
+        }
+        let session = &self.sessions.get(&entry.session_id)?.row;
+        let innermost_first = inputs.metadata.guards.iter().rev();
+        let layers = Vec::from_iter(innermost_first.map_while(|digest| self.run_limits.get(digest)));
+        // A stored guard can have the same digest as the limits of some run, so try fewer layers too.
+        let paths = [&self.logged, &self.completed].into_iter().find_map(|rows| {
+            (0..=layers.len())
+                .rev()
+                .find_map(|count| self.load_paths(rows, session.clone(), layers.get(..count)?, digest))
+        });
+        let paths = Arc::new(paths?);
+        if self.paths.len() >= CACHED_PATHS_MAX {
+            self.paths.clear();
+        }
+        self.paths.insert(entry.session_id.clone(), Arc::clone(&paths));
+        Some(paths)
+    }
+
+    /// Loads a session's path without and with the candidate, if the former has the given digest.
+    fn load_paths(
+        &self,
+        guards: &BTreeMap<Key, Row>,
+        mut session: Session,
+        layers: &[&SharedGuard],
+        digest: Digest,
+    ) -> Option<Paths> {
+        let mut rows = Overlay::over(guards);
+        for (index, layer) in (0..u8::MAX).zip(layers.iter().rev()) {
+            let scope = GuardScope::Run(session.run_id()?, index);
+            rows.put(Key::Guard(scope), Row::SharedGuard((*layer).clone()));
+            session.limit_layers = Some(index.saturating_add(1));
+        }
+        let old = GuardPath::for_session(&rows, &session)
+            .ok()
+            .filter(|path| path.digest() == digest)?;
+        rows.put(
+            Key::Guard(self.scope.clone()),
+            Row::SharedGuard(self.candidate.clone()),
+        );
+        let new = GuardPath::for_session(&rows, &session).ok()?;
+        // The log does not show whether the API key or the guard permitted a shared session.
+        if session.shared_by == Some(SharedBy::ApiKey) && old.effective().shared_session == Some(true) {
+            session.shared_by = Some(SharedBy::Guard);
+            if GuardPath::for_session(&rows, &session).ok()?.effective() != new.effective() {
+                return None;
+            }
+        }
+        Some(Paths::new(old, new, &self.scope))
+    }
+}
+
+/// Rebuilds a session from the entry of its registration.
+fn registered(entry: &Entry) -> Option<PastSession> {
+    let organization = OrganizationId::parse(&entry.organization_id).ok()?;
+    let agent = AgentId::parse(&entry.agent_id).ok()?;
+    let mut row = Session::new(organization, agent, BTreeMap::new(), entry.timestamp);
+    if let Detail::SessionOpened {
+        guard,
+        shared_session,
+        session_key,
+    } = Detail::from_entry(entry).ok()?
+    {
+        row.guard = GuardId::parse(&guard).ok();
+        row.key = SessionKey::parse(&session_key).ok();
+        row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
+            true => SharedBy::Guard,
+            false => SharedBy::ApiKey,
+        });
+    }
+    Some(PastSession {
+        row,
+        continues_run: entry.reason.starts_with("continues "),
+        has_counters: true,
+        has_same_history: true,
+        answered: BTreeSet::new(),
+    })
+}

@@ -1,0 +1,239 @@
+//! Evaluates policy rules for a recorded call whose inputs may be incomplete.
+//!
+//! A rule that lacks an input keeps its recorded result if its conditions are unchanged. Otherwise
+//! it has no effect in the lenient evaluation, and fails in the strict one.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use decision::facts::Mode;
+use decision::inspect::{INSPECTORS_VERSION, Inspectors};
+use decision::policy::{CallContext, CallInput, Effect, Hits, Rule};
+use decision::work_limit::Fuel;
+use decision::{Keyword, Labels, Signals};
+
+use super::call::PastCall;
+use crate::command::{Inspected, PreExec};
+use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evaluate::{RuleEvaluation, Surroundings, evaluate_arguments};
+use crate::row::SharedGuard;
+use crate::scope::GuardScope;
+
+/// Whether one rule is matching, unevaluable and unresolved, as in [`Hits`].
+type RuleResult = [bool; 3];
+const NO_MATCH: RuleResult = [false; 3];
+const MATCH: RuleResult = [true, false, false];
+const MATCH_AND_ERROR: RuleResult = [true, true, false];
+
+/// Returns the most lenient and the strictest evaluation that the call could have had.
+pub(super) fn evaluate(
+    call: &PastCall<'_>,
+    node: Surroundings<'_>,
+    used_labels: &BTreeSet<Keyword>,
+) -> [RuleEvaluation; 2] {
+    let path = &call.paths.new;
+    let (mut lenient, mut strict) = (Vec::new(), Vec::new());
+    for (guard, hits) in path.guards().iter().zip(evaluate_known_inputs(call, node)) {
+        let mut bounds = [Hits::default(); 2];
+        let has_same_catalog = OnceCell::new();
+        for (index, rule) in guard.1.rules.iter().enumerate() {
+            let results = match lacks_input(call, rule, hits.unevaluable.contains(index)) {
+                true => recorded_result(call, guard, rule, &has_same_catalog)
+                    .unwrap_or([NO_MATCH, MATCH_AND_ERROR]),
+                false => [result(hits, index); 2],
+            };
+            for (bound, result) in bounds.iter_mut().zip(results) {
+                let masks = [&mut bound.matching, &mut bound.unevaluable, &mut bound.unresolved];
+                masks
+                    .into_iter()
+                    .zip(result)
+                    .filter(|(_, is_set)| *is_set)
+                    .for_each(|(mask, _)| mask.insert(index));
+            }
+        }
+        let [low, high] = bounds;
+        lenient.push(low);
+        strict.push(high);
+    }
+    let [fewest, most] = labels(call, used_labels);
+    [(lenient, fewest), (strict, most)].map(|(hits, labels)| apply_state(path, &call.command, hits, labels))
+}
+
+/// Runs the first phase of the evaluation, and returns the results for each guard.
+fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hits> {
+    let (path, no_tags) = (&call.paths.new, BTreeMap::new());
+    let tags = call.attributes.map_or(&no_tags, |attributes| &attributes.tags);
+    let params = call.params.as_ref();
+    let surroundings = Surroundings {
+        cwd: call.attributes.and_then(|attributes| attributes.cwd.as_deref()),
+        project_dir: call
+            .attributes
+            .and_then(|attributes| attributes.project_dir.as_deref()),
+        ..node
+    };
+    let facts = evaluate_arguments(
+        path,
+        &call.session.row,
+        &call.command,
+        (tags, params),
+        surroundings,
+        &mut Inspectors::default(),
+    );
+    if let Some(inspected) = facts.and_then(|facts| facts.inspected) {
+        return inspected.hits;
+    }
+    // Without an inspection, the result has only the combined effect of each guard's rules.
+    let input = CallInput {
+        tool: &call.command.tool,
+        tags,
+        params,
+    };
+    let guards = path.guards().iter();
+    guards
+        .map(|(_, guard)| {
+            Hits::evaluate_call(
+                &guard.rules,
+                &input,
+                &CallContext::default(),
+                &mut Fuel::default(),
+            )
+        })
+        .collect()
+}
+
+/// Runs the second phase of the evaluation in a session that has `labels`.
+fn apply_state(path: &GuardPath, call: &PreExec, hits: Vec<Hits>, labels: Labels) -> RuleEvaluation {
+    let mut evaluation = RuleEvaluation::default();
+    evaluation.findings.labels = labels;
+    let inspected = Inspected {
+        version: INSPECTORS_VERSION,
+        signals: Signals::NONE,
+        hits,
+    };
+    evaluation.evaluate_content(path, call, &inspected);
+    evaluation
+}
+
+/// Returns the fewest and the most labels that the session could have had before the call.
+fn labels(call: &PastCall<'_>, used: &BTreeSet<Keyword>) -> [Labels; 2] {
+    let mut labels = call.inputs.metadata.labels.clone();
+    if labels.0.contains_key(Keyword::OVERFLOW) {
+        return [
+            Labels::default(),
+            Labels(BTreeMap::from([(Keyword::overflow(), u32::MAX)])),
+        ];
+    }
+    // A verdict records the labels only if a guard could have read them.
+    if !call.paths.old.requires_inspection() {
+        return [
+            labels,
+            Labels(used.iter().map(|label| (label.clone(), u32::MAX)).collect()),
+        ];
+    }
+    // The recorded labels include those that the old catalog gave to this call.
+    for label in apply_state(&call.paths.old, &call.command, Vec::new(), Labels::default()).labels_if_allowed
+    {
+        labels
+            .0
+            .entry(label)
+            .and_modify(|count| *count = count.saturating_sub(1));
+    }
+    labels.0.retain(|_, count| *count > 0);
+    [labels.clone(), labels]
+}
+
+/// Returns whether the result of a rule may depend on an input that the simulator does not have.
+fn lacks_input(call: &PastCall<'_>, rule: &Rule, is_unevaluable: bool) -> bool {
+    let lacks_params =
+        call.params.is_none() && call.sent_params != Some(false) && call.command.model_call.is_none();
+    let reads_attributes = || !rule.tags.is_empty() || reads(rule, "tags") || reads_inspection(rule);
+    (lacks_params && is_unevaluable
+        || call.attributes.is_none() && reads_attributes()
+        || call.price.is_none() && reads(rule, "estimate"))
+        && rule.applies_to(&call.command.tool)
+}
+
+/// Returns the lenient and the strict result of a rule according to the audit entry, or `None` if
+/// the call was not evaluated with the same conditions.
+fn recorded_result(
+    call: &PastCall<'_>,
+    (scope, guard): &(GuardScope, SharedGuard),
+    rule: &Rule,
+    has_same_catalog: &OnceCell<bool>,
+) -> Option<[RuleResult; 2]> {
+    let (position, (_, old_guard)) = call
+        .paths
+        .old
+        .guards()
+        .iter()
+        .enumerate()
+        .find(|(_, (other, _))| other == scope)?;
+    let (index, old) = old_guard
+        .rules
+        .iter()
+        .enumerate()
+        .find(|(_, old)| old.id == rule.id)?;
+    let [before, after] = [old, rule].map(|rule| {
+        let unresolved = reads_inspection(rule).then_some((rule.stops_calls(), rule.ignore_unresolved));
+        (
+            &rule.tags,
+            &rule.when,
+            &rule.signals,
+            &rule.expr,
+            &rule.given,
+            unresolved,
+        )
+    });
+    let reads_catalog =
+        rule.signals.is_some() || rule.given.is_some() || reads(rule, "signals") || reads(rule, "target");
+    let metadata = &call.inputs.metadata;
+    if before != after
+        || !old.applies_to(&call.command.tool)
+        || reads_catalog
+            && !has_same_catalog.get_or_init(|| call.has_same_catalog(old_guard.mode, guard.mode))
+        || reads_inspection(rule) && metadata.inspectors != INSPECTORS_VERSION
+        || reads(rule, "estimate") && !call.has_same_price
+    {
+        return None;
+    }
+    match metadata.rules.get(position) {
+        Some(hits) => Some([result(*hits, index); 2]),
+        None => result_from_facts(call, old, old_guard.mode),
+    }
+}
+
+/// Infers the result of a rule from an entry without an inspection, which names only the first rule
+/// that denied the call and the first that required approval.
+fn result_from_facts(call: &PastCall<'_>, rule: &Rule, mode: Mode) -> Option<[RuleResult; 2]> {
+    let facts = match mode {
+        Mode::Enforce => &call.inputs.enforced,
+        Mode::Observe => call.inputs.observed.as_ref()?,
+    };
+    let rules = call.paths.old.guards().iter().flat_map(|(_, guard)| &guard.rules);
+    let is_unique = rules.filter(|other| other.id == rule.id).count() == 1;
+    if is_unique && [facts.policy_denied, facts.policy_hitl].contains(&Some(rule.id.as_str())) {
+        return Some([MATCH; 2]);
+    }
+    match rule.effect {
+        _ if facts.policy_denied.is_some() || facts.params_missing => None,
+        Effect::Deny { .. } => Some([NO_MATCH; 2]),
+        Effect::Ask if facts.policy_hitl.is_none() => Some([NO_MATCH; 2]),
+        Effect::Ask | Effect::Cost(_) | Effect::Note => Some([NO_MATCH, MATCH]),
+    }
+}
+
+fn result(hits: Hits, index: usize) -> RuleResult {
+    [hits.matching, hits.unevaluable, hits.unresolved].map(|mask| mask.contains(index))
+}
+
+fn reads(rule: &Rule, variable: &str) -> bool {
+    rule.expr
+        .as_ref()
+        .is_some_and(|expr| expr.variables().any(|name| name == variable))
+}
+
+/// Returns whether a rule reads signals that depend on the call's arguments and directories.
+fn reads_inspection(rule: &Rule) -> bool {
+    let mut patterns = rule.signals.iter().flatten();
+    patterns.any(|pattern| !pattern.as_str().starts_with("tool.")) || reads(rule, "signals")
+}

@@ -1,0 +1,288 @@
+"""Compares policy simulation with the real state machine.
+
+Before each call, `Guards.Check` decides it with the candidate guard in the session's real state.
+The simulation must later predict the same verdict from the records alone. `make bench-simulation`
+runs the first test with 20,000 calls and prints the time of their simulation.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import os
+import random
+import ssl
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from test_cli_conveniences import User
+from test_real_node import BINARY
+
+from haltgate.testing import Node
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+Json = dict[str, Any]
+CALLS = int(os.environ.get("SIMULATED_CALLS", "120"))
+CALLS_PER_SESSION = 30
+# A response lists at most this many calls of each kind.
+EXAMPLES_MAX = 1_000
+ALLOW, HITL, DENY = "ALLOW", "HITL", "DENY"
+
+
+def rule(name: str, effect: str, tool: str, **conditions: Any) -> Json:
+    return {"id": name, "effect": f"RULE_EFFECT_{effect.upper()}", "tools": [tool], **conditions}
+
+
+def over(amount: int) -> list[Json]:
+    return [{"path": ["amount"], "op": "PREDICATE_OP_GREATER_THAN", "values": [str(amount)]}]
+
+
+# The high limits make the real sessions count calls for the lower limits of the candidates.
+COMMON: Json = {
+    "trip_policy": "TRIP_POLICY_NEVER",
+    "rate_max_calls": 1000,
+    "rate_window_seconds": 3600,
+    "window_max_calls": 1000,
+    "window_duration_s": 3600,
+}
+RULES = [rule("large", "ask", "pay", when=over(600)), rule("huge", "deny", "pay", when=over(800))]
+PLAIN = COMMON | {"rules": RULES}
+INSPECTING = PLAIN | {
+    "extends": ["solo"],
+    "tools": [{"tool": "read_mail", "adds_labels": ["seen"]}],
+}
+AFTER_MAIL = {"labels": [{"label": "seen", "at_least": 2}]}
+CANDIDATE = INSPECTING | {
+    "extends": ["team"],
+    "tools": [*INSPECTING["tools"], {"tool": "pay"}, {"tool": "deploy"}],
+    "max_total_calls": 20,
+    "rules": [
+        rule("large", "ask", "pay", expr="args.amount > 300 || estimate > 0.000015"),
+        rule("production", "deny", "deploy", tags=[{"key": "env", "matches": "prod*"}]),
+        rule("more-mail", "ask", "read_mail", given=AFTER_MAIL),
+    ],
+}
+
+
+class Api:
+    """Sends requests to a node as an admin and as an agent."""
+
+    def __init__(self, user: User) -> None:
+        self.user = user
+        self.token = user.run("token", "issue", "test", "--role=admin").stdout.strip()
+        context = ssl.create_default_context(cafile=user.node.ca)
+        self.connection = http.client.HTTPSConnection(user.node.info["https"], context=context)
+
+    def post(self, path: str, body: Json, request_id: str = "") -> Any:
+        key = self.token if path.startswith("admin/") else self.user.node.api_key
+        headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
+        headers |= {"Idempotency-Key": request_id or os.urandom(8).hex(), "grpc-timeout": "30S"}
+        while True:
+            self.connection.request("POST", f"/v1/{path}", json.dumps(body), headers)
+            response = self.connection.getresponse()
+            result = json.loads(response.read())
+            if response.status != 429:
+                assert response.status < 300 or "verdict" in result, result
+                return result
+            time.sleep(0.1)
+
+    def put(self, config: Json, scope: str = "org/acme") -> None:
+        self.post("admin/guards/put", {"scope": scope, "config": config})
+
+    def simulate(self, config: Json, scope: str = "org/acme", **options: Any) -> Any:
+        request = {"scope": scope, "config": config, "examples": EXAMPLES_MAX, **options}
+        return self.post("admin/guards/simulate", request)
+
+    def predict(self, config: Json, **options: Any) -> dict[int, str]:
+        """Returns each call's verdict, or why it is undecidable, by its audit sequence number."""
+        found = {
+            int(call["sequence"]): group.get("undecidable") or group["predicted"]
+            for group in self.simulate(config, **options).get("groups", [])
+            for call in group["examples"]
+        }
+        return dict(sorted(found.items()))
+
+    def verdicts(self, config: Json, **options: Any) -> list[str]:
+        return list(self.predict(config, **options).values())
+
+    def check(self, session: str, call: Json, config: Json) -> str:
+        request = {
+            "session_id": session,
+            "tool_name": call["tool"],
+            "params_json": base64.b64encode(json.dumps(call["params"]).encode()).decode(),
+            "estimated_cost_nanos": round(float(call["estimate"]) * 1e9),
+            "drafts": [{"scope": "org/acme", "config": config}],
+        } | {name: call[name] for name in ("tags", "cwd", "project_dir")}
+        return str(self.post("admin/guards/check", request)["verdict"])
+
+    def call(self, tool: str, request_id: str = "", **fields: Any) -> Any:
+        return self.post("calls", {"session_key": "run", "tool": tool, "params": {}} | fields, request_id)
+
+    def record(self, count: int, candidates: list[Json]) -> dict[int, tuple[Json, list[str]]]:
+        """Makes random calls. Returns each with its real verdict under every candidate."""
+        generator, recorded = random.Random(os.environ.get("SIMULATION_SEED", "1")), {}
+        session, call = "", random_call(generator)
+        for number in range(count):
+            if number % CALLS_PER_SESSION == 0:
+                if session:
+                    self.post(f"sessions/{session}/end", {})
+                session = self.post("sessions", {})["session"]
+            call = call if generator.random() < 0.2 else random_call(generator)
+            verdicts = [self.check(session, call, config) for config in candidates]
+            response = self.post(f"sessions/{session}/calls", call, f"call-{number}")
+            recorded[int(response["audit_sequence"])] = (call, verdicts)
+            if response["verdict"].upper() == ALLOW:
+                outcome = {"ok": generator.random() < 0.7}
+                self.post(f"sessions/{session}/calls/call-{number}/outcome", outcome)
+        return recorded
+
+
+def random_call(generator: random.Random) -> Json:
+    """Returns a call. Its commands are only inspected, and never run."""
+    number = generator.randrange(1000)
+    commands = ["ls -l", "git push --force", "make test", "touch notes.txt", "frobnicate --all"]
+    calls: list[tuple[str, Json]] = [
+        ("pay", {"amount": number}),
+        ("pay", generator.choice([{"amount": number, "password": "hunter2"}, {"amount": "all"}])),
+        ("Bash", {"command": generator.choice(commands)}),
+        ("read_mail", {"id": number}),
+        ("deploy", {"build": number}),
+    ]
+    tool, params = generator.choice(calls)
+    return {
+        "tool": tool,
+        "params": params,
+        "estimate": generator.choice(["0.00001", "0.00001", "0.00002"]),
+        "tags": {"env": generator.choice(["production", "staging"])},
+        "cwd": generator.choice(["/srv/app", "/etc"]),
+        "project_dir": "/srv/app",
+        "follow_approval": False,
+    }
+
+
+@pytest.fixture
+def api(tmp_path: Path) -> Iterator[Api]:
+    with Node.dev() as node:
+        api = Api(User(node, tmp_path))
+        yield api
+        api.connection.close()
+
+
+def test_predictions_equal_real_verdicts(api: Api) -> None:
+    api.put(INSPECTING)
+    recorded = api.record(CALLS, [CANDIDATE])
+    starts = [
+        api.post("admin/audit/get-entry", {"sequence": sequence})["entry"]["timestamp_ns"]
+        for sequence in list(recorded)[::EXAMPLES_MAX]
+    ]
+    predicted: dict[int, str] = {}
+    for since, until in zip(starts, [*starts[1:], 0], strict=True):
+        predicted |= api.predict(CANDIDATE, since_ns=since, until_ns=until)
+    assert predicted.keys() == recorded.keys()
+    for sequence, (call, [real]) in recorded.items():
+        is_redacted = "password" in call["params"]
+        assert predicted[sequence] in ([real, "arguments"] if is_redacted else [real]), call
+    assert set(predicted.values()) == {ALLOW, HITL, DENY, "arguments"}
+
+    started = time.perf_counter()
+    response = api.simulate(CANDIDATE, examples=5)
+    seconds = time.perf_counter() - started
+    totals: Counter[str] = Counter()
+    for group in response["groups"]:
+        totals[group.get("undecidable") or group["predicted"]] += int(group["calls"])
+    assert totals == Counter(predicted.values())
+    print(f"\nsimulated {CALLS} calls in {seconds:.2f} s: {dict(totals)}")
+
+
+@pytest.mark.parametrize("guard", [PLAIN, INSPECTING], ids=["plain", "inspecting"])
+def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> None:
+    api.put({"record_arguments": "RECORD_ARGUMENTS_NONE"}, "default")
+    api.put(guard)
+    decidable: list[Json] = [
+        COMMON | {"allowed_tools": ["pay", "Bash"], "rate_max_calls": 12},
+        COMMON | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
+        COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
+        guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
+    ]
+    uncertain: list[Json] = [
+        CANDIDATE,
+        COMMON | {"rules": RULES[:1], "tool_prices": [{"tool": "deploy", "cost_usd": 1e6}]},
+    ]
+    recorded = api.record(60, decidable + uncertain)
+    for index, candidate in enumerate(decidable + uncertain):
+        predicted = api.predict(candidate)
+        decided = {key: value for key, value in predicted.items() if value in (ALLOW, HITL, DENY)}
+        assert decided == {sequence: recorded[sequence][1][index] for sequence in decided}, index
+        assert (len(decided) == len(recorded)) == (candidate in decidable), (index, predicted)
+
+
+def test_arguments_need_a_role_are_audited_and_can_be_erased(api: Api, tmp_path: Path) -> None:
+    api.call("pay", params={"amount": 5})
+    file = tmp_path / "candidate.toml"
+    file.write_text('rules = [{ id = "any", expr = "args.amount > 1" }]')
+
+    def simulate(role: str) -> tuple[int, int, int]:
+        result = api.user.json("policy", "simulate", str(file), HALTGATE_CONTEXT=role)
+        views = api.user.run("audit", "search", "--kind=arguments_viewed").stdout
+        return result["changed"], result["undecidable"], views.count("arguments_viewed")
+
+    assert simulate("operator") == (0, 1, 0)
+    assert simulate("admin") == (1, 0, 1)
+    api.user.run("arguments", "erase", "org/acme", "--reason=test")
+    assert simulate("admin") == (0, 1, 1)
+
+
+def test_tags_with_a_secret_are_not_recorded(api: Api) -> None:
+    api.call("pay", tags={"env": "test"})
+    api.call("pay", tags={"env": "test", "password": "hunter2"})
+    candidate = {"rules": [rule("test", "deny", "pay", expr="tags.env == 'test'")]}
+    assert api.verdicts(candidate) == [DENY, "arguments"]
+
+
+def test_candidate_replaces_only_the_guard_of_its_scope(api: Api) -> None:
+    named = "org/acme/guard/research"
+    api.put({"agents": ["*"], "allowed_tools": ["search"]}, named)
+    api.call("pay", session_key="named", guard="research")
+    api.call("pay", session_key="limited", limits={"allowed_tools": ["search"]})
+    api.call("pay", session_key="free")
+    api.user.call("org/globex/agent/bot", "other", "pay", status=1)
+    assert api.verdicts({"hitl_mode": "HITL_ALWAYS"}) == [DENY, DENY, HITL]
+    assert api.verdicts({"agents": ["*"]}, scope=named) == [ALLOW]
+    assert api.verdicts({"agents": ["bot-2"]}, scope=named) == [DENY]
+    assert api.verdicts({}, scope="org/acme/agent/bot-2") == []
+
+
+def test_approved_call_counts_once(api: Api) -> None:
+    api.put({"hitl_mode": "HITL_ALWAYS"})
+    approval = api.call("pay", "first")["approval"]["id"]
+    api.user.run("approvals", "approve", approval, HALTGATE_CONTEXT="approver")
+    assert api.call("pay", "first")["verdict"].upper() == ALLOW
+    assert api.verdicts({}) == [ALLOW]
+    assert api.simulate({})["resent_calls"] == "1"
+
+
+def test_model_calls_need_no_arguments(api: Api) -> None:
+    for model in "gpt-4o-mini", "gpt-4o":
+        limits = {"input_tokens": 10, "max_output_tokens": 10}
+        api.post("calls", {"session_key": "run", "model": model, "model_call": limits})
+    assert api.verdicts({"allowed_models": ["*-mini"]}) == [ALLOW, DENY]
+    assert api.verdicts({"max_call_usd": 0.000001}) == ["balances"] * 2
+
+
+def test_effects_that_are_not_simulated_are_reported(api: Api) -> None:
+    api.call("pay")
+    [budget, labels] = api.simulate({"budget_usd": 1, "tools": INSPECTING["tools"]})["warnings"]
+    assert "budget_usd" in budget
+    assert "labels" in labels
+    assert api.verdicts({"breakers": {"max_repeats_same_result": 2}}) == ["loop_state"]
+    api.put({}, "org/acme/guard/parent")
+    api.call("search")
+    assert api.verdicts({"parent_guard_id": "parent"}) == ["unsupported"] * 2
+    with pytest.raises(AssertionError, match="examples: must be at most 1000"):
+        api.simulate({}, examples=1001)
