@@ -54,7 +54,8 @@ def test_control_without_evidence_is_a_gap(user: User, framework: str) -> None:
 
 def test_citations_match_the_export_and_separate_drills(user: User) -> None:
     records = [json.loads(line) for line in (user.home / "audit.jsonl").read_text().splitlines()]
-    reasons = {record.get("sequence"): record.get("reason") for record in records}
+    entries = [record["entry"] for record in records if "entry" in record]
+    reasons = {int(entry["sequence"]): entry["reason"] for entry in entries}
     lines = evidence(user.json(*command(user, "eu-ai-act")))
     for name, expected in {
         "verdicts": ["within_thresholds", "policy:not-for-zelda"],

@@ -205,7 +205,7 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
     api.put({"record_arguments": "RECORD_ARGUMENTS_NONE"}, "default")
     api.put(guard)
     decidable: list[Json] = [
-        COMMON | {"allowed_tools": ["pay", "Bash"], "rate_max_calls": 12},
+        COMMON | {"allowed_tools": {"tools": ["pay", "Bash"]}, "rate_max_calls": 12},
         COMMON | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
         COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
         guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
@@ -247,7 +247,7 @@ def test_tags_with_a_secret_are_not_recorded(api: Api) -> None:
 
 def test_candidate_replaces_only_the_guard_of_its_scope(api: Api) -> None:
     named = "org/acme/guard/research"
-    api.put({"agents": ["*"], "allowed_tools": ["search"]}, named)
+    api.put({"agents": ["*"], "allowed_tools": {"tools": ["search"]}}, named)
     api.call("pay", session_key="named", guard="research")
     api.call("pay", session_key="limited", limits={"allowed_tools": ["search"]})
     api.call("pay", session_key="free")
@@ -271,7 +271,7 @@ def test_model_calls_need_no_arguments(api: Api) -> None:
     for model in "gpt-4o-mini", "gpt-4o":
         limits = {"input_tokens": 10, "max_output_tokens": 10}
         api.post("calls", {"session_key": "run", "model": model, "model_call": limits})
-    assert api.verdicts({"allowed_models": ["*-mini"]}) == [ALLOW, DENY]
+    assert api.verdicts({"allowed_models": {"tools": ["*-mini"]}}) == [ALLOW, DENY]
     assert api.verdicts({"max_call_usd": 0.000001}) == ["balances"] * 2
 
 
@@ -280,7 +280,7 @@ def test_effects_that_are_not_simulated_are_reported(api: Api) -> None:
     [budget, labels] = api.simulate({"budget_usd": 1, "tools": INSPECTING["tools"]})["warnings"]
     assert "budget_usd" in budget
     assert "labels" in labels
-    assert api.verdicts({"breakers": {"max_repeats_same_result": 2}}) == ["loop_state"]
+    assert api.verdicts({"breakers": {"max_repeats_same_result": 30}}) == ["loop_state"]
     api.put({}, "org/acme/guard/parent")
     api.call("search")
     assert api.verdicts({"parent_guard_id": "parent"}) == ["unsupported"] * 2
