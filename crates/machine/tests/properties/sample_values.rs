@@ -21,6 +21,7 @@ use machine::command::{
     AgentPattern, AllocateBudget, MeterChange, Principal, Request, ReturnAllocation, SetMeter,
 };
 use machine::row::meter::{Meter, Unit};
+use machine::row::outcome::UnresolvedPolicy;
 use machine::{
     AccountId, BudgetScope, Command, Guard, GuardScope, LatchScope, PauseScope, ToolLimit, TripPolicy,
     Unsettled, Window,
@@ -193,6 +194,12 @@ pub fn guards(index: usize) -> Guard {
             ticket_ttl: Some(DurationNs::from_secs(60)),
             pause_scope: PauseScope::Call,
             warn_at: Some(PerBillion::ZERO),
+            unresolved: if index == 10 {
+                UnresolvedPolicy::Block
+            } else {
+                UnresolvedPolicy::Ignore
+            },
+            call_deadline: Some(DurationNs::from_secs(45)),
             ..Guard::unlimited()
         },
         11 => Guard {
@@ -277,6 +284,7 @@ pub fn guards(index: usize) -> Guard {
         },
         _ => Guard {
             allowed_tools: Some(vec![ToolPattern::parse("tool-0").unwrap()]),
+            unresolved: UnresolvedPolicy::Serialize,
             ..guard
         },
     }
