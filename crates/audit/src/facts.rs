@@ -118,6 +118,8 @@ pub struct Usage<'f> {
     pub price_table: &'f str,
     /// The ID of the model in the price table.
     pub priced_as: &'f str,
+    /// Whether a successful call counts as a failure, because its report has an error marker.
+    pub error_signal: bool,
 }
 
 decision::string_enum! {
@@ -260,7 +262,7 @@ maps! {
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,
         9 execution, 10 tokens_cache_write, 11 usage_estimated, 12 usage_details, 13 price_source, 14 price_table,
-        15 priced_as,
+        15 priced_as, 80 error_signal,
     }
     Software {
         0 agent_version, 1 framework, 2 runtime,

@@ -76,9 +76,16 @@ impl<'g> BreakerSimulator<'g> {
 
     /// Reports the outcome of an allowed call.
     pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
-        let report = PostExec {
-            by: self.by.clone(),
-            session: self.id.clone(),
+        let report = outcome_report(self.id.clone(), number, failed, result);
+        record_outcome(&mut self.session, &report);
+    }
+}
+
+/// Returns a report that contains only what the loop detectors read.
+pub(crate) fn outcome_report(session: SessionId, number: u64, failed: bool, result: Option<Digest>) -> PostExec {
+PostExec {
+            by: Principal::cluster_wide(""),
+            session,
             call_number: number,
             actual: None,
             success: !failed,
@@ -94,7 +101,5 @@ impl<'g> BreakerSimulator<'g> {
             usage: None,
             execution: Execution::Completed,
             attempt: None,
-        };
-        record_outcome(&mut self.session, &report);
-    }
+        }
 }

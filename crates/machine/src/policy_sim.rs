@@ -12,6 +12,7 @@
 mod call;
 mod facts;
 mod rules;
+mod session;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,20 +20,21 @@ use std::sync::Arc;
 
 use audit::facts::DecisionInputs;
 use audit::{Detail, Entry, Kind};
-use decision::{
-    AgentId, Decision, Digest, GuardId, Keyword, OrganizationId, Rule, SessionKey, Status, Verdict,
-};
+use decision::{Decision, Digest, Keyword, Rule, Status, Verdict};
 
 pub use self::call::Undecidable;
-use self::call::{PastCall, PastSession, Paths};
+use self::call::{PastCall, Paths, command};
+use self::session::PastSession;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::Surroundings;
 use crate::recorded_call::RecordedCall;
 use crate::row::guard::SettingSet;
+use crate::row::outcome::UnresolvedPolicy;
 use crate::row::session::SharedBy;
 use crate::row::{Guard, Key, Row, Session, SharedGuard};
 use crate::row_overlay::{Overlay, RowsMut as _};
 use crate::scope::GuardScope;
+use crate::step::counters_and_breaker::count_allowed_call;
 
 /// The kinds of entries that contain guards. The simulator needs them from the start of the log.
 pub const GUARD_KINDS: &[Kind] = &[
@@ -43,7 +45,7 @@ pub const GUARD_KINDS: &[Kind] = &[
     Kind::LimitsSet,
 ];
 /// The kinds of entries that the simulator needs from the start of each session.
-pub const SESSION_KINDS: &[Kind] = &[Kind::SessionRegistered, Kind::CircuitReset, Kind::Verdict];
+pub const SESSION_KINDS: &[Kind] = &[Kind::SessionRegistered, Kind::CircuitReset, Kind::Verdict, Kind::Settlement];
 /// The number of sessions whose guard paths are cached, which bounds the memory for them.
 const CACHED_PATHS_MAX: usize = 1024;
 
@@ -71,6 +73,8 @@ pub struct PolicySimulator {
     run_limits: BTreeMap<Digest, SharedGuard>,
     /// The labels that any guard so far has used. A session cannot have others.
     used_labels: BTreeSet<Keyword>,
+    /// Whether any guard so far has tracked the outcomes of calls.
+    tracks_outcomes: bool,
     sessions: BTreeMap<String, PastSession>,
     paths: BTreeMap<String, Arc<Paths>>,
     /// The changed settings whose effects on later calls the predictions do not include.
@@ -92,6 +96,7 @@ impl PolicySimulator {
             completed: rows.collect(),
             run_limits: BTreeMap::new(),
             used_labels: BTreeSet::new(),
+tracks_outcomes: false,
             sessions: BTreeMap::new(),
             paths: BTreeMap::new(),
             indirect_changes: SettingSet::EMPTY,
@@ -148,7 +153,7 @@ impl PolicySimulator {
         let Some(call) = PastCall::new(entry, &inputs, record, session, &paths) else {
             return unknown;
         };
-        let decision = facts::predict(&call, &rules::evaluate(&call, node, &self.used_labels));
+        let decision = facts::predict(&call, &rules::evaluate(&call, node, &self.used_labels), self.tracks_outcomes);
         Some(decision.map_or_else(Prediction::Undecidable, Prediction::Decided))
     }
 
@@ -157,23 +162,33 @@ impl PolicySimulator {
         match entry.kind {
             Kind::SessionRegistered => {
                 self.sessions
-                    .extend(registered(entry).map(|session| (entry.session_id.clone(), session)));
+                    .extend(PastSession::new(entry).map(|session| (entry.session_id.clone(), session)));
             }
             Kind::CircuitReset => {
                 // The detail names the run's open session if the operator named an earlier one.
                 let id = entry.detail.strip_prefix("session/").unwrap_or(&entry.session_id);
                 if let Some(session) = self.sessions.get_mut(id) {
-                    session.has_counters = false;
+                    session.invalidate();
                 }
             }
-            Kind::Verdict if entry.verdict != Some(Verdict::Deny) => {
-                let inputs = DecisionInputs::from_entry(entry).unwrap_or_default();
-                let paths = self.paths(entry, &inputs);
+            Kind::Verdict => self.count(entry),
+            Kind::Settlement => {
                 if let Some(session) = self.sessions.get_mut(&entry.session_id) {
-                    session.count(entry, &inputs, paths.as_deref());
+                    session.settle(entry);
                 }
             }
             _ => self.store_guard(entry),
+        }
+    }
+
+    fn count(&mut self, entry: &Entry) {
+        let inputs = DecisionInputs::from_entry(entry).unwrap_or_default();
+        let known = self.paths(entry, &inputs).zip(command(entry, &inputs));
+        let Some(session) = self.sessions.get_mut(&entry.session_id) else { return };
+        let Some((paths, call)) = known else { return session.invalidate() };
+        session.remember(&call, &inputs, &paths.old, &paths.new);
+        if entry.verdict == Some(Verdict::Allow) {
+            count_allowed_call(&mut session.row, &call, &paths.new, entry.timestamp);
         }
     }
 
@@ -183,6 +198,7 @@ impl PolicySimulator {
         };
         let guard = SharedGuard::from(guard);
         self.used_labels.extend(guard.used_labels().cloned());
+self.tracks_outcomes |= guard.unresolved != UnresolvedPolicy::Ignore;
         let scope = match Detail::from_entry(entry) {
             Ok(Detail::GuardVersion { guard, .. }) => guard.parse().ok(),
             _ => Some(GuardScope::Default),
@@ -256,31 +272,4 @@ impl PolicySimulator {
         }
         Some(Paths::new(old, new, &self.scope))
     }
-}
-
-/// Rebuilds a session from the entry of its registration.
-fn registered(entry: &Entry) -> Option<PastSession> {
-    let organization = OrganizationId::parse(&entry.organization_id).ok()?;
-    let agent = AgentId::parse(&entry.agent_id).ok()?;
-    let mut row = Session::new(organization, agent, BTreeMap::new(), entry.timestamp);
-    if let Detail::SessionOpened {
-        guard,
-        shared_session,
-        session_key,
-    } = Detail::from_entry(entry).ok()?
-    {
-        row.guard = GuardId::parse(&guard).ok();
-        row.key = SessionKey::parse(&session_key).ok();
-        row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
-            true => SharedBy::Guard,
-            false => SharedBy::ApiKey,
-        });
-    }
-    Some(PastSession {
-        row,
-        continues_run: entry.reason.starts_with("continues "),
-        has_counters: true,
-        has_same_history: true,
-        answered: BTreeSet::new(),
-    })
 }

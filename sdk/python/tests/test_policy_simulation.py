@@ -138,7 +138,7 @@ class Api:
             response = self.post(f"sessions/{session}/calls", call, f"call-{number}")
             recorded[int(response["audit_sequence"])] = (call, verdicts)
             if response["verdict"].upper() == ALLOW:
-                outcome = {"ok": generator.random() < 0.7}
+                outcome = {"ok": generator.random() < 0.7, "result_hash": generator.choice("ab") * 64}
                 self.post(f"sessions/{session}/calls/call-{number}/outcome", outcome)
         return recorded
 
@@ -205,13 +205,14 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
     api.put({"record_arguments": "RECORD_ARGUMENTS_NONE"}, "default")
     api.put(guard)
     decidable: list[Json] = [
-        COMMON | {"allowed_tools": {"tools": ["pay", "Bash"]}, "rate_max_calls": 12},
-        COMMON | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
+        guard | {"allowed_tools": {"tools": ["pay", "Bash"]}, "rate_max_calls": 12},
+        guard | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
         COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
         guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
     ]
     uncertain: list[Json] = [
         CANDIDATE,
+        COMMON | {"breakers": {"loop_repeats": 3, "failure_excess_threshold": 2}},
         COMMON | {"rules": RULES[:1], "tool_prices": [{"tool": "deploy", "cost_usd": 1e6}]},
     ]
     recorded = api.record(60, decidable + uncertain)
@@ -219,7 +220,7 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
         predicted = api.predict(candidate)
         decided = {key: value for key, value in predicted.items() if value in (ALLOW, HITL, DENY)}
         assert decided == {sequence: recorded[sequence][1][index] for sequence in decided}, index
-        assert (len(decided) == len(recorded)) == (candidate in decidable), (index, predicted)
+        assert len(decided) >= (60 if candidate in decidable else 10), (index, predicted)
 
 
 def test_arguments_need_a_role_are_audited_and_can_be_erased(api: Api, tmp_path: Path) -> None:
@@ -271,7 +272,7 @@ def test_model_calls_need_no_arguments(api: Api) -> None:
     for model in "gpt-4o-mini", "gpt-4o":
         limits = {"input_tokens": 10, "max_output_tokens": 10}
         api.post("calls", {"session_key": "run", "model": model, "model_call": limits})
-    assert api.verdicts({"allowed_models": {"tools": ["*-mini"]}}) == [ALLOW, DENY]
+    assert api.verdicts({"allowed_models": {"models": ["*-mini"]}}) == [ALLOW, DENY]
     assert api.verdicts({"max_call_usd": 0.000001}) == ["balances"] * 2
 
 
@@ -280,9 +281,27 @@ def test_effects_that_are_not_simulated_are_reported(api: Api) -> None:
     [budget, labels] = api.simulate({"budget_usd": 1, "tools": INSPECTING["tools"]})["warnings"]
     assert "budget_usd" in budget
     assert "labels" in labels
-    assert api.verdicts({"breakers": {"max_repeats_same_result": 30}}) == ["loop_state"]
     api.put({}, "org/acme/guard/parent")
     api.call("search")
     assert api.verdicts({"parent_guard_id": "parent"}) == ["unsupported"] * 2
     with pytest.raises(AssertionError, match="examples: must be at most 1000"):
         api.simulate({}, examples=1001)
+
+
+def test_loop_is_undecidable_only_if_results_matter(api: Api) -> None:
+    for number in range(4):
+        api.call("search", f"call-{number}")
+        api.post("calls/outcome", {"session_key": "run", "call": f"call-{number}", "ok": True})
+    assert api.verdicts({"breakers": {"max_repeats_any_result": 3}}) == [ALLOW] * 3 + [DENY]
+    assert api.verdicts({"breakers": {"loop_repeats": 3}}) == [ALLOW] * 3 + ["loop_state"]
+
+
+def test_unresolved_call_blocks_only_tracked_tools(api: Api) -> None:
+    guard = {"unresolved": "UNRESOLVED_POLICY_BLOCK"}
+    api.put(guard)
+    api.call("pay", "lost")
+    api.post("calls/outcome", {"session_key": "run", "call": "lost", "execution": "unknown"})
+    api.call("pay")
+    api.call("search")
+    read_only = {"tools": [{"tool": "search", "read_only": True}]}
+    assert api.verdicts(guard | read_only) == [ALLOW, DENY, ALLOW]

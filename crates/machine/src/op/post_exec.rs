@@ -352,6 +352,7 @@ fn charge_accounts_and_meters<'r>(
         priced_as: quote
             .and_then(|quote| quote.listed.as_ref())
             .map_or("", |listed| &listed.model),
+        error_signal: report.success && report.error_signal,
         closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
         execution: (!is_completed).then_some(report.execution),
     };

@@ -7,17 +7,17 @@ use audit::facts::DecisionInputs;
 use decision::facts::Mode;
 use decision::params::json::Value;
 use decision::policy::{Effect, Rule};
-use decision::{Digest, NanoUsd, SessionId, ToolName, Verdict, params};
+use decision::{Digest, NanoUsd, SessionId, ToolName, params};
 
+use super::session::PastSession;
 use super::support;
 use crate::command::{ModelCall, Params, PreExec, Principal};
 use crate::guard::applicable_guards::GuardPath;
 use crate::recorded_call::{CallAttributes, RecordedCall};
 use crate::row::guard::SettingSet;
 use crate::row::price::Quote;
-use crate::row::{Guard, Session, SharedGuard};
+use crate::row::{Guard, SharedGuard};
 use crate::scope::GuardScope;
-use crate::step::counters_and_breaker::{count_allowed_call, subagent};
 
 decision::string_enum! {
     /// The reason why a verdict cannot be predicted.
@@ -95,49 +95,6 @@ impl Paths {
     /// Returns whether `read` gives the same result for both paths.
     pub fn agree<'p, T: PartialEq>(&'p self, read: impl Fn(&'p GuardPath) -> T) -> bool {
         read(&self.old) == read(&self.new)
-    }
-
-    /// Returns whether both paths add a call to the session's history in the same way.
-    pub fn remember_alike(&self, call: &PreExec) -> bool {
-        self.agree(|path| {
-            let breakers = &path.effective().breakers;
-            (
-                subagent(path, call),
-                breakers.is_polling(&call.tool),
-                breakers.result_aware,
-            )
-        })
-    }
-}
-
-/// A session as far as the audit log shows it.
-#[derive(Debug)]
-pub(super) struct PastSession {
-    /// The session, in which the calls that really ran are counted for the candidate's limits.
-    pub row: Session,
-    pub continues_run: bool,
-    /// Whether the counters in `row` are complete.
-    pub has_counters: bool,
-    /// Whether the candidate would have kept the same history for the repeat and loop detectors.
-    pub has_same_history: bool,
-    /// The numbers of the calls that were allowed or required approval.
-    pub answered: BTreeSet<u64>,
-}
-
-impl PastSession {
-    /// Counts a call that was allowed or required approval.
-    pub fn count(&mut self, entry: &Entry, inputs: &DecisionInputs<'_>, paths: Option<&Paths>) {
-        self.answered.insert(entry.call_number);
-        if entry.verdict != Some(Verdict::Allow) {
-            return;
-        }
-        match paths.zip(command(entry, inputs)) {
-            Some((paths, call)) => {
-                count_allowed_call(&mut self.row, &call, &paths.new, entry.timestamp);
-                self.has_same_history &= paths.remember_alike(&call);
-            }
-            None => (self.has_counters, self.has_same_history) = (false, false),
-        }
     }
 }
 
@@ -245,7 +202,7 @@ pub(super) fn cost_rules<'p>(path: &'p GuardPath, tool: &ToolName) -> Vec<&'p Ru
 }
 
 /// Rebuilds the parts of a command that its audit entry contains.
-fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreExec> {
+pub(super) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreExec> {
     let metadata = &inputs.metadata;
     let hosted_tools = metadata
         .hosted_tools

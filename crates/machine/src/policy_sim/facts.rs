@@ -4,7 +4,7 @@
 //! input that was not recorded.
 
 use decision::breaker::session_limits::{timed_out, total_calls_reached};
-use decision::facts::Mode;
+use decision::facts::{Mode, OutcomeBlock};
 use decision::{Decision, Facts, NanoUsd, ProbabilisticDraw, Reason, Rule, Status, decide};
 
 use super::call::{PastCall, Undecidable, cost_rules};
@@ -12,19 +12,22 @@ use super::support::LOOP_DETECTORS;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::row::BudgetScope;
-use crate::step::counters_and_breaker::window_exceeded;
-use crate::step::facts::{hitl_rule, rule_cost, rule_results, select_denial};
+use crate::step::counters_and_breaker::{subagent, window_exceeded};
+use crate::command::PreExec;
+use crate::guard::unresolved::tracks;
+use crate::step::facts::{behavior_facts, hitl_rule, rule_cost, rule_results, select_denial};
 
 /// Returns the call's decision if the lenient and the strict facts give the same verdict.
+/// `tracks_outcomes` is whether any guard could have left an unresolved call.
 pub(super) fn predict(
     call: &PastCall<'_>,
-    [lenient, strict]: &[RuleEvaluation; 2],
-) -> Result<Decision, Undecidable> {
+    [lenient, strict]: &[RuleEvaluation; 2], tracks_outcomes: bool) -> Result<Decision, Undecidable> {
     let [lenient, strict] = [(lenient, false), (strict, true)].map(|(evaluation, is_strict)| {
         let mut facts = policy_facts(call, evaluation, is_strict);
         update_budgets(&mut facts, call, evaluation, is_strict);
         update_counters(&mut facts, call, is_strict);
         update_detectors(&mut facts, call, is_strict);
+facts.outcome_block = outcome_block(call, is_strict && tracks_outcomes);
         decide(&facts)
     });
     // Stricter facts give a stricter verdict, except that an approval request prevents a random
@@ -35,7 +38,7 @@ pub(super) fn predict(
     Err(match strict.rule {
         _ if strict.reason == Reason::CallLimitExceeded => Undecidable::Balances,
         Rule::R5 | Rule::R5b | Rule::R8 | Rule::Q1 | Rule::Q2 => Undecidable::Balances,
-        Rule::R4 | Rule::Q3 | Rule::Q4Rate | Rule::Q4Window | Rule::Q5 => Undecidable::History,
+        Rule::R4 | Rule::U1 | Rule::Q3 | Rule::Q4Rate | Rule::Q4Window | Rule::Q5 => Undecidable::History,
         Rule::R6 | Rule::Q6 => Undecidable::LoopState,
         Rule::X => Undecidable::Random,
         _ => Undecidable::Arguments,
@@ -194,18 +197,49 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
     let (old, new) = (call.paths.old.effective(), call.paths.new.effective());
     facts.max_repeat = new.max_repeats_for(&call.command.tool);
     facts.error_amplification = new.error_amplification || new.error_signals_in_params;
-    let has_same_history = call.session.has_same_history && call.paths.remember_alike(&call.command);
-    if !has_same_history {
-        (facts.same_tool, facts.repeats) = (is_strict, u32::MAX);
+    let bound = detector_bound(call, is_strict);
+    let counts_alike = call.paths.agree(|path| {
+        let breakers = &path.effective().breakers;
+        (subagent(path, &call.command), breakers.is_polling(&call.command.tool), breakers.result_aware)
+    });
+    if !counts_alike {
+        (facts.same_tool, facts.repeats) = (bound.same_tool, bound.repeats);
     }
-    if (old.error_amplification, old.error_signals_in_params)
-        != (new.error_amplification, new.error_signals_in_params)
-    {
-        facts.last_error_signal = is_strict;
+    if !counts_alike || (old.error_amplification, old.error_signals_in_params) != (new.error_amplification, new.error_signals_in_params) {
+        facts.last_error_signal = bound.last_error_signal;
     }
-    if !has_same_history || !LOOP_DETECTORS.iter().all(|setting| setting.is_equal(old, new)) {
-        (facts.name_repeat_exceeded, facts.retry_storm) = (false, false);
-        facts.loop_detected =
-            is_strict && (new.breakers.loops.is_some() || new.breakers.has_pattern_detectors());
+    if !counts_alike || !LOOP_DETECTORS.iter().all(|setting| setting.is_equal(old, new)) {
+        facts.name_repeat_exceeded = bound.name_repeat_exceeded;
+        facts.loop_detected = bound.loop_detected;
+        // The storm detector also accepts a numeric argument as progress, which the history lacks.
+        facts.retry_storm = bound.retry_storm && (is_strict || new.breakers.storm.is_none());
+    }
+}
+
+/// Runs the candidate's detectors on the strictest or the most lenient history of the session.
+fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
+    let (path, session) = (&call.paths.new, call.session);
+    if !session.has_history || !call.paths.agree(|path| subagent(path, &call.command)) {
+        return Facts {
+            same_tool: is_strict,
+            repeats: u32::MAX,
+            last_error_signal: is_strict,
+            loop_detected: is_strict,
+            ..Facts::default()
+        };
+    }
+    let row = if is_strict { &session.row } else { &session.lenient };
+    let command = PreExec { has_error_signal: is_strict, ..call.command.clone() };
+    behavior_facts(&row.histories.get(subagent(path, &command)), path.effective(), &command)
+}
+
+/// Returns whether an unresolved or running call of the agent blocks this call.
+fn outcome_block(call: &PastCall<'_>, is_strict: bool) -> Option<OutcomeBlock> {
+    let [old, new] = [&call.paths.old, &call.paths.new].map(|path| tracks(path, &call.command.tool).then_some(path.effective().unresolved));
+    match call.inputs.enforced.outcome_block {
+        _ if new.is_none() => None,
+        Some(OutcomeBlock::Pending) if new < old => is_strict.then_some(OutcomeBlock::Pending),
+        None if new > old => is_strict.then_some(OutcomeBlock::Pending),
+        recorded => recorded,
     }
 }

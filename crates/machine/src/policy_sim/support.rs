@@ -47,7 +47,7 @@ pub(super) const INDIRECT: SettingSet = settings! {
     budget max_cost max_tokens hold_ttl unsettled settle_at_least_hold max_overdraft trip_policy
     latch_scope error_rate denials warnings_before_trip approval_ttl pause_scope follow_approvals
     label_hold shared_session required_guard max_agent_sessions max_organization_sessions
-    max_stopped_runs max_labeled_runs
+    max_stopped_runs max_labeled_runs unresolved call_deadline
 };
 
 /// The settings that never affect a verdict.
@@ -95,7 +95,7 @@ pub(super) fn knows_facts(facts: &Facts<'_>) -> bool {
         call_limit_exceeded params_missing budget estimate meter ancestor_denied ancestor_observed
         organization_exceeded timed_out rate_exceeded window_exceeded total_calls_reached max_repeat
         repeats same_tool last_error_signal error_amplification name_repeat_exceeded retry_storm
-        loop_detected hitl on_deny_rules opaque policy_hitl draw)
+        loop_detected hitl on_deny_rules opaque policy_hitl draw outcome_block)
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.

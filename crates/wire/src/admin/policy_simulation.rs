@@ -184,7 +184,7 @@ const fn explanation(cause: Undecidable) -> &'static str {
             "The candidate changes the cost or the accounts of the call, and the balances of shared budgets were not recorded."
         }
         Undecidable::LoopState => {
-            "The candidate changes loop detection, whose state was not recorded. Use `haltgate breakers simulate` for these settings."
+            "The candidate changes loop detection, and the verdict depends on the results of earlier calls, which were not recorded."
         }
         Undecidable::History => {
             "The available audit entries do not show the guards or the earlier state of the session."
