@@ -68,7 +68,7 @@ pub async fn run(
         }
     };
     Ok(html! {
-        (card("Simulation", html! { span.quiet { "The draft was not saved" } }, content))
+        (card("Simulation", html! { span.quiet { "Nothing was saved" } }, content))
         @if response.groups.iter().any(|group| group.recorded != group.predicted) {
             (card("Examples", Markup::default(), examples(ctx, &response)))
         }
@@ -112,6 +112,7 @@ fn examples(ctx: &PageContext, response: &admin::GuardsSimulateResponse) -> Mark
                 html! {
                     @let name = call_name(&call.tool_name);
                     @if ctx.can_call(Rpc::AuditGetEntry) { a href=(entry_url(call.sequence)) { (name) } } @else { (name) }
+                    " " span.quiet { "entry " (call.sequence) }
                 },
                 html! { (call.agent_id) },
                 verdict_badge(group.recorded()),

@@ -136,7 +136,7 @@ fn samples(evidence: &Evidence) -> Markup {
                 @for sample in &evidence.samples {
                     tr {
                         td { (sample.sequence) }
-                        td { (sample.time) }
+                        td.short { (sample.time) }
                         td { (sample.actor) }
                         td { code { (sample.kind) } " " (sample.summary) }
                     }
