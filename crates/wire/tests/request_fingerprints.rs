@@ -260,6 +260,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
             ("subagent", Changed, |message| message.subagent = text("a0")),
             ("cwd", Changed, |message| message.cwd = text("/a")),
             ("project_dir", Changed, |message| message.project_dir = text("/a")),
+            ("proposal", Changed, |message| {
+                message.proposal = Some(Box::default())
+            }),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
         ],
     );
@@ -346,6 +349,7 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
         request_id: text("r"),
     };
     let ticket = Ticket {
+        proposal: None,
         id: text("t"),
         chain_id: text("c"),
         session: SessionId::parse("ses_1").unwrap(),

@@ -50,6 +50,7 @@ from haltgate._model_call import DEFAULT_OUTPUT_TOKENS, HoldRenewer, ModelCall, 
 from haltgate._outbox import Report
 from haltgate._outcome import CANCELED, build_outcome, describe_error, report_cost, token_count
 from haltgate._params import EncodedParams, dump_json, encode_params, has_path
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._requests import (
     CallRequest,
     already_allowed_error,
@@ -148,6 +149,7 @@ class BaseSession(Generic[CallType]):
         subagent: str | None = None,
         cwd: str | None = None,
         project_dir: str | None = None,
+        proposal: Proposal | None = None,
     ) -> CallType:
         """Returns a context manager that runs its block only if the cluster allows the call.
 
@@ -179,6 +181,8 @@ class BaseSession(Generic[CallType]):
             cwd: The tool's working directory, as an absolute path. Relative paths in `params` are
                 resolved against it, and an approval is valid only for the same directory.
             project_dir: The absolute path that `.` stands for in a guard's `workspace`.
+            proposal: The purpose of the call and the evidence for it. An approval is valid only for
+                the same proposal.
 
         Raises:
             Denied: The cluster denied the call, `params` contains a value that has no JSON form,
@@ -191,6 +195,7 @@ class BaseSession(Generic[CallType]):
         """
         fields = call_fields(tool, tags, follow_approval, model, estimated_tokens, subagent)
         fields |= {"cwd": cwd or None, "project_dir": project_dir or None}
+        fields["proposal"] = proposal_fields(proposal)
         return self._call_type(self, params, id, estimate, wait, fields)
 
     def wrap(self, client: T, *, subagent: str | None = None) -> T:
@@ -444,6 +449,8 @@ class BaseSession(Generic[CallType]):
             lost = self._lost_attempts.pop((os.getpid(), call.id), None)
             if lost and self._transport._outbox.withdraw(lost[1]):
                 call = lost[0]
+        if proposal := fields.get("proposal"):
+            call.evidence_sessions = (*{item.get("session", "") for item in proposal["evidence"]},)
         call.body = encode_call(params, {**fields, "estimate": price, "attempt": call.attempt})
         return call
 
@@ -464,6 +471,9 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         yield from self._deliver_labels()
+        # A call counts as evidence only once it has been reported.
+        for cited in call.evidence_sessions:
+            yield from self._wait_for_reports(cited or self.id)
         if self._reports_first:
             yield from self._wait_for_reports(self.id)
         # Remember the current watcher. If another thread reopens the session during the request,
