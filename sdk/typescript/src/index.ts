@@ -8,6 +8,7 @@ export { estimateInputTokens, type Usage } from "./models/usage.js";
 export type { Outcome } from "./outcome.js";
 export type { Proposal, SignedEvidence } from "./proposal.js";
 export {
+  type DelegateOptions,
   type PendingApproval,
   Session,
   type SessionOptions,

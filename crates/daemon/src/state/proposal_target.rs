@@ -5,11 +5,11 @@
 
 use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
-    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, DeleteBudget, EndConsole, EndSession,
-    Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec, PreExec,
-    PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey, ReturnAllocation,
-    RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter, SetRevocation,
-    ViewArguments,
+    AdjustSpend, AllocateBudget, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget, EndConsole,
+    EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole, PostExec,
+    PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, ResetLatch, RetireKey,
+    ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities, SetBudget, SetMeter,
+    SetRevocation, ViewArguments,
 };
 use pipeline::proposal::Proposal;
 
@@ -37,6 +37,7 @@ macro_rules! targets {
 // (`Target::CheckedLater`).
 targets! {
     Register         => |_| Target::CheckedLater;
+    Delegate         => |_| Target::CheckedLater;
     PreExec          => |_| Target::CheckedLater;
     PostExec         => |_| Target::CheckedLater;
     EndSession       => |_| Target::CheckedLater;

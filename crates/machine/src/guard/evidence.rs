@@ -25,12 +25,18 @@ enum Source {
 }
 
 impl Sources {
-    /// Looks up the evidence that a call cites.
-    pub fn verify(rows: &(impl Rows + ?Sized), call: &PreExec, proposal: &Proposal) -> Result<Self, Fault> {
+    /// Looks up the evidence that a call cites. A cited call must belong to the same session or to
+    /// one of its `ancestors`.
+    pub fn verify(
+        rows: &(impl Rows + ?Sized),
+        ancestors: &[SessionId],
+        call: &PreExec,
+        proposal: &Proposal,
+    ) -> Result<Self, Fault> {
         let source = |evidence: &Evidence| match evidence {
             Evidence::Signed { key, is_valid, .. } => Ok(is_valid.then_some(Source::Key(*key))),
             Evidence::Call { session, request } => match session.as_ref().unwrap_or(&call.session) {
-                id if *id == call.session => successful_tool(rows, id, request),
+                id if *id == call.session || ancestors.contains(id) => successful_tool(rows, id, request),
                 _ => Ok(None),
             },
         };
