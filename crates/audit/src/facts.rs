@@ -16,6 +16,7 @@
 mod display;
 
 use decision::policy::Hits;
+use decision::tool_catalog::BlastRadius;
 use decision::{Decision, Digest, Facts, Keyword, Labels, NanoUsd, Signals, Timestamp, Verdict, decide};
 use display::Describe as _;
 pub use minicbor::bytes::ByteVec as Bytes;
@@ -83,6 +84,8 @@ pub struct CallMetadata<'f> {
     pub hosted_tools: Vec<String>,
     /// The digest of the call's proposal.
     pub proposal: Option<Digest>,
+    /// The properties of the proposal that guards can test.
+    pub proposal_summary: Option<Box<ProposalSummary>>,
 }
 
 /// The circumstances of an approval request, as recorded with each vote, decision and expiry.
@@ -190,6 +193,22 @@ decision::stored! {
         2 runtime: String,
     }
 
+    /// The properties of a call's proposal that guards can test. It contains none of its text.
+    pub struct ProposalSummary {
+        /// The type that the proposal gives the call.
+        0 call_type: Option<Keyword>,
+        /// The blast radius that the proposal states.
+        1 blast_radius: Option<BlastRadius>,
+        /// Whether the proposal states that the call is irreversible.
+        2 irreversible: bool,
+        /// The number of characters in the purpose.
+        3 purpose_chars: u32,
+        /// The number of alternatives.
+        4 alternatives: u32,
+        /// The verified sources of evidence, each as `tool NAME` or `key HEX`.
+        5 sources: Vec<String>,
+    }
+
     /// An operator's change to the amount that an account has spent.
     #[derive(Default)]
     pub struct Adjustment {
@@ -265,7 +284,7 @@ maps! {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
         22 hosted_tools,
-        50 proposal,
+        50 proposal, 80 proposal_summary,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.
     Facts<'f> {

@@ -393,7 +393,7 @@ impl Rule {
     }
 
     /// Returns whether the rule can raise the risk level of a call.
-    fn scores(&self) -> bool {
+    pub fn scores(&self) -> bool {
         self.points.is_some() || self.level.is_some()
     }
 

@@ -82,24 +82,29 @@ impl<'g> BreakerSimulator<'g> {
 }
 
 /// Returns a report that contains only what the loop detectors read.
-pub(crate) fn outcome_report(session: SessionId, number: u64, failed: bool, result: Option<Digest>) -> PostExec {
-PostExec {
-            by: Principal::cluster_wide(""),
-            session,
-            call_number: number,
-            actual: None,
-            success: !failed,
-            error_signal: false,
-            partial: false,
-            request: None,
-            tokens_in: 0,
-            tokens_out: 0,
-            model: None,
-            result,
-            call: None,
-            labels: None,
-            usage: None,
-            execution: Execution::Completed,
-            attempt: None,
-        }
+pub(crate) fn outcome_report(
+    session: SessionId,
+    number: u64,
+    failed: bool,
+    result: Option<Digest>,
+) -> PostExec {
+    PostExec {
+        by: Principal::cluster_wide(""),
+        session,
+        call_number: number,
+        actual: None,
+        success: !failed,
+        error_signal: false,
+        partial: false,
+        request: None,
+        tokens_in: 0,
+        tokens_out: 0,
+        model: None,
+        result,
+        call: None,
+        labels: None,
+        usage: None,
+        execution: Execution::Completed,
+        attempt: None,
+    }
 }

@@ -45,7 +45,12 @@ pub const GUARD_KINDS: &[Kind] = &[
     Kind::LimitsSet,
 ];
 /// The kinds of entries that the simulator needs from the start of each session.
-pub const SESSION_KINDS: &[Kind] = &[Kind::SessionRegistered, Kind::CircuitReset, Kind::Verdict, Kind::Settlement];
+pub const SESSION_KINDS: &[Kind] = &[
+    Kind::SessionRegistered,
+    Kind::CircuitReset,
+    Kind::Verdict,
+    Kind::Settlement,
+];
 /// The number of sessions whose guard paths are cached, which bounds the memory for them.
 const CACHED_PATHS_MAX: usize = 1024;
 
@@ -96,7 +101,7 @@ impl PolicySimulator {
             completed: rows.collect(),
             run_limits: BTreeMap::new(),
             used_labels: BTreeSet::new(),
-tracks_outcomes: false,
+            tracks_outcomes: false,
             sessions: BTreeMap::new(),
             paths: BTreeMap::new(),
             indirect_changes: SettingSet::EMPTY,
@@ -150,20 +155,23 @@ tracks_outcomes: false,
         {
             return Some(Prediction::Undecidable(Undecidable::Unsupported));
         }
-        let Some(call) = PastCall::new(entry, &inputs, record, session, &paths) else {
+        let root = self.sessions.get(&session.root);
+        let Some(call) = root.and_then(|root| PastCall::new(entry, &inputs, record, [session, root], &paths))
+        else {
             return unknown;
         };
-        let decision = facts::predict(&call, &rules::evaluate(&call, node, &self.used_labels), self.tracks_outcomes);
+        let decision = facts::predict(
+            &call,
+            &rules::evaluate(&call, node, &self.used_labels),
+            self.tracks_outcomes,
+        );
         Some(decision.map_or_else(Prediction::Undecidable, Prediction::Decided))
     }
 
     /// Applies the real effects of the next entry.
     pub fn advance(&mut self, entry: &Entry) {
         match entry.kind {
-            Kind::SessionRegistered => {
-                self.sessions
-                    .extend(PastSession::new(entry).map(|session| (entry.session_id.clone(), session)));
-            }
+            Kind::SessionRegistered => self.register(entry),
             Kind::CircuitReset => {
                 // The detail names the run's open session if the operator named an earlier one.
                 let id = entry.detail.strip_prefix("session/").unwrap_or(&entry.session_id);
@@ -181,14 +189,37 @@ tracks_outcomes: false,
         }
     }
 
+    fn register(&mut self, entry: &Entry) {
+        let Some(mut session) = PastSession::new(entry) else {
+            return;
+        };
+        if let Some(text) = entry.reason.strip_prefix("delegated by session/") {
+            let Some(parent) = text.split(' ').next().and_then(|id| self.sessions.get_mut(id)) else {
+                return;
+            };
+            session.attach_to(parent);
+        }
+        self.sessions.insert(entry.session_id.clone(), session);
+    }
+
     fn count(&mut self, entry: &Entry) {
         let inputs = DecisionInputs::from_entry(entry).unwrap_or_default();
         let known = self.paths(entry, &inputs).zip(command(entry, &inputs));
-        let Some(session) = self.sessions.get_mut(&entry.session_id) else { return };
-        let Some((paths, call)) = known else { return session.invalidate() };
-        session.remember(&call, &inputs, &paths.old, &paths.new);
-        if entry.verdict == Some(Verdict::Allow) {
-            count_allowed_call(&mut session.row, &call, &paths.new, entry.timestamp);
+        let Some(session) = self.sessions.get_mut(&entry.session_id) else {
+            return;
+        };
+        match &known {
+            Some((paths, call)) => session.remember(call, &inputs, &paths.old, &paths.new),
+            None => session.invalidate(),
+        }
+        let root = session.root.clone();
+        if entry.verdict == Some(Verdict::Allow)
+            && let Some(root) = self.sessions.get_mut(&root)
+        {
+            match &known {
+                Some((paths, call)) => count_allowed_call(&mut root.row, call, &paths.new, entry.timestamp),
+                None => root.invalidate(),
+            }
         }
     }
 
@@ -198,7 +229,7 @@ tracks_outcomes: false,
         };
         let guard = SharedGuard::from(guard);
         self.used_labels.extend(guard.used_labels().cloned());
-self.tracks_outcomes |= guard.unresolved != UnresolvedPolicy::Ignore;
+        self.tracks_outcomes |= guard.unresolved != UnresolvedPolicy::Ignore;
         let scope = match Detail::from_entry(entry) {
             Ok(Detail::GuardVersion { guard, .. }) => guard.parse().ok(),
             _ => Some(GuardScope::Default),

@@ -305,3 +305,35 @@ def test_unresolved_call_blocks_only_tracked_tools(api: Api) -> None:
     api.call("search")
     read_only = {"tools": [{"tool": "search", "read_only": True}]}
     assert api.verdicts(guard | read_only) == [ALLOW, DENY, ALLOW]
+
+
+def test_levels_use_the_recorded_proposal(api: Api) -> None:
+    def make_calls(run: str) -> list[str]:
+        verdicts = []
+        for tool in "scan", "review":
+            verdicts.append(api.call(tool, tool, session_key=run)["verdict"])
+            api.post("calls/outcome", {"session_key": run, "call": tool, "ok": True})
+        thorough = {"purpose": "Roll back the faulty release", "blast_radius": "significant"}
+        for proposal in [
+            thorough | {"evidence": [{"request_id": "scan"}, {"request_id": "review"}]},
+            thorough,
+            {"purpose": "Fix it", "blast_radius": "critical", "irreversible": True},
+        ]:
+            verdicts.append(api.call("deploy", session_key=run, proposal=proposal)["verdict"])
+        return verdicts
+
+    candidate = {"extends": ["risk"], "max_level": 3}
+    make_calls("before")
+    predicted = api.verdicts(candidate)
+    api.put(candidate)
+    assert predicted == make_calls("after") == [ALLOW, ALLOW, ALLOW, HITL, DENY]
+
+
+def test_delegated_session_keeps_its_guard_and_shares_counters(api: Api) -> None:
+    root = api.call("search")["session"]
+    child = api.post(f"sessions/{root}/delegations", {"tools": ["search"]})["session"]
+    for tool in "pay", "search":
+        api.post(f"sessions/{child}/calls", {"tool": tool, "params": {}})
+    api.call("pay")
+    assert api.verdicts({"max_total_calls": 2}) == [ALLOW, DENY, ALLOW, DENY]
+    assert api.verdicts({"max_delegation_depth": 0}) == [ALLOW, DENY, DENY, ALLOW]

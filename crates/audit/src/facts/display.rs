@@ -5,12 +5,13 @@
 
 use decision::facts::{Mode, OutcomeBlock, Shortfall};
 use decision::policy::{Hits, RULES_MAX, RuleMask};
+use decision::tool_catalog::BlastRadius;
 use decision::{
     BudgetFacts, Digest, HaltScope, HitlRule, Keyword, Labels, NanoUsd, PerBillion, ProbabilisticDraw, Rule,
     RuleSet, Signals, Status, Terminal, Timestamp, Transition,
 };
 
-use super::{CostSource, Execution};
+use super::{CostSource, Execution, ProposalSummary};
 
 /// Formats a fact's value for display to a user.
 pub(super) trait Describe {
@@ -49,6 +50,16 @@ describe! {
         .into_iter()
         .filter(|(_, rules)| !rules.is_empty())
         .fold(indexes(value.matching), |text, (label, rules)| text + label + &indexes(rules));
+    BlastRadius => |value| value;
+    Box<ProposalSummary> => |value| format_args!(
+        "type: {}; blast radius: {}; irreversible: {}; purpose: {} characters; alternatives: {}; evidence: [{}]",
+        value.call_type.describe(),
+        value.blast_radius.describe(),
+        value.irreversible.describe(),
+        value.purpose_chars,
+        value.alternatives,
+        value.sources.describe(),
+    );
     Timestamp => |value| value.utc();
     bool => |value| if *value { "yes" } else { "no" };
     NanoUsd => |value| format_args!("{value} USD");

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use audit::facts::ProposalSummary;
 use decision::policy::Justification;
-use decision::{RequestId, SessionId, ToolName, hex};
+use decision::{Digest, RequestId, SessionId, ToolName, hex};
 
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
@@ -71,6 +72,35 @@ impl Sources {
                 purpose_chars: count(proposal.purpose.trim().chars()),
                 alternatives: count(&proposal.alternatives),
             })
+    }
+
+    /// Returns what the audit log records about a proposal with these sources.
+    pub fn summary(&self, proposal: &Proposal) -> Box<ProposalSummary> {
+        Box::new(ProposalSummary {
+            call_type: proposal.call_type.clone(),
+            blast_radius: proposal.blast_radius,
+            irreversible: proposal.irreversible,
+            purpose_chars: count(proposal.purpose.trim().chars()),
+            alternatives: count(&proposal.alternatives),
+            sources: self.0.iter().flatten().map(Source::name).collect(),
+        })
+    }
+
+    /// Returns sources and a proposal that every guard evaluates like the summarized ones.
+    pub fn from_summary(summary: &ProposalSummary) -> (Self, Proposal) {
+        let source = |name: &String| match name.split_once(' ')? {
+            ("tool", tool) => ToolName::parse(tool).ok().map(Source::Tool),
+            (_, key) => Some(Source::Key(*Digest::from_hex(key)?.as_bytes())),
+        };
+        let proposal = Proposal {
+            call_type: summary.call_type.clone(),
+            purpose: (0..summary.purpose_chars).map(|_| '.').collect(),
+            evidence: Vec::new(),
+            blast_radius: summary.blast_radius,
+            irreversible: summary.irreversible,
+            alternatives: (0..summary.alternatives).map(|_| String::new()).collect(),
+        };
+        (Self(summary.sources.iter().map(source).collect()), proposal)
     }
 
     /// Returns the proposal with the sources that an enforced guard accepts.

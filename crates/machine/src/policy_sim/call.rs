@@ -13,6 +13,7 @@ use super::session::PastSession;
 use super::support;
 use crate::command::{ModelCall, Params, PreExec, Principal};
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::evidence::Sources;
 use crate::recorded_call::{CallAttributes, RecordedCall};
 use crate::row::guard::SettingSet;
 use crate::row::price::Quote;
@@ -103,6 +104,10 @@ pub(super) struct PastCall<'c> {
     pub entry: &'c Entry,
     pub inputs: &'c DecisionInputs<'c>,
     pub session: &'c PastSession,
+    /// The root of the session's delegation tree, which counts the calls of the whole tree.
+    pub root: &'c PastSession,
+    /// The verified evidence in the call's proposal.
+    pub sources: Sources,
     pub paths: &'c Paths,
     pub command: PreExec,
     /// The arguments, if they were recorded without any change.
@@ -121,7 +126,7 @@ impl<'c> PastCall<'c> {
         entry: &'c Entry,
         inputs: &'c DecisionInputs<'c>,
         record: Option<&'c RecordedCall>,
-        session: &'c PastSession,
+        [session, root]: [&'c PastSession; 2],
         paths: &'c Paths,
     ) -> Option<Self> {
         let (mut command, facts) = (command(entry, inputs)?, &inputs.enforced);
@@ -156,12 +161,21 @@ impl<'c> PastCall<'c> {
             Some(attributes) => Some(paths.new.price(&command.tool, attributes.estimate)),
             None => held_its_price.then_some(facts.estimate),
         };
+        let (sources, proposal) = inputs
+            .metadata
+            .proposal_summary
+            .as_deref()
+            .map(Sources::from_summary)
+            .unzip();
+        command.proposal = proposal.map(Box::new);
         command.estimate = price;
         let params = params.filter(|_| sent_params == Some(true));
         Some(Self {
             entry,
             inputs,
             session,
+            root,
+            sources: sources.unwrap_or_default(),
             paths,
             command,
             params,

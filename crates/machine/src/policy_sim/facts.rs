@@ -5,29 +5,33 @@
 
 use decision::breaker::session_limits::{timed_out, total_calls_reached};
 use decision::facts::{Mode, OutcomeBlock};
-use decision::{Decision, Facts, NanoUsd, ProbabilisticDraw, Reason, Rule, Status, decide};
+use decision::{
+    Decision, Facts, HitlRule, NanoUsd, PerBillion, ProbabilisticDraw, Reason, Rule, Status, decide,
+};
 
 use super::call::{PastCall, Undecidable, cost_rules};
 use super::support::LOOP_DETECTORS;
+use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
+use crate::guard::unresolved::tracks;
 use crate::row::BudgetScope;
 use crate::step::counters_and_breaker::{subagent, window_exceeded};
-use crate::command::PreExec;
-use crate::guard::unresolved::tracks;
 use crate::step::facts::{behavior_facts, hitl_rule, rule_cost, rule_results, select_denial};
 
 /// Returns the call's decision if the lenient and the strict facts give the same verdict.
 /// `tracks_outcomes` is whether any guard could have left an unresolved call.
 pub(super) fn predict(
     call: &PastCall<'_>,
-    [lenient, strict]: &[RuleEvaluation; 2], tracks_outcomes: bool) -> Result<Decision, Undecidable> {
+    [lenient, strict]: &[RuleEvaluation; 2],
+    tracks_outcomes: bool,
+) -> Result<Decision, Undecidable> {
     let [lenient, strict] = [(lenient, false), (strict, true)].map(|(evaluation, is_strict)| {
         let mut facts = policy_facts(call, evaluation, is_strict);
         update_budgets(&mut facts, call, evaluation, is_strict);
         update_counters(&mut facts, call, is_strict);
         update_detectors(&mut facts, call, is_strict);
-facts.outcome_block = outcome_block(call, is_strict && tracks_outcomes);
+        facts.outcome_block = outcome_block(call, is_strict && tracks_outcomes);
         decide(&facts)
     });
     // Stricter facts give a stricter verdict, except that an approval request prevents a random
@@ -55,6 +59,7 @@ fn policy_facts<'f>(call: &PastCall<'f>, evaluation: &'f RuleEvaluation, is_stri
     let needs_params = guard.require_params || matched().any(|found| found.params_needed);
     let own_guard = path.named().find(|(id, _)| Some(*id) == session.guard.as_ref());
     let is_refused = own_guard.is_some_and(|(_, guard)| !guard.permits_agent(&session.agent));
+    let risk = &evaluation.risk;
     let unknown_number = if is_strict { 0 } else { u32::MAX };
     Facts {
         status: match recorded.status {
@@ -63,18 +68,27 @@ fn policy_facts<'f>(call: &PastCall<'f>, evaluation: &'f RuleEvaluation, is_stri
             Status::Paused { .. } if session.shared_by.is_some() && !is_strict => Status::Active,
             status => status,
         },
-        delegation_failed: recorded
-            .delegation_failed
-            .filter(|check| *check != GUARD_CHECK)
-            .or(is_refused.then_some(GUARD_CHECK)),
+        delegation_failed: (call.session.depth > guard.max_delegation_depth)
+            .then_some("depth_exceeded")
+            .or(is_refused.then_some("guard_not_permitted")),
         model_not_allowed: path.refuses_model(command, Mode::Enforce),
         tool_not_allowed: path.refused_tool(command, Mode::Enforce).is_some(),
-        type_not_allowed: evaluation.type_refused.contains(&Mode::Enforce),
+        type_not_allowed: path.requires_inspection() && evaluation.type_refused.contains(&Mode::Enforce),
         operation_not_allowed: evaluation.operation_refused.contains(&Mode::Enforce),
         policy_denied: denied,
         params_missing: !call.sent_params.unwrap_or(!is_strict) && needs_params && denied.is_none(),
         policy_hitl: matched().find_map(|found| Some(found.approval_rule.as_ref()?.as_str())),
-        hitl: hitl_rule(guard, command),
+        level_hitl: risk.needs_approval.then_some(risk.level),
+        level_exceeded: risk.is_too_high.then_some(risk.level),
+        evidence_missing: risk.lacks_evidence,
+        hitl: match hitl_rule(guard, command) {
+            rule if rule == hitl_rule(call.paths.old.effective(), command) => recorded.hitl,
+            // In a delegated session, the threshold also applies to the budget of the root.
+            HitlRule::OnThreshold(_) if is_strict && call.session.depth > 0 => {
+                HitlRule::OnThreshold(PerBillion::ONE)
+            }
+            rule => rule,
+        },
         on_deny_rules: guard.on_deny_rules,
         draw: guard
             .probabilistic
@@ -86,9 +100,6 @@ fn policy_facts<'f>(call: &PastCall<'f>, evaluation: &'f RuleEvaluation, is_stri
         ..recorded.clone()
     }
 }
-
-/// The name of the check that fails if a named guard does not permit the session's agent.
-const GUARD_CHECK: &str = "guard_not_permitted";
 
 /// Returns whether the call was evaluated without an inspection, and all rules for its tool still
 /// apply. A denial then remains even if the entry does not show which rule caused it.
@@ -155,11 +166,10 @@ fn enforced_accounts(path: &GuardPath) -> impl Iterator<Item = bool> {
 
 /// Applies each changed limit on the number, rate or duration of calls to the session's counters.
 fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) {
-    let (paths, session, now) = (call.paths, &call.session.row, call.entry.timestamp);
+    let (paths, session, now) = (call.paths, &call.root.row, call.entry.timestamp);
     let (path, tool) = (&paths.new, &call.command.tool);
     // A run with limits takes its counters from one session to the next.
-    let is_known =
-        call.session.has_counters && !(call.session.continues_run && path.run_limits().next().is_some());
+    let is_known = call.root.has_counters && !(call.root.continues_run && path.run_limits().next().is_some());
     let if_known = |is_reached: bool| if is_known { is_reached } else { is_strict };
     if !paths.agree(|path| path.effective().timeout) {
         facts.timed_out = path
@@ -200,12 +210,20 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
     let bound = detector_bound(call, is_strict);
     let counts_alike = call.paths.agree(|path| {
         let breakers = &path.effective().breakers;
-        (subagent(path, &call.command), breakers.is_polling(&call.command.tool), breakers.result_aware)
+        (
+            subagent(path, &call.command),
+            breakers.is_polling(&call.command.tool),
+            breakers.result_aware,
+            call.root.has_children && path.ignores_subagents(),
+        )
     });
     if !counts_alike {
         (facts.same_tool, facts.repeats) = (bound.same_tool, bound.repeats);
     }
-    if !counts_alike || (old.error_amplification, old.error_signals_in_params) != (new.error_amplification, new.error_signals_in_params) {
+    if !counts_alike
+        || (old.error_amplification, old.error_signals_in_params)
+            != (new.error_amplification, new.error_signals_in_params)
+    {
         facts.last_error_signal = bound.last_error_signal;
     }
     if !counts_alike || !LOOP_DETECTORS.iter().all(|setting| setting.is_equal(old, new)) {
@@ -219,7 +237,10 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
 /// Runs the candidate's detectors on the strictest or the most lenient history of the session.
 fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
     let (path, session) = (&call.paths.new, call.session);
-    if !session.has_history || !call.paths.agree(|path| subagent(path, &call.command)) {
+    // The sessions of a delegation tree can share one history, which is not rebuilt.
+    let is_shared =
+        call.root.has_children && (path.ignores_subagents() || call.paths.old.ignores_subagents());
+    if !session.has_history || is_shared || !call.paths.agree(|path| subagent(path, &call.command)) {
         return Facts {
             same_tool: is_strict,
             repeats: u32::MAX,
@@ -229,13 +250,21 @@ fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
         };
     }
     let row = if is_strict { &session.row } else { &session.lenient };
-    let command = PreExec { has_error_signal: is_strict, ..call.command.clone() };
-    behavior_facts(&row.histories.get(subagent(path, &command)), path.effective(), &command)
+    let command = PreExec {
+        has_error_signal: is_strict,
+        ..call.command.clone()
+    };
+    behavior_facts(
+        &row.histories.get(subagent(path, &command)),
+        path.effective(),
+        &command,
+    )
 }
 
 /// Returns whether an unresolved or running call of the agent blocks this call.
 fn outcome_block(call: &PastCall<'_>, is_strict: bool) -> Option<OutcomeBlock> {
-    let [old, new] = [&call.paths.old, &call.paths.new].map(|path| tracks(path, &call.command.tool).then_some(path.effective().unresolved));
+    let [old, new] = [&call.paths.old, &call.paths.new]
+        .map(|path| tracks(path, &call.command.tool).then_some(path.effective().unresolved));
     match call.inputs.enforced.outcome_block {
         _ if new.is_none() => None,
         Some(OutcomeBlock::Pending) if new < old => is_strict.then_some(OutcomeBlock::Pending),

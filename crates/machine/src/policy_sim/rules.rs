@@ -13,7 +13,7 @@ use decision::work_limit::Fuel;
 use decision::{Keyword, Labels, Signals};
 
 use super::call::PastCall;
-use crate::command::{Inspected, PreExec};
+use crate::command::Inspected;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, Surroundings, evaluate_arguments};
 use crate::row::SharedGuard;
@@ -56,7 +56,7 @@ pub(super) fn evaluate(
         strict.push(high);
     }
     let [fewest, most] = labels(call, used_labels);
-    [(lenient, fewest), (strict, most)].map(|(hits, labels)| apply_state(path, &call.command, hits, labels))
+    [(lenient, fewest), (strict, most)].map(|(hits, labels)| apply_state(path, call, hits, labels))
 }
 
 /// Runs the first phase of the evaluation, and returns the results for each guard.
@@ -102,15 +102,18 @@ fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hit
 }
 
 /// Runs the second phase of the evaluation in a session that has `labels`.
-fn apply_state(path: &GuardPath, call: &PreExec, hits: Vec<Hits>, labels: Labels) -> RuleEvaluation {
-    let mut evaluation = RuleEvaluation::default();
+fn apply_state(path: &GuardPath, call: &PastCall<'_>, hits: Vec<Hits>, labels: Labels) -> RuleEvaluation {
+    let mut evaluation = RuleEvaluation {
+        sources: call.sources.clone(),
+        ..RuleEvaluation::default()
+    };
     evaluation.findings.labels = labels;
     let inspected = Inspected {
         version: INSPECTORS_VERSION,
         signals: Signals::NONE,
         hits,
     };
-    evaluation.evaluate_content(path, call, &inspected);
+    evaluation.evaluate_content(path, &call.command, &inspected);
     evaluation
 }
 
@@ -131,8 +134,7 @@ fn labels(call: &PastCall<'_>, used: &BTreeSet<Keyword>) -> [Labels; 2] {
         ];
     }
     // The recorded labels include those that the old catalog gave to this call.
-    for label in apply_state(&call.paths.old, &call.command, Vec::new(), Labels::default()).labels_if_allowed
-    {
+    for label in apply_state(&call.paths.old, call, Vec::new(), Labels::default()).labels_if_allowed {
         labels
             .0
             .entry(label)
@@ -174,7 +176,8 @@ fn recorded_result(
         .enumerate()
         .find(|(_, old)| old.id == rule.id)?;
     let [before, after] = [old, rule].map(|rule| {
-        let unresolved = reads_inspection(rule).then_some((rule.stops_calls(), rule.ignore_unresolved));
+        let unresolved =
+            reads_inspection(rule).then_some((rule.stops_calls() || rule.scores(), rule.ignore_unresolved));
         (
             &rule.tags,
             &rule.when,
@@ -188,6 +191,7 @@ fn recorded_result(
         rule.signals.is_some() || rule.given.is_some() || reads(rule, "signals") || reads(rule, "target");
     let metadata = &call.inputs.metadata;
     if before != after
+        || rule.given.is_some() && call.sources.count_for(old_guard) != call.sources.count_for(guard)
         || !old.applies_to(&call.command.tool)
         || reads_catalog
             && !has_same_catalog.get_or_init(|| call.has_same_catalog(old_guard.mode, guard.mode))

@@ -23,6 +23,10 @@ pub(super) struct PastSession {
     /// The session with a history in which all results differ, which is the most lenient case.
     pub lenient: Session,
     pub continues_run: bool,
+    /// The ID of the root of the session's delegation tree, which may be the session itself.
+    pub root: String,
+    pub depth: u32,
+    pub has_children: bool,
     /// Whether the counters in `row` are complete.
     pub has_counters: bool,
     /// Whether the two histories are complete, apart from the results.
@@ -39,7 +43,12 @@ impl PastSession {
         let organization = OrganizationId::parse(&entry.organization_id).ok()?;
         let agent = AgentId::parse(&entry.agent_id).ok()?;
         let mut row = Session::new(organization, agent, BTreeMap::new(), entry.timestamp);
-        if let Detail::SessionOpened { guard, shared_session, session_key } = Detail::from_entry(entry).ok()? {
+        if let Detail::SessionOpened {
+            guard,
+            shared_session,
+            session_key,
+        } = Detail::from_entry(entry).ok()?
+        {
             row.guard = GuardId::parse(&guard).ok();
             row.key = SessionKey::parse(&session_key).ok();
             row.shared_by = shared_session.then_some(match entry.credential_id.is_empty() {
@@ -52,10 +61,23 @@ impl PastSession {
             row,
             continues_run: entry.reason.starts_with("continues "),
             has_counters: true,
+            root: entry.session_id.clone(),
+            depth: 0,
+            has_children: false,
             has_history: true,
             answered: BTreeSet::new(),
             running: BTreeSet::new(),
         })
+    }
+
+    /// Makes this session a delegated session of `parent`.
+    pub fn attach_to(&mut self, parent: &mut Self) {
+        parent.has_children = true;
+        self.root.clone_from(&parent.root);
+        self.depth = parent.depth.saturating_add(1);
+        self.row.shared_by = self.row.shared_by.and(parent.row.shared_by);
+        // The guards of delegations apply like the limits of a run, and are loaded as such.
+        self.row.key = SessionKey::parse(&self.root).ok();
     }
 
     /// Records that the counters and the history have changed in an unknown way.
@@ -64,18 +86,35 @@ impl PastSession {
     }
 
     /// Adds a call and its real verdict to the histories.
-    pub fn remember(&mut self, call: &PreExec, inputs: &DecisionInputs<'_>, old: &GuardPath, new: &GuardPath) {
+    pub fn remember(
+        &mut self,
+        call: &PreExec,
+        inputs: &DecisionInputs<'_>,
+        old: &GuardPath,
+        new: &GuardPath,
+    ) {
         let decision = inputs.decide();
+        self.has_history &= !((self.has_children || self.depth > 0) && old.ignores_subagents());
         if decision.verdict != Verdict::Deny {
             self.answered.insert(call.call_number);
         }
         for histories in [&mut self.row.histories, &mut self.lenient.histories] {
             if decision.verdict == Verdict::Allow && call.model_call.is_none() {
                 let history = histories.get_mut(subagent(old, call));
-                remember_call(history, call, &old.effective().breakers, Some(&new.effective().breakers));
+                remember_call(
+                    history,
+                    call,
+                    &old.effective().breakers,
+                    Some(&new.effective().breakers),
+                );
                 self.running.insert(call.call_number);
             } else if decision.verdict == Verdict::Deny && decision.rule == Rule::Q6 {
-                record_loop_denial(histories.get_mut(subagent(old, call)), call, old.effective(), &decision.reason);
+                record_loop_denial(
+                    histories.get_mut(subagent(old, call)),
+                    call,
+                    old.effective(),
+                    &decision.reason,
+                );
             }
         }
     }
@@ -87,7 +126,9 @@ impl PastSession {
         };
         let number = entry.call_number;
         self.has_history &= usage.execution.is_none() || !self.running.contains(&number);
-        if let Some(success) = usage.success && self.running.remove(&number) {
+        if let Some(success) = usage.success
+            && self.running.remove(&number)
+        {
             let mut report = outcome_report(id, number, !success || usage.error_signal, None);
             record_outcome(&mut self.row, &report);
             report.result = Some(Digest::sha256(&number.to_be_bytes()));

@@ -28,7 +28,8 @@ const EVALUATED: SettingSet = settings! {
     mode parent agents rules tools workspace types allowed_types allowed_tools allowed_models
     require_params hitl on_deny_rules probabilistic tool_limits timeout window rate max_total_calls
     max_repeat_calls error_amplification error_signals_in_params polling_tools ignore_subagents
-    result_aware budget_scope default_cost tool_prices default_tokens
+    result_aware budget_scope default_cost tool_prices default_tokens max_level levels
+    evidence_keys evidence_tools owners max_delegation_depth
 };
 
 /// The settings of the loop detectors, whose state is not in the audit log.
@@ -47,7 +48,8 @@ pub(super) const INDIRECT: SettingSet = settings! {
     budget max_cost max_tokens hold_ttl unsettled settle_at_least_hold max_overdraft trip_policy
     latch_scope error_rate denials warnings_before_trip approval_ttl pause_scope follow_approvals
     label_hold shared_session required_guard max_agent_sessions max_organization_sessions
-    max_stopped_runs max_labeled_runs unresolved call_deadline
+    max_stopped_runs max_labeled_runs unresolved call_deadline max_delegation_fanout
+    max_delegation_ttl
 };
 
 /// The settings that never affect a verdict.
@@ -83,7 +85,8 @@ fn knows_rule(rule: &Rule) -> bool {
         && has_only!(rule, Rule::new(rule.id.clone(), rule.effect);
             tools tags when signals expr given labels points level message ignore_unresolved)
         && rule.given.as_ref().is_none_or(|given| {
-            has_only!(given, StateCondition::default(); labels sinks types blast_radius_at_least irreversible)
+            has_only!(given, StateCondition::default(); labels sinks types blast_radius_at_least irreversible
+                evidence_below purpose_shorter_than alternatives_below)
         })
 }
 
@@ -95,14 +98,16 @@ pub(super) fn knows_facts(facts: &Facts<'_>) -> bool {
         call_limit_exceeded params_missing budget estimate meter ancestor_denied ancestor_observed
         organization_exceeded timed_out rate_exceeded window_exceeded total_calls_reached max_repeat
         repeats same_tool last_error_signal error_amplification name_repeat_exceeded retry_storm
-        loop_detected hitl on_deny_rules opaque policy_hitl draw outcome_block)
+        loop_detected hitl on_deny_rules opaque policy_hitl draw outcome_block level_hitl level_exceeded
+        evidence_missing)
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.
 pub(super) fn knows_call(metadata: &CallMetadata<'_>) -> bool {
     has_only!(metadata, CallMetadata::default();
         guards model estimated_tokens inspectors signals rules labels points level exceeded_meter
-        subagent input_tokens max_output_tokens price_table fallback_price hosted_tools)
+        subagent input_tokens max_output_tokens price_table fallback_price hosted_tools proposal
+        proposal_summary)
 }
 
 #[cfg(test)]

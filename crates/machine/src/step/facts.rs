@@ -385,6 +385,11 @@ impl CallFacts<'_> {
             labels: evaluation.findings.labels.clone(),
             points: evaluation.points,
             level: evaluation.level,
+            proposal_summary: self
+                .call
+                .proposal
+                .as_ref()
+                .map(|proposal| evaluation.sources.summary(proposal)),
             exceeded_meter: self.accounts.exceeded_meter(),
             max_output_tokens: self.model.map(|plan| plan.output_tokens),
             fallback_price: self.model.is_some_and(|plan| plan.is_fallback_price),

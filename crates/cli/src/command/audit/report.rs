@@ -112,7 +112,12 @@ async fn build(args: &ReportAudit) -> Result<Report, CliError> {
             "No trusted key or checkpoint authenticates the whole export, so it could be forged.".to_owned(),
         );
     }
-    if args.from.iter().chain(&args.to).any(|time| !(first..=last).contains(time)) {
+    if args
+        .from
+        .iter()
+        .chain(&args.to)
+        .any(|time| !(first..=last).contains(time))
+    {
         warnings.push(format!(
             "The export has entries from {} to {}. The report has no information about the rest of the period.",
             output::utc(first),
