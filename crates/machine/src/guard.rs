@@ -5,7 +5,7 @@
 pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod evaluate;
-mod evidence;
+pub(crate) mod evidence;
 mod inheritance;
 pub(crate) mod levels;
 pub(crate) mod model_cost;

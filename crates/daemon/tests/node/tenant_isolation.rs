@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 50] = [
+const LOOKUPS: [&str; 51] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
