@@ -35,7 +35,13 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[User]:
 
 
 def command(user: User, framework: str) -> list[str]:
-    return ["audit", "report", framework, f"{user.home}/audit.jsonl", f"--keys={user.home}/keys.json"]
+    return [
+        "audit",
+        "report",
+        framework,
+        f"{user.home}/audit.jsonl",
+        f"--keys={user.home}/keys.json",
+    ]
 
 
 def evidence(report: Any) -> dict[str, Any]:
@@ -98,7 +104,9 @@ def test_export_that_does_not_verify_produces_no_report(user: User, tmp_path: Pa
     ]:
         export.write_text(content)
         for target in [], [f"--out={out}"]:
-            result = user.run("audit", "report", "soc2", str(export), *trust, *target, status=status)
+            result = user.run(
+                "audit", "report", "soc2", str(export), *trust, *target, status=status
+            )
             assert (result.stdout, out.exists()) == ("", False)
     user.run("audit", "report", "soc2", str(export), "--self-signed-ok", f"--out={out}")
     assert "could be forged" in out.read_text()
