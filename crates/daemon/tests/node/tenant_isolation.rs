@@ -657,6 +657,7 @@ async fn other_tenants_resources_appear_not_to_exist() {
             ] {
                 text = text.replace(id, "…");
             }
+            text = text.replace("org/none/agent/", "org/acme/agent/");
             responses.push(text.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
         }
         assert_eq!(responses[0], responses[1], "{lookup}");
