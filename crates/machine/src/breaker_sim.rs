@@ -76,25 +76,35 @@ impl<'g> BreakerSimulator<'g> {
 
     /// Reports the outcome of an allowed call.
     pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
-        let report = PostExec {
-            by: self.by.clone(),
-            session: self.id.clone(),
-            call_number: number,
-            actual: None,
-            success: !failed,
-            error_signal: false,
-            partial: false,
-            request: None,
-            tokens_in: 0,
-            tokens_out: 0,
-            model: None,
-            result,
-            call: None,
-            labels: None,
-            usage: None,
-            execution: Execution::Completed,
-            attempt: None,
-        };
+        let report = outcome_report(self.id.clone(), number, failed, result);
         record_outcome(&mut self.session, &report);
+    }
+}
+
+/// Returns a report that contains only what the loop detectors read.
+pub(crate) fn outcome_report(
+    session: SessionId,
+    number: u64,
+    failed: bool,
+    result: Option<Digest>,
+) -> PostExec {
+    PostExec {
+        by: Principal::cluster_wide(""),
+        session,
+        call_number: number,
+        actual: None,
+        success: !failed,
+        error_signal: false,
+        partial: false,
+        request: None,
+        tokens_in: 0,
+        tokens_out: 0,
+        model: None,
+        result,
+        call: None,
+        labels: None,
+        usage: None,
+        execution: Execution::Completed,
+        attempt: None,
     }
 }

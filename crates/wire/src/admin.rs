@@ -23,6 +23,7 @@ pub mod guard_bundle;
 pub mod halt_text;
 pub mod meter;
 pub mod open_call;
+pub mod policy_simulation;
 pub mod recorded_arguments;
 pub mod run;
 pub mod service_token;

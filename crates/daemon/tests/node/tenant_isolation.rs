@@ -93,7 +93,7 @@ async fn populate_acme(node: &TestNode) -> Result<Ids, BoxError> {
 }
 
 /// The RPCs that refer to a tenant's resource. Text after a comma names a variant of the request.
-const LOOKUPS: [&str; 49] = [
+const LOOKUPS: [&str; 51] = [
     "PreExec",
     "PostExec",
     "Heartbeat",
@@ -129,6 +129,7 @@ const LOOKUPS: [&str; 49] = [
     "Budgets.PreviewDelete, session",
     "Guards.Delete",
     "Guards.Preview",
+    "Guards.Simulate",
     "Guards.Get",
     "Guards.Put",
     "Guards.PutBundle",
@@ -482,6 +483,14 @@ async fn send_lookup(node: &TestNode, lookup: &str, ids: &Ids) -> Result<(), Sta
             })
             .await
             .map(drop),
+        "Guards.Simulate" => {
+            let simulate = admin::GuardsSimulateRequest {
+                scope,
+                config: Some(Default::default()),
+                ..Default::default()
+            };
+            guards.simulate(simulate).await.map(drop)
+        }
         "Guards.Delete" => {
             let delete = admin::GuardsDeleteRequest {
                 request_id,
@@ -653,6 +662,7 @@ async fn other_tenants_resources_appear_not_to_exist() {
             ] {
                 text = text.replace(id, "…");
             }
+            text = text.replace("org/none/agent/", "org/acme/agent/");
             responses.push(text.replace(&ids.scope.replace("/guard/", "/operator/"), "…"));
         }
         assert_eq!(responses[0], responses[1], "{lookup}");
