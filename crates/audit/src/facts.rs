@@ -298,6 +298,7 @@ maps! {
         48 meter,
         50 level_hitl, 51 level_exceeded, 52 evidence_missing, 53 approval_void,
         64 outcome_block,
+        70 invalid_amount,
     }
     Usage<'f> {
         0 basis, 1 success, 2 model, 3 tokens_in, 4 tokens_out, 5 duration_ms, 6 tokens_cached, 7 closed_periods, 8 labels,

@@ -95,6 +95,9 @@ pub fn decide(facts: &Facts<'_>) -> Decision {
     if facts.call_limit_exceeded {
         builder.deny_final(Rule::P3, Reason::CallLimitExceeded);
     }
+    if let Some(argument) = facts.invalid_amount {
+        builder.deny_final(Rule::P3, Reason::InvalidAmount(argument.to_owned()));
+    }
     if let Some(level) = facts.level_exceeded {
         builder.deny_final(Rule::P3, Reason::LevelExceeded(level));
     }

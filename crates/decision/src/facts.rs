@@ -57,6 +57,8 @@ pub struct Facts<'a> {
     pub policy_denied: Option<&'a str>,
     /// P3: the estimated cost exceeds the per-call limit, `max_call_usd`.
     pub call_limit_exceeded: bool,
+    /// P3: the argument that a meter adds up, if it is missing or invalid.
+    pub invalid_amount: Option<&'a str>,
     /// P3: the guard requires the arguments, but the request does not contain them.
     pub params_missing: bool,
     /// U1: set if an unknown outcome or an abort prevents the call.

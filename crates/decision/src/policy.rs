@@ -23,10 +23,12 @@
 //!
 //! The [crate documentation](crate) has an example.
 
+pub mod amount;
 mod decimal;
 mod expr;
 mod input;
 mod predicate;
+mod prerequisite;
 mod rule_mask;
 mod state_condition;
 mod value;
@@ -37,6 +39,7 @@ pub use decimal::Decimal;
 pub use expr::{Expr, ExprError};
 pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
+pub use prerequisite::{Prerequisite, Successes};
 pub use rule_mask::RuleMask;
 pub use state_condition::{Justification, LabelTest, StateCondition};
 pub use value::Scalar;
@@ -124,6 +127,7 @@ impl Hits {
         tool: &Tool<'_>,
         labels: &Labels,
         justification: Justification,
+        has_succeeded: impl Fn(&Prerequisite) -> bool,
     ) -> Hits {
         let mut unmet = RuleMask::default();
         for (index, rule) in selected(
@@ -131,7 +135,9 @@ impl Hits {
             self.matching.union(self.unevaluable).union(self.unresolved),
         ) {
             if rule.given.as_ref().is_some_and(|given| {
-                !given.is_met(tool, labels) || !given.matches_justification(justification)
+                !given.is_met(tool, labels)
+                    || !given.matches_justification(justification)
+                    || given.not_succeeded.as_ref().is_some_and(&has_succeeded)
             }) {
                 unmet.insert(index);
             }

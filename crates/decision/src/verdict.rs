@@ -252,6 +252,9 @@ reasons! {
     // The per-call cost limit
     46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
         "The estimated cost exceeds the limit for a single call.";
+    /// The payload is the path of the argument.
+    70 InvalidAmount(String): "invalid_amount:", PolicyViolation,
+        "An argument that counts toward a total is missing or is not a number between 0 and one trillion.";
     // The tool catalog
     47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
     48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
@@ -279,7 +282,10 @@ impl Reason {
         let payload: &dyn fmt::Display = match self {
             Reason::RunHalted(scope) => scope,
             Reason::Level(level) | Reason::LevelExceeded(level) => level,
-            Reason::Delegation(name) | Reason::Policy(name) | Reason::ParentGuardDenied(name) => name,
+            Reason::InvalidAmount(name)
+            | Reason::Delegation(name)
+            | Reason::Policy(name)
+            | Reason::ParentGuardDenied(name) => name,
             Reason::Observed(inner) | Reason::DryRun(inner) => inner,
             _ => return Cow::Borrowed(prefix),
         };

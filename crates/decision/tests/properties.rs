@@ -256,6 +256,7 @@ impl Call {
             model_not_allowed: flag(6) && flag(17),
             policy_denied: flag(7).then_some("p1"),
             call_limit_exceeded: false,
+            invalid_amount: None,
             params_missing: flag(8),
             outcome_block: (flag(8) && flag(17)).then_some(decision::facts::OutcomeBlock::Unresolved),
             budget: self.budget,

@@ -350,6 +350,11 @@ fn every_reason_has_a_code_and_category_and_round_trips() {
         (Reason::ConsecutiveDenials, "consecutive_denials", D::CircuitOpen),
         (Reason::CallLimitExceeded, "call_limit_exceeded", D::BudgetOverrun),
         (
+            Reason::InvalidAmount("sum".to_owned()),
+            "invalid_amount:sum",
+            D::PolicyViolation,
+        ),
+        (
             Reason::TypeNotAllowed,
             "escalation:type_not_allowed",
             D::PolicyViolation,

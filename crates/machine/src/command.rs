@@ -501,6 +501,9 @@ decision::stored! {
         1 matched: Vec<Matched>,
         /// Set instead of `matched` if any guard inspects content.
         2 inspected: Option<Inspected>,
+        /// The value of each argument that a meter adds up, in millionths, by its path. The inner
+        /// `None` means that the argument is missing or invalid.
+        3 amounts: Option<BTreeMap<String, Option<i64>>>,
     }
 
     /// The results of content inspection, which the state machine combines with the session's

@@ -4,6 +4,8 @@
 
 pub(crate) mod ancestors;
 pub mod applicable_guards;
+pub mod argument_amounts;
+pub(crate) mod charged_accounts;
 pub mod evaluate;
 pub(crate) mod evidence;
 mod inheritance;

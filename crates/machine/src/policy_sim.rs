@@ -18,9 +18,9 @@ mod support;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use audit::facts::DecisionInputs;
+use audit::facts::{DecisionInputs, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
-use decision::{Decision, Digest, Keyword, Rule, Status, Verdict};
+use decision::{Decision, Digest, Keyword, Rule, Status, ToolName, Verdict};
 
 pub use self::call::Undecidable;
 use self::call::{PastCall, Paths, command};
@@ -181,12 +181,36 @@ impl PolicySimulator {
             }
             Kind::Verdict => self.count(entry),
             Kind::Settlement => {
+                self.update_successes(entry);
                 if let Some(session) = self.sessions.get_mut(&entry.session_id) {
                     session.settle(entry);
                 }
             }
             _ => self.store_guard(entry),
         }
+    }
+
+    /// Updates a session's successes as if the candidate had been in observe mode. Returns `None` if the
+    /// entry is not the final report of a known session.
+    fn update_successes(&mut self, entry: &Entry) -> Option<()> {
+        let (succeeded, tool) = (
+            Usage::from_entry(entry)?.success?,
+            ToolName::parse(&entry.tool_name).ok()?,
+        );
+        let session = self.sessions.get_mut(&entry.session_id)?;
+        let path = [&self.logged, &self.completed]
+            .into_iter()
+            .find_map(|rows| GuardPath::for_session(rows, &session.row).ok())?;
+        let guards = path
+            .guards()
+            .iter()
+            .map(|(_, guard)| guard)
+            .chain(&session.limits)
+            .chain([&self.candidate]);
+        session
+            .row
+            .update_successes(&tool, succeeded, entry.timestamp, guards);
+        Some(())
     }
 
     fn register(&mut self, entry: &Entry) {

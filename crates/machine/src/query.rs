@@ -13,8 +13,8 @@
 
 mod accounts;
 mod api_keys;
-mod open_calls;
 mod detectors;
+mod open_calls;
 mod previews;
 mod runs;
 mod usage;
@@ -27,8 +27,8 @@ use std::str::FromStr;
 pub use accounts::{AccountFilter, accounts, may_access_account, open_holds, reported_hold};
 pub use api_keys::{CredentialCursor, TokenCursor, credential, credentials, tokens};
 use decision::{AgentId, ApprovalId, GuardId, HaltScope, NanoUsd, OrganizationId, SessionId, Timestamp};
-pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use detectors::{check_in_requirements, detector_mode};
+pub use open_calls::{CallCursor, CallFilter, open_calls};
 pub use previews::{GuardPreview, PathChange, overlay_guards, preview_budget_deletion, preview_guards};
 pub use runs::{latest_session, runs, session_or_run_view};
 pub use usage::{

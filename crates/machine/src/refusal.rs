@@ -335,6 +335,12 @@ decision::stored! {
         4 Alerts(usize),
         #[error("must be a valid time zone, and cannot be combined with a fixed offset")]
         5 TimeZone,
+        #[error("is required with METER_UNIT_ARGUMENT, and cannot be combined with another unit")]
+        6 ArgumentUnit,
+        #[error("must be a path such as `payment.amount`, with at most {0} visible ASCII characters")]
+        7 ArgumentPath(usize),
+        #[error("requires a list of the tools that have this argument, and cannot be combined with models")]
+        8 ArgumentTools,
     }
 
     /// Something that a command refers to and that does not exist.
@@ -413,7 +419,7 @@ decision::stored! {
         21 InsufficientBudget(AccountId, NanoUsd),
         #[error("cannot return the allocation to {0}: its spending ({1} USD) would be added to that account's, and the sum exceeds the largest amount that can be stored; first reduce the account's recorded spending with `haltgate budget adjust`")]
         22 ReturnOverflow(AccountId, NanoUsd),
-        #[error("a meter's unit, period and time zone cannot be changed; create a meter with a new name and remove this one")]
+        #[error("a meter's unit, argument, period and time zone cannot be changed; create a meter with a new name and remove this one")]
         23 MeterChanged,
         #[error("the parent of guard {0} cannot be changed; create a new guard under the new parent")]
         24 ParentChanged(GuardScope),
@@ -516,6 +522,7 @@ impl MeterError {
             Self::Tools(..) => "tools",
             Self::Models(..) => "models",
             Self::Alerts(_) => "alerts",
+            Self::ArgumentUnit | Self::ArgumentPath(_) | Self::ArgumentTools => "argument",
         }
     }
 }

@@ -180,6 +180,7 @@ const EXPECTED_OUTCOMES: &[&str] = &[
     "halt_released ",
     "halt_expired ",
     "detector_report ",
+    "invalid_amount",
     "check_in_changed ",
     "ticket_redeemed ",
     "adjustment ",

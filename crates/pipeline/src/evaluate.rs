@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use decision::inspect::Inspectors;
 use decision::{AgentId, OrganizationId, Reason, Verdict};
 use machine::command::{PreExec, Principal, Register, RuleFacts};
+use machine::guard::argument_amounts::add_amounts;
 use machine::guard::evaluate::{Surroundings, evaluate_arguments};
 use machine::reply::VerdictReply;
-use machine::row::{Fault, Read as _, Rows, Session};
+use machine::row::{Fault, Read as _, Record, Rows, Session};
 use machine::{GuardPath, Overlay};
 use wire::RpcError;
 use wire::agent::RuleInput;
@@ -86,7 +87,8 @@ pub struct Protected {
 }
 
 /// Evaluates the policy rules of all guards that apply to the session against the call's
-/// parameters. Returns `None` if there are no rules or the session does not exist.
+/// parameters, and reads the arguments that meters add up. Returns `None` if there is nothing to
+/// evaluate or the session does not exist.
 pub fn evaluate_call<R: Rows>(
     rows: &R,
     call: &PreExec,
@@ -106,14 +108,10 @@ pub fn evaluate_call<R: Rows>(
         protected_paths: &protected.paths,
         protected_ports: &protected.ports,
     };
-    Ok(evaluate_arguments(
-        &path,
-        &session,
-        call,
-        arguments,
-        surroundings,
-        inspectors,
-    ))
+    let mut facts = evaluate_arguments(&path, &session, call, arguments, surroundings, inspectors);
+    let session = Record::new(call.session.clone(), session);
+    add_amounts(rows, &session, &path, call, input.params.as_ref(), &mut facts)?;
+    Ok(facts)
 }
 
 /// Returns the command with which an agent opens a new session with default settings.

@@ -125,6 +125,7 @@ pub enum Meter {
     #[command(after_help = examples![
         "haltgate budget meter set org/acme daily 10.00 --period day --alert 80,100",
         "haltgate budget meter set org/acme emails 50 --period hour --unit calls --tool 'mail.*'",
+        "haltgate budget meter set org/acme refunds 1000 --period day --tool refund --argument amount",
     ])]
     Set(SetMeter),
     /// Show meters and their usage in the current period.
@@ -151,7 +152,8 @@ pub struct SetMeter {
     pub account: AccountArgs,
     /// Name of the meter, such as `daily`.
     pub name: String,
-    /// Limit per period: US dollars such as `10.00`, or a number of tokens or calls.
+    /// Limit per period: US dollars such as `10.00`, a number of tokens or calls, or the total of
+    /// `--argument`.
     pub amount: String,
     /// `hour`, `day`, `week` (starting on Monday), `month`, or `total` (which never resets).
     #[arg(long, value_parser = |text: &str| Period::from_name(text).ok_or(FormatError("hour, day, week, month or total")))]
@@ -159,6 +161,9 @@ pub struct SetMeter {
     /// `usd`, `tokens` or `calls`.
     #[arg(long, default_value = "usd", value_parser = |text: &str| Unit::from_name(text).ok_or(FormatError("usd, tokens or calls")))]
     pub unit: Unit,
+    /// Add up this numeric argument of the tool, such as `amount` or `payment.amount`.
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["unit", "model"], requires = "tool")]
+    pub argument: Option<String>,
     /// Time zone in which periods start: a name such as `Europe/Berlin`, which follows daylight
     /// saving time, or a fixed offset such as `-08:00`.
     #[arg(long, value_name = "ZONE", default_value = "UTC", allow_hyphen_values = true)]

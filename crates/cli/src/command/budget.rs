@@ -225,7 +225,12 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
 }
 
 fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
-    let (amount, unit) = (&set.amount, set.unit);
+    let amount = &set.amount;
+    let unit = if set.argument.is_some() {
+        Unit::Argument
+    } else {
+        set.unit
+    };
     let invalid = |_| {
         CliError::usage(format!(
             "invalid amount {amount:?}: expected a whole number of {unit}"
@@ -234,13 +239,15 @@ fn build_meter(set: &SetMeter) -> Result<admin::Meter, CliError> {
     let (offset_minutes, time_zone) = parse_time_zone(&set.time_zone).map_err(CliError::usage)?;
     Ok(admin::Meter {
         name: set.name.clone(),
-        unit: wire::admin::meter::unit(set.unit).into(),
+        unit: wire::admin::meter::unit(unit).into(),
         period: wire::admin::meter::period(set.period).into(),
         offset_minutes,
         time_zone,
         tools: set.tool.clone(),
         models: set.model.clone(),
-        amount: match set.unit {
+        argument: set.argument.clone().unwrap_or_default(),
+        amount: match unit {
+            Unit::Argument => wire::admin::meter::argument_limit(amount).map_err(CliError::usage)?,
             Unit::Usd => dollars_to_nanos(&set.amount)?,
             Unit::Tokens | Unit::Calls => set.amount.parse().map_err(invalid)?,
         },
@@ -287,7 +294,8 @@ fn meters(accounts: &[admin::Account]) -> Vec<Value> {
             let [tools, models] = [&meter.tools, &meter.models]
                 .map(|list| Value::from_iter(list.iter().map(ToString::to_string)));
             json!({
-                "scope": account.scope, "meter": meter.name.as_str(), "unit": meter.unit.as_str(),
+                "scope": account.scope, "meter": meter.name.as_str(),
+                "unit": meter.argument.as_ref().map_or(meter.unit.to_string(), |path| format!("args.{path}")),
                 "period": meter.period.as_str(), "time_zone": format_time_zone(&meter),
                 "period_start_ns": state.period_start_ns, "period_end_ns": state.period_end_ns,
                 "amount": amount, "spent": spent, "held": held, "available": available,
@@ -368,6 +376,7 @@ fn describe_usage(unit: Unit, spent: i64, held: i64, limit: Option<i64>) -> Stri
 fn with_unit(unit: Unit, amount: i64) -> String {
     match unit {
         Unit::Usd => format!("{} USD", unit.format(amount)),
+        Unit::Argument => unit.format(amount),
         Unit::Tokens | Unit::Calls => format!("{amount} {unit}"),
     }
 }

@@ -206,6 +206,7 @@ impl Budget {
             MeterUnit::Usd | MeterUnit::Unspecified => "USD",
             MeterUnit::Tokens => "tokens",
             MeterUnit::Calls => "calls",
+            MeterUnit::Argument => "units",
         }
     }
 
@@ -231,6 +232,7 @@ impl Budget {
     fn amount(&self, value: i64) -> Markup {
         match self.unit {
             MeterUnit::Usd | MeterUnit::Unspecified => dollars(value),
+            MeterUnit::Argument => html! { (decision::policy::amount::format(value)) },
             MeterUnit::Tokens | MeterUnit::Calls => html! { (compact_number(value.unsigned_abs())) },
         }
     }
@@ -238,7 +240,7 @@ impl Budget {
     /// Renders an amount with the name of its unit.
     fn quantity(&self, value: i64) -> Markup {
         let unit = match self.unit {
-            MeterUnit::Usd | MeterUnit::Unspecified => "",
+            MeterUnit::Usd | MeterUnit::Unspecified | MeterUnit::Argument => "",
             MeterUnit::Tokens => " tokens",
             MeterUnit::Calls => " calls",
         };

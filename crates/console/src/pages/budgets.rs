@@ -109,6 +109,7 @@ async fn changed_meter(ctx: &PageContext, fields: &CsrfForm) -> Result<admin::Me
     let meter = meter.ok_or_else(|| ValidationError::new("meter", "no longer exists"))?;
     let amount = match meter.unit() {
         admin::MeterUnit::Usd => fields.nanos("amount")?,
+        admin::MeterUnit::Argument => wire::admin::meter::argument_limit(&fields.text("amount"))?,
         _ => (fields.text("amount").parse())
             .map_err(|_| ValidationError::new("amount", "must be a whole number"))?,
     };

@@ -5,11 +5,11 @@
 
 use machine::command::{AbortCall, ReconcileCall};
 use machine::command::{
-Delegate,     AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, DeleteBudget, DetectorReport,
-    EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken, OpenConsole,
-    PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds, RequireCheckIn,
-    ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken, SetAuthorities,
-    SetBudget, SetMeter, SetRevocation, ViewArguments,
+    AdjustSpend, AllocateBudget, CheckIn, ClearLabels, ControlSession, Decide, Delegate, DeleteBudget,
+    DetectorReport, EndConsole, EndSession, Engage, EraseArguments, GrantBudget, IssueCredential, IssueToken,
+    OpenConsole, PostExec, PreExec, PutBundle, PutGuard, Redeem, Register, Release, RenewHolds,
+    RequireCheckIn, ResetLatch, RetireKey, ReturnAllocation, RevealSecrets, RevokeCredential, RevokeToken,
+    SetAuthorities, SetBudget, SetMeter, SetRevocation, ViewArguments,
 };
 use pipeline::proposal::Proposal;
 

@@ -70,6 +70,20 @@ impl Exact {
         })
     }
 
+    /// Multiplies by `10^decimals` and rounds up. Returns `None` if the number is negative or overflows.
+    pub fn to_fixed_point(self, decimals: i32) -> Option<u128> {
+        let (units, shift) = (
+            u128::try_from(self.units).ok()?,
+            self.exponent.checked_add(decimals)?,
+        );
+        let scale = 10_u128.saturating_pow(shift.unsigned_abs());
+        if shift < 0 {
+            Some(units.div_ceil(scale))
+        } else {
+            units.checked_mul(scale)
+        }
+    }
+
     pub fn times(self, other: Exact) -> Option<Exact> {
         Some(Exact {
             units: self.units.checked_mul(other.units)?,

@@ -6,6 +6,7 @@
 //! The state machine evaluates them at the call's position in the Raft log, so they see the labels
 //! from all earlier calls.
 
+use crate::policy::prerequisite::Prerequisite;
 use crate::session_labels::Labels;
 use crate::tool_catalog::{BlastRadius, Sink, Tool};
 use crate::value::id::Keyword;
@@ -31,6 +32,8 @@ crate::stored! {
         6 purpose_shorter_than: Option<u32>,
         /// The call's proposal must list fewer alternatives than this.
         7 alternatives_below: Option<u32>,
+        /// The session must lack a success of this tool.
+        8 not_succeeded: Option<Prerequisite>,
     }
 
     /// A condition on the count of one session label.

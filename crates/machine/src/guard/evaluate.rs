@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use decision::facts::Mode;
 use decision::inspect::{Context, INSPECTORS_VERSION, Inspectors, can_be_workspace};
 use decision::params::json::Value;
-use decision::policy::{CallContext, CallInput, Hits, Matched, Rule, evaluate};
+use decision::policy::{CallContext, CallInput, Hits, Matched, Prerequisite, Rule, evaluate};
 use decision::session_labels::{Findings, Inconclusive};
 use decision::tool_catalog::Tool;
 use decision::work_limit::Fuel;
@@ -91,6 +91,7 @@ pub fn evaluate_arguments(
         policy_digest: path.digest(),
         matched: Vec::new(),
         inspected: None,
+        amounts: None,
     };
     if path.requires_inspection() {
         let context = CallContext {
@@ -310,7 +311,7 @@ impl RuleEvaluation {
         };
         if let Some(inspected) = facts.inspected.as_ref().filter(|_| path.requires_inspection()) {
             evaluation.findings.labels = labels(rows, session, now)?;
-            evaluation.evaluate_content(path, call, inspected);
+            evaluation.evaluate_content(path, call, inspected, |wanted| session.has_succeeded(wanted, now));
         } else if path.has_rules() {
             evaluation.matched.clone_from(&facts.matched);
         }
@@ -319,7 +320,13 @@ impl RuleEvaluation {
 
     /// Applies the conditions on the tool's catalog entries and on labels to the first phase's
     /// results.
-    pub(crate) fn evaluate_content(&mut self, path: &GuardPath, call: &PreExec, inspected: &Inspected) {
+    pub(crate) fn evaluate_content(
+        &mut self,
+        path: &GuardPath,
+        call: &PreExec,
+        inspected: &Inspected,
+        has_succeeded: impl Fn(&Prerequisite) -> bool,
+    ) {
         (self.inspectors, self.findings.signals) = (inspected.version, inspected.signals);
         let enforced_tool = self.describe_tool(path, Mode::Enforce, call);
         let observed_tool = path
@@ -352,7 +359,13 @@ impl RuleEvaluation {
                     .collect()
             };
             let justification = self.sources.justification(guard, call);
-            let hits = hits.filter_by_state(&guard.rules, tool, &self.findings.labels, justification);
+            let hits = hits.filter_by_state(
+                &guard.rules,
+                tool,
+                &self.findings.labels,
+                justification,
+                &has_succeeded,
+            );
             for rule in hits.matching_rules(&guard.rules) {
                 self.rule_labels.extend(added_labels(rule));
             }

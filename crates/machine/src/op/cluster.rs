@@ -44,6 +44,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         unrecorded_from: None,
         entries_before: None,
         erasures: None,
+        has_argument_meters: None,
     };
     ctx.chain = Chain::empty(&init.chain_id);
     let mut guard = init.default_guard.clone();

@@ -189,6 +189,10 @@ fn settle_call(
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
+    if let Some(succeeded) = usage.success {
+        let guards = path.guards().iter().map(|(_, guard)| guard);
+        session.update_successes(&call.tool, succeeded, ctx.now(), guards);
+    }
     if let Some(mut root) = tree_counters::root(ctx, &session)? {
         before.carry_over(ctx, &root, &hold, tokens(report))?;
         record_outcome_on_root(report, path, &mut root, &call);
@@ -313,9 +317,8 @@ fn charge_accounts_and_meters<'r>(
         // The meters keep what they were charged at expiry until the final report replaces it.
         true if charge.is_late => (Settle::Part(amount), meters::Settlement::Expired),
         true => (Settle::Part(amount), meters::Settlement::Partial),
-        false if charge.is_released || failed_without_cost => {
-            (Settle::Close(amount), meters::Settlement::WithoutUsage)
-        }
+        false if charge.is_released => (Settle::Close(amount), meters::Settlement::Released),
+        false if failed_without_cost => (Settle::Close(amount), meters::Settlement::WithoutUsage),
         false => (Settle::Close(amount), meters::Settlement::Final),
     };
     // Accounts track how much of their spend is only an estimate. An exact cost removes the

@@ -34,6 +34,7 @@ use crate::active_halts::{ActiveHalts, ancestor_halt};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::argument_amounts::has_amounts;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
@@ -72,7 +73,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     // The call's parameters are not in the Raft log, so the node that received the call has already
     // matched them against the policy rules. If a guard has changed since then, that node must
     // match them again. The sequence number 0 means that no audit entry was written.
-    if !is_evaluated(&path, call) {
+    if !is_up_to_date(ctx, &session, &path, call)? {
         return Ok(Reply::Reevaluate(ctx.position(0)));
     }
     if let Some(root) = path.root() {
@@ -146,6 +147,17 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
 }
 
+/// Returns whether the receiving node evaluated the call for the current guards and meters.
+fn is_up_to_date(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    call: &PreExec,
+) -> Result<bool, Fault> {
+    Ok(is_evaluated(path, call)
+        && (ctx.cluster.has_argument_meters.is_none() || has_amounts(&*ctx.rows, session, path, call)?))
+}
+
 /// Determines what the call would hold, and checks its accounts. For a model call, this also
 /// chooses the output limit.
 fn load_accounts(
@@ -195,7 +207,7 @@ fn look_up(
             .any(|approval| approval.call_number == stored.id.1),
     };
     // A call that must be reevaluated because its guards changed must not change any state.
-    if !is_affected || !is_evaluated(&GuardPath::for_session(&*ctx.rows, session)?, call) {
+    if !is_affected || !is_up_to_date(ctx, session, &GuardPath::for_session(&*ctx.rows, session)?, call)? {
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;
@@ -551,6 +563,12 @@ impl UnappliedDecision<'_> {
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }
+                _ if call.model_call.is_none() => meter.map(|meter| {
+                    format!(
+                        "The call would exceed the meter {}#{}.",
+                        meter.account, meter.name
+                    )
+                }),
                 _ => self
                     .model
                     .and_then(|plan| plan.explain(decision, call, self.path, accounts.hold)),

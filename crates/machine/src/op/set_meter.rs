@@ -55,6 +55,9 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
         let mut all = account.meters.take().unwrap_or_default();
         let earlier = all.iter().position(is_named).map(|index| all.remove(index));
         if let MeterChange::Put(meter) = &set.change {
+            if meter.argument.is_some() {
+                ctx.cluster.has_argument_meters = Some(true);
+            }
             // An existing meter keeps its ID, because open holds refer to the meter by that ID.
             let (id, usage) = match earlier {
                 Some(earlier) => (earlier.id, carry_over_usage(&earlier, meter)),

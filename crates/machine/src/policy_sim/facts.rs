@@ -150,6 +150,7 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
     }
     if has_other_account || modes().any(|(old, new)| old && !new) {
         (facts.budget, facts.meter, facts.ancestor_denied) = (None, None, None);
+        facts.invalid_amount = None;
     }
     if facts.estimate < recorded.estimate || tokens < old_tokens {
         (facts.meter, facts.ancestor_denied, facts.organization_exceeded) = (None, None, false);

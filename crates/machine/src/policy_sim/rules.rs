@@ -113,7 +113,9 @@ fn apply_state(path: &GuardPath, call: &PastCall<'_>, hits: Vec<Hits>, labels: L
         signals: Signals::NONE,
         hits,
     };
-    evaluation.evaluate_content(path, &call.command, &inspected);
+    evaluation.evaluate_content(path, &call.command, &inspected, |wanted| {
+        call.session.row.has_succeeded(wanted, call.entry.timestamp)
+    });
     evaluation
 }
 

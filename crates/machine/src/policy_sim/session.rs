@@ -10,8 +10,8 @@ use decision::{AgentId, Digest, GuardId, OrganizationId, Rule, SessionId, Sessio
 use crate::breaker_sim::outcome_report;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::Session;
 use crate::row::session::SharedBy;
+use crate::row::{Session, SharedGuard};
 use crate::step::counters_and_breaker::{record_loop_denial, record_outcome, remember_call, subagent};
 
 /// A session as far as the audit log shows it.
@@ -23,6 +23,8 @@ pub(super) struct PastSession {
     /// The session with a history in which all results differ, which is the most lenient case.
     pub lenient: Session,
     pub continues_run: bool,
+    /// The limits of the session's run and delegation at its latest call, if they have prerequisites.
+    pub limits: Vec<SharedGuard>,
     /// The ID of the root of the session's delegation tree, which may be the session itself.
     pub root: String,
     pub depth: u32,
@@ -61,6 +63,7 @@ impl PastSession {
             row,
             continues_run: entry.reason.starts_with("continues "),
             has_counters: true,
+            limits: Vec::new(),
             root: entry.session_id.clone(),
             depth: 0,
             has_children: false,
@@ -94,6 +97,11 @@ impl PastSession {
         new: &GuardPath,
     ) {
         let decision = inputs.decide();
+        let limits = old
+            .guards()
+            .iter()
+            .filter(|(scope, guard)| scope.is_run() && guard.prerequisites().next().is_some());
+        self.limits = limits.map(|(_, guard)| guard.clone()).collect();
         self.has_history &= !((self.has_children || self.depth > 0) && old.ignores_subagents());
         if decision.verdict != Verdict::Deny {
             self.answered.insert(call.call_number);

@@ -86,7 +86,7 @@ fn knows_rule(rule: &Rule) -> bool {
             tools tags when signals expr given labels points level message ignore_unresolved)
         && rule.given.as_ref().is_none_or(|given| {
             has_only!(given, StateCondition::default(); labels sinks types blast_radius_at_least irreversible
-                evidence_below purpose_shorter_than alternatives_below)
+                evidence_below purpose_shorter_than alternatives_below not_succeeded)
         })
 }
 
@@ -99,7 +99,7 @@ pub(super) fn knows_facts(facts: &Facts<'_>) -> bool {
         organization_exceeded timed_out rate_exceeded window_exceeded total_calls_reached max_repeat
         repeats same_tool last_error_signal error_amplification name_repeat_exceeded retry_storm
         loop_detected hitl on_deny_rules opaque policy_hitl draw outcome_block level_hitl level_exceeded
-        evidence_missing)
+        evidence_missing invalid_amount)
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.

@@ -69,6 +69,8 @@ decision::stored! {
         3 open: i64,
         /// The amount that has been charged so far.
         4 charged: i64,
+        /// For a meter that adds up an argument, the call's value.
+        5 argument_value: Option<i64>,
     }
 }
 

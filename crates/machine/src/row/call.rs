@@ -9,7 +9,7 @@
 
 use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
-use crate::row::outcome::Supervision;
+use crate::row::outcome::{CallState, Supervision};
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
 
@@ -96,5 +96,19 @@ impl Phase {
     /// Returns whether the call received an ALLOW, so that its tool may have run.
     pub const fn was_allowed(self) -> bool {
         matches!(self, Self::Allowed | Self::Settled { .. } | Self::Expired(_))
+    }
+}
+
+impl Call {
+    /// Returns the cause of the abort, if the call was aborted.
+    pub fn aborted(&self) -> Option<CallState> {
+        self.supervision.as_ref()?.aborted
+    }
+
+    /// Returns whether the call was added to its agent's tracked calls when it was allowed.
+    pub fn is_tracked(&self) -> bool {
+        self.supervision
+            .as_ref()
+            .is_some_and(|supervision| supervision.is_tracked)
     }
 }

@@ -21,7 +21,7 @@ use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
 use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
 use decision::facts::Mode;
-use decision::policy::{Rule, check_rules};
+use decision::policy::{Prerequisite, Rule, check_rules};
 use decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::{
     AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, Pattern, PerBillion,
@@ -621,6 +621,13 @@ impl Guard {
     /// the guard refers to it.
     pub fn digest(&self) -> Digest {
         self.canonical().digest()
+    }
+
+    /// Iterates over the earlier successful calls that the guard's rules look for.
+    pub(crate) fn prerequisites(&self) -> impl Iterator<Item = &Prerequisite> {
+        self.rules
+            .iter()
+            .filter_map(|rule| rule.given.as_ref()?.not_succeeded.as_ref())
     }
 
     /// Returns the canonical encoding that the digest covers. It is stored in the audit log.

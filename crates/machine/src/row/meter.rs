@@ -31,6 +31,8 @@ pub const OFFSET_MINUTES_MAX: u16 = 840;
 pub const TRANSITION_SERIES_MAX: usize = 256;
 /// The maximum length of a time zone's name, which is about twice that of the longest real one.
 const TIME_ZONE_BYTES_MAX: usize = 64;
+/// The maximum length of an argument's path. It is part of the command for every call that counts.
+const ARGUMENT_BYTES_MAX: usize = 128;
 
 decision::string_enum! {
     /// The quantity that a meter counts.
@@ -41,6 +43,8 @@ decision::string_enum! {
         1 Tokens "tokens",
         /// Allowed calls.
         2 Calls "calls",
+        /// The values of the meter's argument, in millionths.
+        3 Argument "units",
     }
 }
 
@@ -65,6 +69,8 @@ decision::stored! {
         7 alerts: Vec<u8>,
         /// The named time zone in which periods begin.
         8 time_zone: Option<TimeZone>,
+        /// For [`Unit::Argument`], the path of the argument, such as `payment.amount`.
+        9 argument: Option<String>,
     }
 
     /// A meter and its usage.
@@ -103,6 +109,7 @@ impl Unit {
     pub fn format(self, amount: i64) -> String {
         match self {
             Self::Usd => NanoUsd::new(amount).to_string(),
+            Self::Argument => decision::policy::amount::format(amount),
             Self::Tokens | Self::Calls => amount.to_string(),
         }
     }
@@ -137,6 +144,18 @@ impl Meter {
         if is_too_long(&self.models) {
             return Err(MeterError::Models(METER_LIST_MAX, METER_LIST_BYTES_MAX));
         }
+        if self.argument.is_some() != (self.unit == Unit::Argument) {
+            return Err(MeterError::ArgumentUnit);
+        }
+        if let Some(path) = &self.argument {
+            let is_key = |key: &str| !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
+            if path.len() > ARGUMENT_BYTES_MAX || !path.split('.').all(is_key) {
+                return Err(MeterError::ArgumentPath(ARGUMENT_BYTES_MAX));
+            }
+            if self.tools.is_empty() || !self.models.is_empty() {
+                return Err(MeterError::ArgumentTools);
+            }
+        }
         let are_percentages = self.alerts.iter().all(|percent| (1..=100).contains(percent));
         if self.alerts.len() > METER_LIST_MAX || !are_percentages || !self.alerts.is_sorted_by(|a, b| a < b) {
             return Err(MeterError::Alerts(METER_LIST_MAX));
@@ -158,8 +177,14 @@ impl Meter {
     }
 
     /// Returns the settings that cannot be changed, because the recorded usage depends on them.
-    pub fn fixed_settings(&self) -> (Unit, Period, i16, &str) {
-        (self.unit, self.period, self.offset_minutes, self.time_zone_name())
+    pub fn fixed_settings(&self) -> (Unit, Period, i16, &str, Option<&str>) {
+        (
+            self.unit,
+            self.period,
+            self.offset_minutes,
+            self.time_zone_name(),
+            self.argument.as_deref(),
+        )
     }
 
     /// Returns whether the meter counts calls to this tool. Model calls are counted only by meters
@@ -198,6 +223,9 @@ impl fmt::Display for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let amount = self.unit.format(self.amount);
         write!(f, "{amount} {} period {}", self.unit, self.period)?;
+        if let Some(path) = &self.argument {
+            write!(f, " argument {path}")?;
+        }
         if self.offset_minutes != 0 {
             write!(f, " offset_minutes {}", self.offset_minutes)?;
         }

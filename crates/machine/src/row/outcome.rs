@@ -6,7 +6,6 @@
 
 use decision::{AgentId, Digest, OrganizationId, RequestId, SessionId, Timestamp, ToolName};
 
-use crate::row::call::Call;
 use crate::row::key::Key;
 
 /// The maximum number of tracked calls of one agent, which share a row. At this limit, further
@@ -126,19 +125,5 @@ impl TrackedCalls {
             Key::TrackedCalls(first, AgentId::below_all()),
             Key::TrackedCalls(last, AgentId::above_all()),
         )
-    }
-}
-
-impl Call {
-    /// Returns the cause of the abort, if the call was aborted.
-    pub fn aborted(&self) -> Option<CallState> {
-        self.supervision.as_ref()?.aborted
-    }
-
-    /// Returns whether the call was added to its agent's tracked calls when it was allowed.
-    pub fn is_tracked(&self) -> bool {
-        self.supervision
-            .as_ref()
-            .is_some_and(|supervision| supervision.is_tracked)
     }
 }

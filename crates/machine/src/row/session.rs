@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use decision::breaker::session_limits::{self, RateWindow};
+use decision::policy::{Prerequisite, Successes};
 use decision::{
     AgentId, ApprovalId, DurationNs, GuardId, Labels, NanoUsd, OrganizationId, Outcomes, Reason, SessionId,
     SessionKey, Timestamp, ToolName,
@@ -21,7 +22,7 @@ use crate::principal::Principal;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::delegation::Delegation;
-use crate::row::guard::BudgetScope;
+use crate::row::guard::{BudgetScope, SharedGuard};
 use crate::row::outcome::AbortedCall;
 use crate::scope::AccountId;
 
@@ -138,6 +139,8 @@ decision::stored! {
         35 delegation: Option<Box<Delegation>>,
         /// The open sessions to which this one has delegated, or `None` if there are none.
         36 children: Option<Vec<SessionId>>,
+        /// The successful calls that rules look for, or `None` if there are none.
+        37 successes: Option<Box<Successes>>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -186,6 +189,7 @@ impl Session {
             limit_layers: None,
             delegation: None,
             children: None,
+            successes: None,
             blocks_key: false,
             key: None,
             rejected: None,
@@ -255,6 +259,31 @@ impl Session {
     /// stored.
     pub(crate) fn agent_scope(&self) -> AccountId {
         AccountId::Agent(self.organization.clone(), self.agent.clone())
+    }
+
+    /// Updates the successes that the rules of `guards` look for with the outcome of a call.
+    pub(crate) fn update_successes<'g>(
+        &mut self,
+        tool: &ToolName,
+        succeeded: bool,
+        now: Timestamp,
+        guards: impl Iterator<Item = &'g SharedGuard>,
+    ) {
+        let mut prerequisites = guards.flat_map(|guard| guard.prerequisites()).peekable();
+        if tool.is_model_call() || (self.successes.is_none() && prerequisites.peek().is_none()) {
+            return;
+        }
+        self.successes
+            .get_or_insert_default()
+            .record(tool, succeeded, now, prerequisites);
+        self.successes.take_if(|successes| successes.reports.is_empty());
+    }
+
+    /// Returns whether a successful call of this session meets the prerequisite at the time `now`.
+    pub(crate) fn has_succeeded(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
+        self.successes
+            .as_ref()
+            .is_some_and(|successes| successes.meet(prerequisite, now))
     }
 
     /// Returns the sessions above a delegated session, from its parent to the root.

@@ -22,11 +22,13 @@
 
 use audit::{Detail, Entry, Kind};
 use decision::facts::{Mode, Shortfall};
-use decision::{GuardId, Limit, NanoUsd, PerBillion, Reason, Timestamp};
+use decision::{Limit, NanoUsd, PerBillion, Reason, Timestamp};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{PreExec, Principal, Request};
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::argument_amounts::invalid_argument;
+use crate::guard::charged_accounts::charged_accounts;
 use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::guard::Setting;
@@ -65,6 +67,8 @@ pub(crate) struct Accounts {
     shortfalls: Vec<(MeterShortfall, Mode)>,
     /// The largest shortfall among the meters of the session's own account.
     pub own_meter: Option<Shortfall>,
+    /// The first missing or invalid argument that an enforced meter adds up.
+    pub invalid_amount: Option<String>,
     /// For a model call, what the enforced accounts and meters have left.
     pub balances: Vec<Balance>,
     ignores_holds: bool,
@@ -122,6 +126,7 @@ impl Accounts {
             },
             shortfalls: Vec::new(),
             own_meter: None,
+            invalid_amount: None,
             balances: Vec::new(),
             ignores_holds: demand.ignores_holds,
         };
@@ -208,6 +213,11 @@ impl Accounts {
             self.refuse(&id, display_name(&id), mode);
         }
         if account.meters.is_some() && !is_suspended {
+            match invalid_argument(&account, call) {
+                Some(_) if mode == Mode::Observe => self.block(display_name(&id), mode),
+                Some(argument) => _ = self.invalid_amount.get_or_insert_with(|| argument.clone()),
+                None => {}
+            }
             for meter in self.metered.plan(&account, call, self.hold, ctx.now()) {
                 // If the meter's sums would overflow (`fits` is false), neither observe mode nor an
                 // approver can allow the call.
@@ -448,27 +458,6 @@ fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> 
             }
         })
         .collect()
-}
-
-/// Iterates over the accounts that a session is charged to, innermost first, with the mode in which
-/// each applies.
-fn charged_accounts<'p>(
-    session: &'p Record<Session>,
-    path: &'p GuardPath,
-) -> impl Iterator<Item = (AccountId, Mode)> + 'p {
-    let organization = &session.organization;
-    let guard_account =
-        |(id, guard): (&GuardId, &Guard)| (AccountId::Guard(organization.clone(), id.clone()), guard.mode);
-    let with_mode = |id: AccountId| (id, Mode::Enforce);
-    let outer = [
-        session.agent_scope(),
-        AccountId::Organization(organization.clone()),
-    ];
-    std::iter::once(&session.id)
-        .chain(session.ancestors())
-        .map(move |id| with_mode(AccountId::Session(id.clone())))
-        .chain(path.named().rev().map(guard_account))
-        .chain(outer.map(with_mode))
 }
 
 /// The accounts that would now stop a call even though it already has its hold, because they have

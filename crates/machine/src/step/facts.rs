@@ -450,6 +450,7 @@ impl CallFacts<'_> {
                 .filter(|_| mode == Mode::Observe || !accounts.own_is_observed()),
             estimate: accounts.hold,
             meter: accounts.own_meter,
+            invalid_amount: accounts.invalid_amount.as_deref(),
             ancestor_denied: accounts.denied_ancestor.as_deref(),
             ancestor_observed: accounts.observed_ancestor.as_deref(),
             organization_exceeded: accounts.organization_exceeded,

@@ -19,6 +19,7 @@ use decision::{MeterName, NanoUsd, Period, Timestamp};
 
 use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
+use crate::guard::argument_amounts::amount_for;
 use crate::row::budget_hold::{MeterCharge, Metered};
 use crate::row::meter::{CALL_TOKENS_MAX, METERS_MAX, Meter, MeterState, PeriodUsage, Unit};
 use crate::row::{Account, Fault, Hold, Record, Session, Timer, Unsettled};
@@ -55,10 +56,12 @@ impl Metered {
             // A meter for other models reserves nothing. It still gets a charge, because the report
             // may name one of its models.
             let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
+            let argument_value = amount_for(meter, call);
             let open = match meter.unit {
                 _ if !counts => 0,
                 Unit::Usd => hold.nanos(),
                 Unit::Tokens => self.tokens_held,
+                Unit::Argument => argument_value.unwrap_or(0),
                 Unit::Calls => 1,
             };
             if counts && let Some(shortfall) = Shortfall::check(usage.available(meter), open) {
@@ -77,6 +80,7 @@ impl Metered {
                 counts,
                 open,
                 charged: 0,
+                argument_value,
             });
         }
         if !charges.is_empty() {
@@ -137,9 +141,10 @@ pub(crate) enum Settlement {
     Partial,
     /// A final report.
     Final,
-    /// A final report of a call that probably used no tokens, because it paused, never started, or
-    /// failed and cost nothing.
+    /// A final report of a call that probably used no tokens, because it failed and cost nothing.
     WithoutUsage,
+    /// A final report that releases the hold, because the tool paused or never started.
+    Released,
     /// The expiry of the hold.
     Expired,
 }
@@ -168,13 +173,24 @@ pub(crate) fn settle(
         Settlement::Final if reported == 0 || hold.at_least => held.max(reported),
         Settlement::WithoutUsage if hold.at_least => held.max(reported),
         Settlement::Expired if hold.unsettled == Unsettled::Charge => held.max(reported),
-        Settlement::Partial | Settlement::Final | Settlement::WithoutUsage | Settlement::Expired => reported,
+        Settlement::Partial
+        | Settlement::Final
+        | Settlement::WithoutUsage
+        | Settlement::Released
+        | Settlement::Expired => reported,
+    };
+    // A failed call may have had its effect, so its argument counts too.
+    let counts_argument = match settlement {
+        Settlement::Final | Settlement::WithoutUsage => true,
+        Settlement::Expired => hold.unsettled == Unsettled::Charge,
+        Settlement::Partial | Settlement::Released => false,
     };
     metered.update_each(ctx, model, |id, MeterState { meter, usage, .. }, charge| {
         // `charged` is the call's total so far, and `added` is the part that is new.
         let charged = match meter.unit {
             Unit::Usd => hold.charged.nanos(),
             Unit::Tokens => tokens,
+            Unit::Argument => charge.argument_value.filter(|_| counts_argument).unwrap_or(0),
             Unit::Calls => 1,
         };
         let added = charged.saturating_sub(charge.charged);

@@ -239,6 +239,7 @@ impl Balance {
             Unit::Usd => demand.cost.nanos(),
             Unit::Tokens => signed(demand.tokens),
             Unit::Calls => 1,
+            Unit::Argument => 0,
         }
     }
 
@@ -252,7 +253,7 @@ impl Balance {
     fn explain(&self, demand: Demand) -> String {
         let unit = match self.unit {
             Unit::Usd => "USD",
-            Unit::Tokens | Unit::Calls => self.unit.as_str(),
+            Unit::Tokens | Unit::Calls | Unit::Argument => self.unit.as_str(),
         };
         let [left, amount, needed] =
             [self.unspent.max(0), self.amount, self.needed(demand)].map(|amount| self.unit.format(amount));

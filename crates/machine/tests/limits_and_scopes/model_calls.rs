@@ -112,6 +112,7 @@ fn with_organization_limit(limit: Limit) -> World {
 fn with_daily_meter(unit: Unit) -> World {
     let mut world = with_organization_limit(Limit::Unlimited);
     let meter = Meter {
+        argument: None,
         name: MeterName::parse("daily").unwrap(),
         unit,
         period: Period::Day,

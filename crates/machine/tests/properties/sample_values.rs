@@ -134,7 +134,7 @@ pub fn guard_at(scope: &GuardScope, index: usize) -> Guard {
 }
 
 /// The number of test guards.
-pub const GUARDS: usize = 23;
+pub const GUARDS: usize = 24;
 
 /// Returns the Nth test guard. Each one enables different limits.
 pub fn guards(index: usize) -> Guard {
@@ -280,6 +280,20 @@ pub fn guards(index: usize) -> Guard {
         },
         20 => with_labels(guard),
         22 => with_levels(guard),
+        23 => Guard {
+            rules: vec![policy::Rule {
+                tools: vec![tool_1()],
+                given: Some(StateCondition {
+                    not_succeeded: Some(policy::Prerequisite {
+                        tool: ToolPattern::parse("tool-0").unwrap(),
+                        within: Some(DurationNs::from_secs(60)),
+                    }),
+                    ..StateCondition::default()
+                }),
+                ..policy::Rule::new(RuleId::parse("order").unwrap(), Effect::Deny { trips: false })
+            }],
+            ..guard
+        },
         21 => Guard {
             mode: Mode::Observe,
             allowed_types: Some(vec![Keyword::parse("other").unwrap()]),
@@ -350,14 +364,19 @@ pub fn set_meter(account: AccountId, index: usize, amount: i64, id: u16) -> Comm
         |wanted, text| Vec::from_iter((index == wanted).then(|| decision::Pattern::parse(text).unwrap()));
     let meter = Meter {
         name: name.clone(),
-        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd][index],
-        period: [Period::Hour, Period::Hour, Period::Day, Period::Week][index],
+        unit: [Unit::Usd, Unit::Tokens, Unit::Calls, Unit::Usd, Unit::Argument][index],
+        period: [Period::Hour, Period::Hour, Period::Day, Period::Week, Period::Day][index],
         // With this offset, the first hourly period ends one minute after log time starts.
         time_zone: None,
         offset_minutes: -1,
-        tools: pattern_if_index(2, "*-1"),
+        tools: [pattern_if_index(2, "*-1"), pattern_if_index(4, "tool-*")].concat(),
+        argument: (index == 4).then(|| "a".to_owned()),
         models: pattern_if_index(3, "model-*"),
-        amount,
+        amount: if index == 4 {
+            amount.saturating_mul(250_000)
+        } else {
+            amount
+        },
         alerts: vec![50, 100],
     };
     Command::SetMeter(SetMeter {

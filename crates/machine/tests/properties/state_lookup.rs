@@ -27,21 +27,24 @@ pub fn rule_results(rows: &Rows, call: &PreExec, digest: u8, stale: bool) -> Opt
     // The second argument is the maximum nesting depth.
     let value = Value::parse(&text, 8).unwrap();
     let params = (call.params != Params::HashOnly).then_some(&value);
-    let facts = machine::guard::evaluate::evaluate_arguments(
+    let mut facts = machine::guard::evaluate::evaluate_arguments(
         &guard_path,
         &session,
         call,
         (&session.metadata, params),
         Default::default(),
         &mut Default::default(),
-    )?;
+    );
+    let session = machine::row::Record::new(call.session.clone(), session);
+    machine::guard::argument_amounts::add_amounts(rows, &session, &guard_path, call, params, &mut facts)
+        .unwrap();
     Some(RuleFacts {
         policy_digest: if stale {
             Digest::sha256(b"old")
         } else {
             guard_path.digest()
         },
-        ..facts
+        ..facts?
     })
 }
 

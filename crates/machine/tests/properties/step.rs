@@ -311,7 +311,7 @@ fn cost() -> impl Strategy<Value = Option<i64>> {
 fn budget_steps() -> impl Strategy<Value = Step> {
     let account = || 0..ACCOUNTS.len() + SESSIONS;
     prop_oneof![
-        1 => (account(), 0..4_usize, 0..40_i64, request())
+        1 => (account(), 0..5_usize, 0..40_i64, request())
             .prop_map(|(account, meter, amount, request)| Step::Meter { account, meter, amount, request }),
         1 => (0..3_usize, proptest::option::of(0..30_i64), request())
             .prop_map(|(kind, amount, request)| Step::Allocation { kind, amount, request }),

@@ -123,6 +123,7 @@ impl World {
             // The session has two guards: the default guard, where nothing matches, and then `g`.
             matched: vec![decision::policy::Matched::default(), matched],
             inspected: None,
+            amounts: None,
         }
     }
 

@@ -60,6 +60,7 @@ impl Script {
             policy_digest,
             matched,
             inspected: None,
+            amounts: None,
         }))
     }
 

@@ -70,12 +70,16 @@ fn meter(args: &mut ArgumentConsumer<'_>) -> Result<MeterChange, ScriptError> {
         amount: match args.next_pos().ok_or("missing meter limit")? {
             "off" => return Ok(MeterChange::Remove(name)),
             dollars if unit == Unit::Usd => dollars.parse::<NanoUsd>()?.nanos(),
+            total if unit == Unit::Argument => {
+                decision::policy::amount::parse(total).ok_or("invalid total")?
+            }
             number => number.parse()?,
         },
         name,
         unit,
         period: Period::from_name(args.take_key("period").unwrap_or("day")).ok_or("unknown period")?,
         time_zone: None,
+        argument: (unit == Unit::Argument).then(|| "text".to_owned()),
         offset_minutes: args.take_key("offset").unwrap_or("0").parse()?,
         tools: Vec::from_iter(args.take_key("tool").map(Pattern::parse).transpose()?),
         models: Vec::from_iter(args.take_key("model").map(Pattern::parse).transpose()?),

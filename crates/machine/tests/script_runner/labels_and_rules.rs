@@ -46,14 +46,25 @@ impl Script {
                     &BTreeMap::new(),
                     (call.params == Params::Inspectable).then_some(&params),
                 );
-                call.rules = evaluate::evaluate_arguments(
-                    &GuardPath::for_session(&self.rows, &session)?,
+                let path = GuardPath::for_session(&self.rows, &session)?;
+                let mut rules = evaluate::evaluate_arguments(
+                    &path,
                     &session,
                     &call,
                     metadata_and_params,
                     Default::default(),
                     &mut Default::default(),
                 );
+                let session = machine::row::Record::new(call.session.clone(), session);
+                machine::guard::argument_amounts::add_amounts(
+                    &self.rows,
+                    &session,
+                    &path,
+                    &call,
+                    metadata_and_params.1,
+                    &mut rules,
+                )?;
+                call.rules = rules;
                 Command::PreExec(call)
             }
             // Reports a call's outcome and adds labels to the session.
@@ -175,6 +186,13 @@ fn rule<'p>(
                 .get_or_insert_default()
                 .sinks
                 .push(Sink::from_name(value).unwrap()),
+            "not_succeeded" => {
+                let (tool, within) = value.split_once('/').ok_or("expected TOOL/DURATION")?;
+                rule.given.get_or_insert_default().not_succeeded = Some(decision::policy::Prerequisite {
+                    tool: ToolPattern::parse(tool)?,
+                    within: Some(parse_duration(within)?),
+                });
+            }
             // `given LABEL/N` requires that the session has received the label at least N times.
             "given" => {
                 let (label, count) = value.split_once('/').unwrap_or((value, "1"));

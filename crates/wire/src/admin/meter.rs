@@ -42,6 +42,7 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
         tools: patterns("tools", &message.tools)?,
         models: patterns("models", &message.models)?,
         amount: message.amount,
+        argument: Some(message.argument.clone()).filter(|path| !path.is_empty()),
         alerts: message
             .alerts
             .iter()
@@ -55,12 +56,22 @@ pub fn read(message: &proto::Meter) -> Result<Meter, ValidationError> {
     Ok(meter)
 }
 
+/// Parses the limit of a meter that adds up an argument, and returns it in millionths.
+///
+/// # Errors
+/// Fails unless the text is a number between 0 and one trillion.
+pub fn argument_limit(text: &str) -> Result<i64, ValidationError> {
+    decision::policy::amount::parse(text)
+        .ok_or_else(|| ValidationError::new("amount", "must be a positive number of at most one trillion"))
+}
+
 /// Converts a meter's unit to its protobuf value.
 pub const fn unit(unit: Unit) -> MeterUnit {
     match unit {
         Unit::Usd => MeterUnit::Usd,
         Unit::Tokens => MeterUnit::Tokens,
         Unit::Calls => MeterUnit::Calls,
+        Unit::Argument => MeterUnit::Argument,
     }
 }
 
@@ -87,6 +98,7 @@ pub fn message(meter: &Meter) -> proto::Meter {
         tools: texts(&meter.tools),
         models: texts(&meter.models),
         amount: meter.amount,
+        argument: meter.argument.clone().unwrap_or_default(),
         alerts: meter.alerts.iter().copied().map(u32::from).collect(),
     }
 }

@@ -10,12 +10,12 @@
 //! message field and `write` produces one.
 
 use decision::inspect::can_be_workspace;
-use decision::policy::{LabelTest, PATH_MAX, StateCondition, TEXT_MAX};
+use decision::policy::{LabelTest, PATH_MAX, Prerequisite, StateCondition, TEXT_MAX};
 use decision::tool_catalog::{
     ALLOWLIST_MAX, Access, BlastRadius, CATALOG_ENTRIES_MAX, Catalog, DecisionType, Dialect, Inspect, Kind,
     LEVEL_MAX, Sink, ToolFact,
 };
-use decision::{Keyword, Pattern};
+use decision::{DurationNs, Keyword, Pattern};
 
 use machine::row::guard::PROJECT_DIRECTORY;
 
@@ -215,6 +215,14 @@ pub(super) fn given(given: &proto::Given) -> Result<StateCondition, ValidationEr
         })
     };
     Ok(StateCondition {
+        not_succeeded: match (given.not_succeeded.as_str(), given.within_seconds) {
+            ("", 0) => None,
+            ("", _) => return reject("within_seconds", "requires `not_succeeded`"),
+            (name, seconds) => Some(Prerequisite {
+                tool: tool("not_succeeded", name)?,
+                within: (seconds > 0).then(|| DurationNs::from_secs(seconds.into())),
+            }),
+        },
         labels: parse_list("labels", &given.labels, test)?,
         sinks: sinks(&given.sinks)?,
         types: parse_names("types", &given.types)?,
@@ -235,7 +243,11 @@ pub(super) fn given_message(given: &StateCondition) -> proto::Given {
         label: test.label.to_string(),
         at_least: test.at_least,
     };
+    let prerequisite = given.not_succeeded.as_ref();
+    let within = prerequisite.and_then(|prerequisite| prerequisite.within);
     proto::Given {
+        not_succeeded: text_or_empty(prerequisite.map(|prerequisite| prerequisite.tool.as_str())),
+        within_seconds: within.map_or(0, |within| within.secs().try_into().unwrap_or(u32::MAX)),
         labels: given.labels.iter().map(test).collect(),
         sinks: texts(&given.sinks),
         types: texts(&given.types),

@@ -55,6 +55,8 @@ pub struct MeterTable {
     #[serde(skip_serializing_if = "Option::is_none")]
     unit: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    argument: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     time_zone: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     tools: Vec<String>,
@@ -276,11 +278,12 @@ impl MeterTable {
         } = meter::message(meter);
         Self {
             amount: match meter.unit {
-                Unit::Usd => Amount::Text(meter.unit.format(meter.amount)),
+                Unit::Usd | Unit::Argument => Amount::Text(meter.unit.format(meter.amount)),
                 Unit::Tokens | Unit::Calls => Amount::Integer(meter.amount),
             },
             period: meter.period.to_string(),
-            unit: (meter.unit != Unit::Usd).then(|| meter.unit.to_string()),
+            argument: meter.argument.clone(),
+            unit: matches!(meter.unit, Unit::Tokens | Unit::Calls).then(|| meter.unit.to_string()),
             time_zone: Some(format_time_zone(meter)).filter(|zone| zone != "UTC"),
             tools,
             models,
@@ -289,12 +292,21 @@ impl MeterTable {
     }
 
     fn parse(self, name: &str) -> Result<Meter, ValidationError> {
-        let unit = Unit::from_name(self.unit.as_deref().unwrap_or("usd"))
+        let default_unit = if self.argument.is_some() {
+            Unit::Argument
+        } else {
+            Unit::Usd
+        };
+        let unit = self
+            .unit
+            .as_deref()
+            .map_or(Some(default_unit), Unit::from_name)
             .ok_or_else(|| ValidationError::new("unit", "must be usd, tokens or calls"))?;
         let period = Period::from_name(&self.period)
             .ok_or_else(|| ValidationError::new("period", "must be hour, day, week, month or total"))?;
         let (offset_minutes, time_zone) = parse_time_zone(self.time_zone.as_deref().unwrap_or("UTC"))?;
         let amount = match unit {
+            Unit::Argument => Ok(meter::argument_limit(&self.amount.text())?),
             Unit::Usd => self
                 .amount
                 .text()
@@ -313,6 +325,7 @@ impl MeterTable {
             tools: self.tools,
             models: self.models,
             alerts: self.alerts,
+            argument: self.argument.unwrap_or_default(),
         })
     }
 }
