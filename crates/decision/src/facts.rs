@@ -120,7 +120,7 @@ pub struct Facts<'a> {
     pub level_exceeded: Option<u32>,
     /// P3: the call has less verified evidence than its risk level requires.
     pub evidence_missing: bool,
-    /// R4: the call was granted under other requirements than its risk level has now.
+    /// R4: the requirements of the call's risk level have changed since the call was approved.
     pub approval_void: bool,
     /// X: the inputs of probabilistic denial, if the guard enables it. It denies some calls at
     /// random once less than a fifth of the budget remains.

@@ -283,7 +283,7 @@ decision::stored! {
         0 by: Principal,
         /// The name of the detector within the scope's organization.
         1 detector: AgentId,
-        /// The organization, agent or named guard to pause if the detector is silent.
+        /// The organization, agent or named guard to pause if the detector misses a check-in.
         2 scope: Scope,
         /// The longest time between two check-ins, or `None` to remove the requirement.
         3 period_seconds: Option<u32>,

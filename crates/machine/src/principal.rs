@@ -34,8 +34,8 @@ decision::stored! {
         0 Exact(AgentId),
         /// All agents whose IDs start with this prefix.
         1 Prefix(String),
-        /// No agent. The caller may use only this delegated session and its descendants, so every
-        /// check that asks only for an agent fails.
+        /// Permits only this delegated session and its descendants. The pattern matches no agent
+        /// ID, so `may_act_as` rejects the caller.
         140 Delegated(SessionId),
     }
 }

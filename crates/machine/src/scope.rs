@@ -67,7 +67,7 @@ decision::stored! {
         /// One of the guards that store the limits that a caller supplied for its run, by its
         /// index. Only a registration writes these, so no text is parsed as this scope.
         5 Run(RunId, u8),
-        /// The restrictions of a delegated session. No text is parsed as this scope either.
+        /// The restrictions of a delegated session. This scope cannot be parsed from text.
         140 Delegation(OrganizationId, SessionId),
         /// The cluster operator's guard. Its non-default settings apply to every session, whatever
         /// guards the tenants set.

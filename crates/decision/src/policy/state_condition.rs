@@ -32,7 +32,7 @@ crate::stored! {
         6 purpose_shorter_than: Option<u32>,
         /// The call's proposal must list fewer alternatives than this.
         7 alternatives_below: Option<u32>,
-        /// The session must lack a success of this tool.
+        /// The session must not have met this prerequisite.
         8 not_succeeded: Option<Prerequisite>,
     }
 

@@ -43,7 +43,7 @@ pub fn add_amounts(
     Ok(())
 }
 
-/// Returns whether the receiving node has looked at every argument that the session's meters add up.
+/// Returns whether the receiving node has read every argument that the session's meters add up.
 pub(crate) fn has_amounts(
     rows: &(impl Rows + ?Sized),
     session: &Record<Session>,

@@ -86,7 +86,8 @@ impl Sources {
         })
     }
 
-    /// Returns sources and a proposal that every guard evaluates like the summarized ones.
+    /// Builds placeholder sources and a placeholder proposal from an audit summary. Every guard
+    /// gives the same result for them as for the original proposal.
     pub fn from_summary(summary: &ProposalSummary) -> (Self, Proposal) {
         let source = |name: &String| match name.split_once(' ')? {
             ("tool", tool) => ToolName::parse(tool).ok().map(Source::Tool),

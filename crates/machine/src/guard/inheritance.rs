@@ -65,7 +65,7 @@ pub(super) fn combine<'g>(guards: impl Iterator<Item = &'g (GuardScope, SharedGu
         if combined.unsettled == Unsettled::Release && !charges {
             settings = settings.without(SettingSet::of(&[Setting::hold_ttl]));
         }
-        // An owned guard cannot even replace a default.
+        // A guard with owners can only tighten a setting, even if it has its default value.
         let is_owned = !guard.owners.is_empty();
         for setting in settings.iter().filter(|setting| setting.is_merged) {
             if is_owned || fixed.contains(setting) {

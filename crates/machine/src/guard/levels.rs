@@ -128,7 +128,8 @@ pub(crate) fn next_level(path: &GuardPath, level: u32) -> Option<u32> {
 }
 
 /// Returns whether an approval is insufficient for a call that now has `level`. That is the case if
-/// a guard that required it has changed, or if a guard now requires more than it was opened with.
+/// a guard that required it has changed, or if a guard now requires more than it did when the
+/// request was opened.
 pub(crate) fn is_void(path: &GuardPath, approval: Option<&Approval>, level: u32) -> bool {
     let stored = approval.map(Approval::requirements).unwrap_or_default();
     let is_current = |old: &Requirement| {

@@ -1,4 +1,4 @@
-//! What the policy simulator knows about a recorded call, its session and its guards.
+//! The inputs of the policy simulator: a recorded call, its session and its guard paths.
 
 use std::collections::BTreeSet;
 
@@ -148,7 +148,8 @@ impl<'c> PastCall<'c> {
         if sent_params == Some(false) {
             command.params = Params::HashOnly;
         }
-        // These two estimates determine the price for every other estimate.
+        // If both paths give the same price without an estimate and with an estimate of zero, they
+        // give the same price for every estimate.
         let has_same_price = match is_model_call {
             true => !paths.changes_model_cost,
             false => paths.agree(|path| {

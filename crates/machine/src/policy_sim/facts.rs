@@ -157,7 +157,8 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
     }
 }
 
-/// Returns for each account that observe mode can apply to whether a guard enforces it.
+/// Returns whether a guard enforces each of these accounts: the session's, the agent's, and those
+/// of the named guards.
 fn enforced_accounts(path: &GuardPath) -> impl Iterator<Item = bool> {
     let own = [BudgetScope::Session, BudgetScope::Agent]
         .map(|scope| matches!(path.budget(scope), Some((_, Mode::Enforce))));

@@ -14,7 +14,7 @@ use crate::row::session::SharedBy;
 use crate::row::{Session, SharedGuard};
 use crate::step::counters_and_breaker::{record_loop_denial, record_outcome, remember_call, subagent};
 
-/// A session as far as the audit log shows it.
+/// The state of a session, rebuilt from the audit log.
 #[derive(Debug)]
 pub(super) struct PastSession {
     /// The session. The log has no results of calls, and this history treats them all as equal,

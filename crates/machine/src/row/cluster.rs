@@ -43,7 +43,8 @@ decision::stored! {
         10 entries_before: Option<u64>,
         /// The number of erasures of recorded arguments. Nodes poll it to detect new tombstones.
         11 erasures: Option<u64>,
-        /// Set once a meter has added up an argument. Until then, calls skip the search for such meters.
+        /// Set when the first meter with an `argument` is created. Until then, calls skip the
+        /// search for such meters.
         12 has_argument_meters: Option<bool>,
     }
 

@@ -28,7 +28,7 @@ decision::string_enum! {
 decision::stored! {
     /// The requirement that a detector checks in regularly.
     pub struct CheckInRequirement {
-        /// The scope that is paused if the detector is silent.
+        /// The scope that is paused if the detector misses a check-in.
         0 scope: Scope,
         /// The longest time between two check-ins.
         1 period_seconds: u32,

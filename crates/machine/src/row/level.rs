@@ -1,4 +1,5 @@
-//! Approval levels, which state how much authority a call needs (section 15 of the specification).
+//! Approval levels, which determine the approvers and the evidence that a call needs (section 15.3
+//! of the specification).
 //!
 //! A guard has a table of [`Level`]s. When a call requires approval, the applicable row of each
 //! guard becomes a [`Requirement`] of the request, and a [`Ballot`] collects the votes.

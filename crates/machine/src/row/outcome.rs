@@ -16,7 +16,8 @@ pub const TRACKED_CALLS_MAX: usize = 256;
 pub const ABORTED_CALLS_MAX: usize = 256;
 
 decision::stored! {
-    /// What happens if the outcome of a call is unknown. Each variant includes the previous ones.
+    /// What happens if the outcome of a call is unknown. Each variant is stricter than the previous
+    /// one.
     #[derive(Copy, PartialOrd, Ord)]
     #[cbor(index_only)]
     pub enum UnresolvedPolicy {

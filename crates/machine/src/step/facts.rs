@@ -491,7 +491,8 @@ impl CallFacts<'_> {
         };
         if let Some(root) = self.path.root() {
             add_inherited_stops(&mut facts, session, self.path.ancestors(), self.now);
-            // A new budget is always full, so the threshold must also apply to that of the root.
+            // A child starts with an unspent budget, so the threshold must also apply to the root's
+            // budget.
             if let HitlRule::OnThreshold(ratio) = facts.hitl
                 && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
             {

@@ -14,8 +14,8 @@ use crate::guard::unresolved::tracks;
 use crate::row::outcome::{ABORTED_CALLS_MAX, AbortedCall, CallState, OpenCall, Supervision, TrackedCalls};
 use crate::row::{Call, Fault, Phase, Record, Session, Timer};
 
-/// Starts to track a call that has just been allowed and schedules its deadline, as far as its
-/// guards require that.
+/// Starts to track a call that has just been allowed and schedules its deadline, if its guards
+/// require tracking or a deadline.
 pub(crate) fn supervise(
     ctx: &mut ApplyContext<'_>,
     session: &Session,

@@ -169,7 +169,7 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
     let end = session.last_activity.max(term_start).plus(session.ttl());
     let next_check = match session.status {
         SessionStatus::Terminated => return Ok(1),
-        // The only check of a delegated session is scheduled for the end of its TTL.
+        // The idle timer of a delegated session fires only once, when its TTL expires.
         _ if session.delegation.is_some() => {
             return Ok(terminate(ctx, session, "", "delegation expired", limit)?.settled);
         }

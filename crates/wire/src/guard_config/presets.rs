@@ -167,8 +167,8 @@ fn overlay(mut lower: GuardConfig, mut upper: GuardConfig) -> GuardConfig {
     }
     upper.levels.sort_by_key(|row| row.level);
     for mut row in std::mem::take(&mut upper.levels) {
-        // A level keeps the values that it omits. Naming only the eligible approvers would otherwise
-        // make the level unreachable.
+        // A level inherits omitted values from the preset. Naming only the eligible approvers would
+        // otherwise make the level unreachable.
         if let Some(old) = lower.levels.iter().find(|old| old.level == row.level) {
             row.points = super::above_zero(row.points).unwrap_or(old.points);
             row.approvers = super::above_zero(row.approvers).unwrap_or(old.approvers);

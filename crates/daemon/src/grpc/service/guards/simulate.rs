@@ -56,7 +56,8 @@ pub async fn simulate(
         index.simulation_entries(log, &filter)
     })
     .await?;
-    // Rules could be used to read arguments bit by bit, so they need the same role as viewing them.
+    // A caller could infer arguments from the results of rules, so the simulation uses them only if
+    // the caller may view them.
     let may_read_arguments = rbac::permits(&ctx.identity, Rpc::ArgumentsGet, Target::CheckedLater);
     let mut run = Run {
         state: Arc::clone(state),
