@@ -230,7 +230,9 @@ impl<T: Transport> Call<T> {
         outcome.remove("_meta");
         let report = running.finish(error, Some(Digest::sha256(outcome.to_string().as_bytes())));
         // The session must have its label before the model can act on the content.
-        if self.request.method() != CALL_TOOL && !report.await {
+        let needs_label = self.request.method() != CALL_TOOL;
+        let is_reported = (needs_label || running.call.await_report) && report.await;
+        if needs_label && !is_reported {
             return Err(self.refuse("Haltgate withheld the content, because it could not label the session."));
         }
         if let Some(task_id) = task_id {

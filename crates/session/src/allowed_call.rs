@@ -13,6 +13,8 @@ use crate::outcome_report::{OutcomeReport, truncate};
 /// dropped after that and before [`finish`](Self::finish), the call is reported as failed.
 #[derive(Debug)]
 pub struct AllowedCall {
+    /// Whether a rule depends on the call's success, so that the next call should wait for its report.
+    pub await_report: bool,
     pub(crate) edited_params: Option<Vec<u8>>,
     pub(crate) report: OutcomeReport,
     pub(crate) stop: watch::Receiver<Option<Stop>>,

@@ -151,11 +151,11 @@ impl GuardedSession {
             request.request_id = request_id();
         }
         let (mut is_edited, mut note, mut approved) = (false, String::new(), None::<Instant>);
-        let (report, log_index) = loop {
+        let (report, log_index, await_report) = loop {
             let report = OutcomeReport::new(&self.backend, &request);
             let response = match self.backend.pre_exec(request.clone()).await {
                 Ok(response) if response.verdict() == sp::Verdict::Allow && !response.replayed => {
-                    break (report, response.log_index);
+                    break (report, response.log_index, response.await_report);
                 }
                 Ok(response) => response,
                 Err(error) => return Err(deny(report, local_reason(&error), &error.message)),
@@ -214,6 +214,7 @@ impl GuardedSession {
             return Err(RunError::Denied { reason, message });
         }
         Ok(AllowedCall {
+            await_report,
             edited_params: is_edited.then_some(request.params_json),
             report,
             stop,

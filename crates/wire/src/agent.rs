@@ -574,6 +574,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         approval_expires_at_ns: 0,
         max_output_tokens: reply.max_output_tokens.unwrap_or(0),
         hold_ttl_ms: reply.hold_ttl.map_or(0, DurationNs::millis_rounded_up),
+        await_report: reply.is_prerequisite.is_some(),
         rule_message: text_or_empty(
             reply
                 .findings

@@ -537,6 +537,7 @@ fn verdict_reply(verdict: Verdict, reason: Reason) -> VerdictReply {
         authorization: None,
         retry_after: None,
         hold_ttl: None,
+        is_prerequisite: None,
         argument_retention: None,
         max_output_tokens: None,
         explanation: None,

@@ -479,6 +479,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
             authorization: None,
             retry_after: None,
             hold_ttl: None,
+            is_prerequisite: None,
             argument_retention: None,
             max_output_tokens: None,
             explanation: None,

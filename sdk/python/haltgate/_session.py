@@ -100,7 +100,7 @@ class BaseSession(Generic[CallType]):
         self._exit_listeners: list[Callable[[], object]] = []
         self._halt_listeners: list[Callable[[str], object]] = []
         self._aborts = Aborts()
-        # Whether the guard has made a call wait for the outcome of an earlier one.
+        # Whether verdicts in this session depend on the outcomes of earlier calls.
         self._reports_first = False
         # This placeholder is never started, so `_is_open` is false until `_open` replaces it.
         self._watcher = Watcher(transport, "", self)
@@ -564,13 +564,16 @@ class BaseSession(Generic[CallType]):
             # The call may have overtaken the report of the previous one.
             self._reports_first = True
             return (yield from self._request(call, wait))
+        self._reports_first |= verdict.await_report
         if verdict.reason != "session_stale":
             return verdict
         # The session missed its heartbeats, for example while this machine was suspended. Stopping
         # the watcher makes `_open` register the session again, which reactivates it.
         watcher.stopped = True
         yield from self._open()
-        return (yield from self._decide(call, wait))
+        verdict = yield from self._decide(call, wait)
+        self._reports_first |= verdict.await_report
+        return verdict
 
     def _deliver_labels(self) -> Steps[None]:
         """Sends the reports with labels or an unknown outcome before another call is evaluated.

@@ -62,6 +62,8 @@ class Verdict:
     """For an allowed model call, the output limit that the reserved budget covers."""
     hold_ttl_ms: int = 0
     """For an allowed call, the time in milliseconds after which its reservation expires."""
+    await_report: bool = False
+    """Whether a rule depends on the call's success, so that later calls wait for its report."""
 
     @property
     def allowed(self) -> bool:

@@ -85,6 +85,8 @@ export class Channel {
   readonly #aborts = new Map<string, string>();
   /** The attempts whose verdict was lost, with their delayed reports, by call ID. */
   readonly #lostAttempts = new Map<string, [Attempt, Report]>();
+  /** Whether a rule depends on the success of a call in this session. */
+  #awaitsReports = false;
   /** The reports with labels that the cluster may not have accepted yet. */
   #labelReports = new Set<Report>();
   #credential = "";
@@ -258,8 +260,8 @@ export class Channel {
   async request(attempt: Attempt, waitMs: number, signal?: AbortSignal): Promise<Verdict> {
     signal?.throwIfAborted();
     await this.open();
-    // A call counts as evidence only once it is reported, so a proposal waits longer for reports.
-    if ("proposal" in attempt.fields && attempt.fields.proposal) {
+    // A call counts as evidence or as a success only once it is reported, so wait longer for that.
+    if (this.#awaitsReports || ("proposal" in attempt.fields && attempt.fields.proposal)) {
       const reports = Promise.all(this.outbox.pending().map((report) => report.tried));
       await resolvesWithin(reports, this.transport.timeoutMs);
     }
@@ -352,6 +354,7 @@ export class Channel {
       let verdict;
       try {
         verdict = await this.transport.send(request, (body) => parseVerdict(body, id));
+        this.#awaitsReports ||= verdict.awaitReport;
       } finally {
         const isUnanswered = counts.sent > counts.answered;
         const isKnown = counts.answered > 0 || attempt.isRetryable || this.pendingIds.has(id);

@@ -40,6 +40,8 @@ export interface Verdict {
   readonly maxOutputTokens: number;
   /** For an allowed call, the time in milliseconds after which its reservation expires. */
   readonly holdTtlMs: number;
+  /** Whether a rule depends on the call's success, so that later calls wait for its report. */
+  readonly awaitReport: boolean;
 }
 
 /** A request for a human approver to decide whether a call may run. */
@@ -100,6 +102,7 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
     replayed,
     maxOutputTokens: optional(body, "max_output_tokens", count) ?? 0,
     holdTtlMs: optional(body, "hold_ttl_ms", count) ?? 0,
+    awaitReport: body.await_report === true,
   };
 }
 

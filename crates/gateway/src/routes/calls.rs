@@ -344,6 +344,9 @@ pub struct Decision {
     /// For an allowed call, the number of milliseconds after which its hold expires unless a
     /// heartbeat renews it.
     hold_ttl_ms: Option<u64>,
+    /// Whether a rule depends on the success of this call. If so, report its outcome before you send
+    /// the next call.
+    await_report: bool,
     warnings: Vec<String>,
     /// The scope of the halt, guard or account that blocked the call.
     pub blocked_by: Option<String>,
@@ -555,6 +558,7 @@ fn to_decision(
         retry_after_ms: response.retry_after_ms,
         max_output_tokens: (is_allowed && is_model_call).then_some(response.max_output_tokens),
         hold_ttl_ms: is_allowed.then_some(response.hold_ttl_ms),
+        await_report: response.await_report,
         warnings: response.warnings,
         blocked_by: non_empty(response.blocked_by_scope),
         ticket: non_empty(tickets::encode(&response.authorization)),

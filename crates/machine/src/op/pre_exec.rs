@@ -395,6 +395,7 @@ impl UnappliedDecision<'_> {
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, self.path, ctx.now());
+        session.cancel_success(&self.call.tool);
         if self.model.is_none() {
             let history = session.histories.get_mut(subagent(self.path, self.call));
             remember_call(
@@ -549,6 +550,7 @@ impl UnappliedDecision<'_> {
             repeats,
             warnings,
             hold_ttl: is_allowed.then_some(guard.hold_ttl),
+            is_prerequisite: (is_allowed && self.is_prerequisite()).then_some(true),
             // INVARIANT: model calls are never recorded, so that prompts are not stored.
             argument_retention: guard
                 .argument_retention(match (&outcome.approval, decision.verdict) {
@@ -588,6 +590,16 @@ impl UnappliedDecision<'_> {
             replayed: false,
             position: ctx.position(sequence),
         }
+    }
+
+    /// Returns whether a rule looks for a success of the call's tool.
+    fn is_prerequisite(&self) -> bool {
+        let mut prerequisites = self
+            .path
+            .guards()
+            .iter()
+            .flat_map(|(_, guard)| guard.prerequisites());
+        prerequisites.any(|prerequisite| prerequisite.tool.matches(&self.call.tool))
     }
 
     /// Returns whether the denial is transient, so that the same request may succeed after a halt

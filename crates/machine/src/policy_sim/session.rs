@@ -103,6 +103,9 @@ impl PastSession {
             .filter(|(scope, guard)| scope.is_run() && guard.prerequisites().next().is_some());
         self.limits = limits.map(|(_, guard)| guard.clone()).collect();
         self.has_history &= !((self.has_children || self.depth > 0) && old.ignores_subagents());
+        if decision.verdict == Verdict::Allow {
+            self.row.cancel_success(&call.tool);
+        }
         if decision.verdict != Verdict::Deny {
             self.answered.insert(call.call_number);
         }

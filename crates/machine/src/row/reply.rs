@@ -164,6 +164,8 @@ decision::stored! {
         17 explanation: Option<String>,
         /// The retention period of the call's arguments, or `None` if they are not recorded.
         18 argument_retention: Option<DurationNs>,
+        /// Set if the call is allowed and a rule depends on its success.
+        19 is_prerequisite: Option<bool>,
     }
 }
 

@@ -279,6 +279,12 @@ impl Session {
         self.successes.take_if(|successes| successes.reports.is_empty());
     }
 
+    /// Forgets the success of a tool that is about to run again. Another call could otherwise rely on
+    /// it while the report of a failure is still on its way.
+    pub(crate) fn cancel_success(&mut self, tool: &ToolName) {
+        self.update_successes(tool, false, Timestamp::ZERO, std::iter::empty());
+    }
+
     /// Returns whether a successful call of this session meets the prerequisite at the time `now`.
     pub(crate) fn has_succeeded(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
         self.successes

@@ -119,6 +119,7 @@ pub(crate) fn answer_retry(
         retry_after: None,
         findings: None,
         hold_ttl: None,
+        is_prerequisite: None,
         max_output_tokens: None,
         explanation: None,
         argument_retention: None,

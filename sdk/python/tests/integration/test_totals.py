@@ -9,11 +9,12 @@ from cluster import ThreeNodeCluster
 
 
 def test_concurrent_refunds_fill_the_total_exactly() -> None:
-    cluster = ThreeNodeCluster()
+    cluster = ThreeNodeCluster("[limits]\nregisters_per_second_per_address = 1000")
 
     def refund(number: int) -> Any:
-        call = {"session_key": f"ticket-{number}", "tool": "refund", "params": {"amount": 100}}
-        return cluster.post(number % 3, "/v1/calls", call)["verdict"]
+        params = {"order": number, "amount": 100}
+        call = {"session_key": f"ticket-{number}", "tool": "refund", "params": params}
+        return cluster.post(number % 3, "/v1/calls", call)["reason"]
 
     try:
         # This time zone keeps the test away from the end of a day.
@@ -21,6 +22,7 @@ def test_concurrent_refunds_fill_the_total_exactly() -> None:
         options = ["--period=day", zone, "--tool=refund", "--argument=amount"]
         cluster.cli("budget", "meter", "set", "org/acme", "refunds", "1000", *options)
         with ThreadPoolExecutor(64) as pool:
-            assert Counter(pool.map(refund, range(64))) == {"ALLOW": 10, "DENY": 54}
+            reasons = Counter(pool.map(refund, range(64)))
+        assert reasons == {"within_thresholds": 10, "organization_quota_exceeded": 54}
     finally:
         cluster.stop()
