@@ -44,7 +44,7 @@ pub type Parsed = Result<Cli, clap::Error>;
 /// that is a development node, this replaces the process and does not return.
 pub fn parse_and_discover(arguments: &[OsString]) -> Result<Parsed, CliError> {
     let parsed = parse(arguments);
-    let Some(invocation) = lacks_credentials(&parsed)
+    let Some(invocation) = (lacks_credentials(&parsed) || may_lack_endpoints(arguments))
         .then(|| Invocation::new(arguments))
         .flatten()
     else {
@@ -86,7 +86,18 @@ fn lacks_credentials(parsed: &Parsed) -> bool {
     }
 }
 
-/// A command line that is missing some of the credential options.
+/// Returns whether the command may combine `--cert` with `agent-env`, which sets the CA and the URL
+/// of a node but not its gRPC endpoint.
+fn may_lack_endpoints(arguments: &[OsString]) -> bool {
+    let is_cert = |argument: &OsString| argument.to_string_lossy().split('=').next() == Some("--cert");
+    variable("HALTGATE_URL").is_some()
+        && arguments
+            .iter()
+            .take_while(|argument| *argument != "--")
+            .any(is_cert)
+}
+
+/// A command line that may be missing some of the connection options.
 struct Invocation {
     /// The command and its subcommands, such as `kill engage`.
     name: String,
@@ -110,9 +121,10 @@ impl Invocation {
         // `call` acts as an agent, `context` stores the options, and `join` needs a real cluster.
         let is_excluded = matches!(names.first()?.as_str(), "call" | "context" | "join");
         let name = names.join(" ");
-        Some(Self { name, matches }).filter(|invocation| {
-            is_client && !is_excluded && CREDENTIAL_OPTIONS.iter().any(|id| invocation.file(id).is_none())
-        })
+        let has_endpoints = command
+            .get_arguments()
+            .any(|argument| argument.get_id() == "endpoints");
+        (is_client && has_endpoints && !is_excluded).then_some(Self { name, matches })
     }
 
     /// Returns the file that a flag or a variable gives for an option.
@@ -127,10 +139,9 @@ impl Invocation {
     /// Returns whether the settings that exist, such as those from `agent-env`, all belong to `node`.
     fn names_only(&self, node: &RunningDevNode) -> bool {
         let is_inside = |path: &PathBuf| path.canonicalize().is_ok_and(|path| path.starts_with(&node.dir));
-        CREDENTIAL_OPTIONS
-            .iter()
-            .filter_map(|id| self.file(id))
-            .all(is_inside)
+        // The CA identifies the cluster, so the user's own certificate can then be stored anywhere.
+        let mut files = CREDENTIAL_OPTIONS.iter().filter_map(|id| self.file(id));
+        (self.file("ca").is_some_and(is_inside) || files.all(is_inside))
             && self.file("cert").is_some() == self.file("key").is_some()
             && variable("HALTGATE_URL").is_none_or(|url| url == node.url)
     }

@@ -38,6 +38,7 @@ pub use usage::{
 use crate::active_halts::{ActiveHalts, ancestor_halt, full_scope, stored_scope};
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::levels;
 use crate::principal::Principal;
 use crate::row::key::{revocation_range, session_index_range};
 use crate::row::reply::{CommitPosition, Registered};
@@ -492,6 +493,18 @@ pub fn approvals<R: Rows>(
         Ok(list.push(row.map(|row| (id, row)), cursor))
     })?;
     Ok(list.listed())
+}
+
+/// Returns whether a change to the guards has made an unfinished approval void.
+pub fn is_approval_void<R: Rows>(rows: &R, approval: &Approval) -> Result<bool, Fault> {
+    let Some(ballot) = approval.ballot.as_ref().filter(|_| !approval.status.is_final()) else {
+        return Ok(false);
+    };
+    let Some(session) = rows.session(&approval.session)? else {
+        return Ok(false);
+    };
+    let path = GuardPath::for_session(rows, &session)?;
+    Ok(levels::is_void(&path, Some(approval), ballot.level))
 }
 
 /// Lists the sessions that the caller may access, ordered by organization and agent.

@@ -212,6 +212,12 @@ decision::stored! {
         80 TokenExists(CredentialId),
         #[error("you have already approved {0}; it needs the approval of a different user")]
         130 AlreadyVoted(ApprovalId),
+        // The SDKs look for "has the approval request", and then keep the session open.
+        #[error(
+            "call {0} has the approval request {1}, but differs from the original call; to use that request, send the same \
+             tool, arguments, options and proposal (including the IDs of its evidence), or use a new ID to ask again"
+        )]
+        200 PendingCallChanged(RequestId, ApprovalId),
     }
 
     /// An invalid value in a command.

@@ -605,6 +605,14 @@ class BaseSession(Generic[CallType]):
         except BaseException as error:
             # A cancellation can also discard a response that has already arrived.
             call.may_be_allowed |= not isinstance(error, Exception)
+            # The original call can still use its approval, so the session must stay open.
+            if (
+                isinstance(error, Unavailable)
+                and error.reason == "REQUEST_CONFLICT"
+                and "has the approval request" in str(error)
+                and len(self._pending_ids) < _MAX_REMEMBERED_IDS
+            ):
+                self._pending_ids.add(call.id)
             raise
         finally:
             request.is_abandoned = True

@@ -64,13 +64,13 @@ class Cluster:
         self.cli(ADMIN, "budget set org/acme unlimited")
         for number in range(8):
             self.issue(f"lead-{number}", f"org/acme/approver/lead-{number}")
-        files: dict[str, Any] = {
+        self.files: dict[str, Any] = {
             "ca": directory / "ca.crt",
             "cert": directory / "clients/agent.crt",
             "key": directory / "clients/agent.key",
         }
         self.clients = [
-            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **files))
+            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **self.files))
             for node in self.nodes
         ]
 
@@ -292,11 +292,34 @@ def test_revoking_the_first_voter_cancels_the_approval(cluster: Cluster) -> None
     assert session.ask("deploy", {}, id="a").verdict == "DENY"
 
 
+def test_rerun_with_other_evidence_keeps_the_approval(cluster: Cluster) -> None:
+    def run(evidence: str) -> Verdict:
+        client = Haltgate(f"https://{cluster.nodes[0]['https']}", timeout=30, **cluster.files)
+        with client, client.session("rerun", guard="rerun") as session:
+            return session.ask("deploy", {}, id="a", proposal=Proposal(evidence=[evidence]))
+
+    cluster.put("rerun", LEVELS)
+    pending = run("first")
+    for lead in "lead-0", "lead-1":
+        cluster.decide(lead, "approve", pending)
+    with pytest.raises(Unavailable, match="same tool, arguments, options and proposal"):
+        run("second")
+    allowed = run("first")
+    assert allowed.allowed and pending.approval
+    cluster.cli(ADMIN, "audit export --to rerun.jsonl")
+    for source in "", "--file rerun.jsonl":
+        explained = cluster.cli(ADMIN, f"explain {allowed.audit_sequence} {source}")
+        assert explained["approval"] == pending.approval.id
+        assert explained["approved_by"] == "org/acme/approver/lead-0, org/acme/approver/lead-1"
+
+
 def test_changing_the_guard_voids_its_approvals(cluster: Cluster) -> None:
     session = cluster.session(name="changed")
     cluster.decide(ADA, "approve", session.ask("restart", {}, id="a"))
     pending = session.ask("deploy", {})
     cluster.put("changed", LEVELS.replace("lead-*", "chief-*"))
+    listed = [row for row in cluster.cli(ADA, "approvals list") if row["session"] == session.id]
+    assert [row["status"] for row in listed] == ["void", "void"]
     assert session.ask("restart", {}, id="a").reason == "approval_void"
     with pytest.raises(RuntimeError, match="was canceled"):
         cluster.decide("lead-0", "approve", pending)

@@ -7,6 +7,7 @@ import json
 import os
 import pty
 import re
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -171,6 +172,15 @@ def test_certificate_of_the_development_node_replaces_the_admin(developer: User)
 def test_any_setting_for_another_cluster_prevents_discovery(developer: User, name: str) -> None:
     result = developer.haltgate("budget", "show", "org/acme", **{f"HALTGATE_{name}": "/etc/hosts"})
     assert result.returncode == 2 and "using the" not in result.stderr, result
+
+
+def test_agent_env_selects_the_node_for_a_certificate_elsewhere(developer: User) -> None:
+    for name in "auditor.crt", "auditor.key":
+        shutil.copy(developer.home / "haltgate-dev/clients" / name, developer.home)
+    command = ["kill", "list", "--cert=auditor.crt", "--key=auditor.key"]
+    assert developer.haltgate(*command).returncode == 2
+    listed = developer.haltgate(*command, **developer.variables("agent-env"))
+    assert listed.returncode == 0 and "using the development node" in listed.stderr, listed
 
 
 def test_url_of_another_cluster_prevents_discovery_despite_agent_env(developer: User) -> None:

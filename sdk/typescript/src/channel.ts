@@ -352,6 +352,12 @@ export class Channel {
       let verdict;
       try {
         verdict = await this.transport.send(request, (body) => parseVerdict(body, id));
+      } catch (error) {
+        // The original call can still use its approval, so the session must stay open.
+        const isConflict = error instanceof Denied && error.reason === "REQUEST_CONFLICT";
+        const hasApproval = isConflict && error.message.includes("has the approval request");
+        if (hasApproval && this.pendingIds.size < MAX_REMEMBERED_IDS) this.pendingIds.add(id);
+        throw error;
       } finally {
         const isUnanswered = counts.sent > counts.answered;
         const isKnown = counts.answered > 0 || attempt.isRetryable || this.pendingIds.has(id);

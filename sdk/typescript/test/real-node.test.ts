@@ -36,6 +36,18 @@ function decidedSession(decision: "approve" | "reject" | object, options: Sessio
   return client.session({ guard: GUARD, wait: "2m", onApproval, ...options });
 }
 
+test("a changed call does not cancel the approval of the original", async () => {
+  const run = async (amount: number) => {
+    const endpoints = `unix://${cluster.socket}`;
+    await using agent = new Haltgate({ endpoints, apiKey: cluster.apiKey, timeoutMs });
+    await using session = agent.session({ key: "changed-call", guard: GUARD });
+    return await session.ask("gated", { amount }, { id: "a" });
+  };
+  await cluster.decide((await run(1)).approval!.id, "approve");
+  await assert.rejects(run(2), { reason: "REQUEST_CONFLICT" });
+  assert.equal((await run(1)).allowed, true);
+});
+
 test("a client fails over to a node that it reaches over TLS", async () => {
   const script = readFileSync(join(dirname(cluster.socket), "agent-env"), "utf8");
   const setting = (name: string) => new RegExp(`${name}='?([^'\\s]*)`).exec(script)![1]!;

@@ -299,7 +299,7 @@ fn summary_line(approval: &admin::Approval) -> String {
 fn approval_json(approval: &admin::Approval) -> Value {
     let mut row = json!({
         "approval": approval.approval_id,
-        "status": status_name(approval.status()),
+        "status": if approval.voided { "void".to_owned() } else { status_name(approval.status()) },
         "organization": approval.organization_id,
         "agent": approval.agent_id,
         "subagent": approval.subagent,

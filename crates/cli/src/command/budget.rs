@@ -199,7 +199,17 @@ async fn delete(args: AccountArgs, dry_run: bool, output: Output) -> Result<(), 
 
 async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
     let (limit, account) = match command {
-        Meter::Set(set) => (Limit::Meter(build_meter(&set)?), set.account),
+        Meter::Set(set) => {
+            if let Some(path) = set.argument.as_ref().and_then(|path| path.strip_prefix("args.")) {
+                output::warning(&format!(
+                    "this meter reads args.args.{path}, and denies calls without that value"
+                ));
+                output::hint(&format!(
+                    "if you meant args.{path}, remove the meter and use `--argument {path}`"
+                ));
+            }
+            (Limit::Meter(build_meter(&set)?), set.account)
+        }
         Meter::Remove { account, name } => (Limit::RemoveMeter(name), account),
         Meter::Show { remote, scope } => {
             let request = admin::BudgetsListRequest {
@@ -219,7 +229,10 @@ async fn meter(command: Meter, output: Output) -> Result<(), CliError> {
         justification: account.justification,
     };
     let account = account.remote.connect()?.call(request).await?.account;
-    output.list(&meters(account.as_slice()), METER_COLUMNS);
+    match meters(account.as_slice()).as_slice() {
+        [] => output.summary(json!([]), "removed the meter; the account has no other meters"),
+        rows => output.list(rows, METER_COLUMNS),
+    }
     warn_about_overdrafts(output, account.as_slice());
     Ok(())
 }

@@ -11,6 +11,7 @@ use wire::proto::haltgate::admin::v1 as admin;
 use crate::args::{Detector, Output, Requirement, Severity};
 use crate::connection::Remote;
 use crate::error::{CliError, ExitStatus};
+use crate::output;
 
 pub async fn run(command: Detector, output: Output) -> Result<(), CliError> {
     match command {
@@ -98,16 +99,29 @@ async fn require(args: Requirement, every: Option<Duration>, output: Output) -> 
         ),
         None => format!("the detector {detector} no longer has to check in"),
     };
+    let remote = args.remote.connect()?;
     let request = admin::DetectorsRequireRequest {
         request_id: request_id(),
-        detector,
-        scope,
+        detector: detector.clone(),
+        scope: scope.clone(),
         period_seconds,
         remove: every.is_none(),
         justification: args.justification.unwrap_or_default(),
     };
-    let response = args.remote.connect()?.call(request).await?;
+    let response = remote.call(request).await?;
     output.summary(json!({ "log_index": response.log_index }), message);
+    let listed = remote
+        .list(admin::DetectorsListRequest::default())
+        .await
+        .unwrap_or_default();
+    if listed
+        .iter()
+        .any(|item| item.detector == detector && item.scope == scope && item.checked_in_at_ns == 0)
+    {
+        output::hint(&format!(
+            "{detector} has not checked in yet; make sure that its token or certificate has this name"
+        ));
+    }
     Ok(())
 }
 

@@ -4,16 +4,20 @@
 //! can approve the call, reject it, or edit its arguments and approve the edited call (the
 //! successor). Deferring or escalating a request leaves it open.
 
+use std::collections::BTreeSet;
+
+use audit::facts::DecisionInputs;
 use axum::extract::Path;
 use axum::response::Response;
-use decision::{ToolName, hex, unhex};
+use decision::facts::Mode;
+use decision::{Digest, ToolName, hex, unhex};
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use wire::admin::approval::{info_digest, masked_info_digest, restore_secrets};
 use wire::proto::haltgate::admin::v1 as admin;
 use wire::proto::haltgate::admin::v1::ApprovalDecision;
 use wire::proto::haltgate::audit::v1::AuditSearchRequest;
-use wire::proto::shackle::v1::{ApprovalStatus, SessionState, Successor, Verdict};
+use wire::proto::shackle::v1::{ApprovalStatus, Evidence, SessionState, Successor, Verdict};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
@@ -27,7 +31,7 @@ use crate::view::format::{
     self, absolute_time, agent_link, dollars, identity, number, session_label, time_left,
 };
 use crate::view::params;
-use crate::view::url::{approval_url, session_url, url};
+use crate::view::url::{Url, approval_url, session_url, url};
 use crate::view::verdict::{call_name, called_model, decision_badge, explanation};
 use crate::view::widgets::{
     PropertyList, Tone, badge, banner, breadcrumb, card, code_editor, collapsible, heading, hidden, labeled,
@@ -175,7 +179,11 @@ async fn open_request(
     }
     let session = fetch_session(ctx, approval).await;
     let budget = lowest_budget(ctx, approval, &session).await;
-    let properties = properties(approval, &session).optional("Budget with the least money left", budget);
+    let properties = properties(ctx, approval, &session)
+        .boxed()
+        .await
+        .optional("Budget with the least money left", budget);
+    let proposal = proposal_card(ctx, approval).boxed().await;
     let may_decide = may_decide(ctx, approval);
     let arguments = html! {
         (secrets_notice(approval, show_secrets, may_decide))
@@ -196,7 +204,7 @@ async fn open_request(
         div.columns.detail {
             div {
                 (card("Arguments", Markup::default(), arguments))
-                (proposal_card(approval))
+                (proposal)
                 (card("Decide", Markup::default(), decision))
             }
             (card("Details", Markup::default(), html! { (properties) }))
@@ -208,13 +216,17 @@ async fn open_request(
 async fn closed_request(ctx: &PageContext, approval: &admin::Approval) -> Markup {
     let session = fetch_session(ctx, approval).await;
     let arguments = RecordedArguments::for_approvals(ctx, vec![approval.approval_id.clone()]).await;
-    let properties = properties(approval, &session).row("Why it needed approval", reason(approval));
+    let properties = properties(ctx, approval, &session)
+        .boxed()
+        .await
+        .row("Why it needed approval", reason(approval));
+    let proposal = proposal_card(ctx, approval).boxed().await;
     html! {
         (request_heading(approval))
         div.columns.detail {
             div {
                 (card("Arguments", Markup::default(), arguments.details()))
-                (proposal_card(approval))
+                (proposal)
                 (revocation_card(ctx, approval))
             }
             (card("Details", Markup::default(), html! { (properties) }))
@@ -228,10 +240,16 @@ fn may_decide(ctx: &PageContext, approval: &admin::Approval) -> bool {
 }
 
 /// Renders the agent's justification of the call, if it sent one.
-fn proposal_card(approval: &admin::Approval) -> Markup {
+async fn proposal_card(ctx: &PageContext, approval: &admin::Approval) -> Markup {
     let Some(proposal) = &approval.proposal else {
         return Markup::default();
     };
+    let mut evidence = Vec::new();
+    let items = proposal.evidence.iter().zip(&approval.evidence_sources);
+    for ((item, source), text) in items.zip(approval.describe_evidence()) {
+        let call = cited_call(ctx, approval, item, source).await;
+        evidence.push(html! { (text) @if let Some(call) = call { " " a href=(call) { "View the call" } } });
+    }
     let lines = |lines: &[String]| html! { @for line in lines { div { (line) } } };
     let properties = PropertyList::default()
         .row("Purpose", &proposal.purpose)
@@ -239,12 +257,83 @@ fn proposal_card(approval: &admin::Approval) -> Markup {
         .row("Blast radius", &proposal.blast_radius)
         .optional("Irreversible", proposal.irreversible.then_some("Yes"))
         .row("Alternatives", lines(&proposal.alternatives))
-        .row("Evidence", lines(&approval.describe_evidence()));
+        .row("Evidence", html! { @for item in &evidence { div { (item) } } });
     card(
         "Proposal",
         html! { span.quiet { "Written by the agent" } },
         html! { (properties) },
     )
+}
+
+/// Returns the URL of a call that counts as evidence, if it is among the latest calls of its tool.
+async fn cited_call(
+    ctx: &PageContext,
+    approval: &admin::Approval,
+    item: &Evidence,
+    source: &str,
+) -> Option<Url> {
+    let session = if item.session_id.is_empty() {
+        &approval.session_id
+    } else {
+        &item.session_id
+    };
+    let request = AuditSearchRequest {
+        session: session.clone(),
+        tool: source.strip_prefix("tool ")?.to_owned(),
+        verdict: Verdict::Allow.into(),
+        ..Default::default()
+    };
+    let hits = ctx.call(request).await.ok()?.hits;
+    let entry = hits
+        .into_iter()
+        .filter_map(|hit| hit.entry)
+        .find(|entry| entry.request_id == item.request_id)?;
+    Some(session_url(session).at_entry(entry.sequence))
+}
+
+/// Describes the rules that gave a call its points and its level. The audit log identifies a rule
+/// by its position, so the rules of a guard that has changed since then are omitted.
+async fn scoring_rules(
+    ctx: &PageContext,
+    approval: &admin::Approval,
+    session: &SessionState,
+) -> Option<Markup> {
+    approval.ballot.as_ref()?;
+    let request = AuditSearchRequest {
+        approval_id: approval.approval_id.clone(),
+        verdict: Verdict::Hitl.into(),
+        page_size: 1,
+        ..Default::default()
+    };
+    let entry = wire::audit::entry(&ctx.call(request).await.ok()?.hits.pop()?.entry?).ok()?;
+    let metadata = DecisionInputs::from_entry(&entry)?.metadata;
+    // `metadata.guards` is empty if only one guard applied.
+    let single_guard = Digest::from_slice(&entry.policy_digest);
+    let mut lines = BTreeSet::new();
+    for scope in &session.guard_path {
+        let request = admin::GuardsGetRequest {
+            scope: scope.clone(),
+            ..Default::default()
+        };
+        let stored = ctx.call(request).await.unwrap_or_default().guard;
+        let Some(guard) = stored.and_then(|stored| wire::guard_config::guard(&stored.config?).ok()) else {
+            continue;
+        };
+        let mut recorded = metadata.guards.iter().chain(&single_guard).zip(&metadata.rules);
+        let Some((_, hits)) = recorded.find(|(digest, _)| **digest == guard.digest()) else {
+            continue;
+        };
+        for rule in hits.scoring_rules(&guard.rules) {
+            let parts = [
+                rule.points.map(|points| format::counted(points, "point")),
+                rule.level.map(|level| format!("level {level}")),
+                (guard.mode == Mode::Observe).then(|| "observed only".to_owned()),
+            ];
+            let parts = Vec::from_iter(parts.into_iter().flatten());
+            lines.insert(format!("{} ({})", rule.id, parts.join(", ")));
+        }
+    }
+    Some(html! { @for line in &lines { div { (line) } } })
 }
 
 /// Renders the form that revokes an approval, if the agent has not used it yet.
@@ -350,7 +439,8 @@ async fn fetch_session(ctx: &PageContext, approval: &admin::Approval) -> Session
     response.unwrap_or_default().session.unwrap_or_default()
 }
 
-fn properties(approval: &admin::Approval, session: &SessionState) -> PropertyList {
+async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &SessionState) -> PropertyList {
+    let rules = scoring_rules(ctx, approval, session).await;
     let session_link = html! {
         a href=(session_url(&approval.session_id)) { (session_label(&session.session_key, &approval.session_id)) }
         @if session.total_calls > 0 {
@@ -361,6 +451,7 @@ fn properties(approval: &admin::Approval, session: &SessionState) -> PropertyLis
     // the session has read, such as untrusted or private data.
     PropertyList::default()
         .optional("Risk level", approval.ballot.as_ref().map(|ballot| format!("{} ({} points)", ballot.level, ballot.points)))
+        .optional("Risk rules", rules)
         .row("Votes", html! { @for vote in approval.ballot.iter().flat_map(|ballot| &ballot.votes) { div { (identity(vote)) } } })
         .optional(
             "Working directory",

@@ -212,7 +212,7 @@ pub fn pending_table<'a>(
                     }
                     div {
                         a.name href=(approval_url(id)) { (name) }
-                        @if approval.status() != ApprovalStatus::Pending { " " (status_badge(approval)) }
+                        @if approval.voided || approval.status() != ApprovalStatus::Pending { " " (status_badge(approval)) }
                         @if !approval.params_json.is_empty() { (params::summary(&approval.params_json)) }
                     }
                 }
@@ -239,6 +239,7 @@ pub fn reason(approval: &admin::Approval) -> Markup {
         message => message.to_owned(),
     };
     html! {
+        @if approval.voided { "A guard has changed, so approving this request cancels it and the agent must ask again. " }
         (reason_text(&approval.reason))
         @if let Some(approvers) = approval.required_approvers() { " Required approvers: " (approvers) "." }
         @for detail in [message, meter_usage(&approval.exceeded_meter)] {
@@ -256,6 +257,7 @@ pub fn is_open(approval: &admin::Approval) -> bool {
 /// Returns the color and the description of a request's status.
 pub fn status(approval: &admin::Approval) -> (Tone, &'static str) {
     match approval.status() {
+        _ if approval.voided => (Tone::Neutral, "Void"),
         ApprovalStatus::Pending => (Tone::Warning, "Pending"),
         ApprovalStatus::Deferred => (Tone::Warning, "Deferred"),
         ApprovalStatus::Escalated => (Tone::Warning, "Escalated"),

@@ -5,6 +5,7 @@
 //! change once it has applied that epoch.
 
 use axum::response::Response;
+use futures::FutureExt as _;
 use maud::{Markup, html};
 use wire::admin::detector::integrity_name;
 use wire::admin::halt_text::{
@@ -22,7 +23,8 @@ use crate::form::{CsrfForm, QueryParams, query_param};
 use crate::layout::{Notice, Refresh, STOP_TITLE};
 use crate::view::format::{self, counted, identity, relative_time};
 use crate::view::table::{Column, table};
-use crate::view::url::url;
+use crate::view::url::{session_url, url};
+use crate::view::verdict::reason_text;
 use crate::view::widgets::{
     PropertyList, Tone, badge, banner, card, collapsible, empty_state, heading, hidden, justification_field,
     labeled, live_summary, required_field, select, text_field,
@@ -197,7 +199,8 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
             p.quiet { "Some halts are not shown. Run " code { "haltgate kill list" } " to see all of them." }
         }
     };
-    // A failure to list the detectors must not hide the stop form.
+    // A failure to list the circuits or the detectors must not hide the stop form.
+    let circuits = circuits_card(ctx).boxed().await.unwrap_or_default();
     let detectors = ctx
         .call(admin::DetectorsListRequest::default())
         .await
@@ -210,8 +213,50 @@ async fn body(ctx: &PageContext, mut draft: Draft) -> Result<Markup, RpcError> {
             (card("Engage the kill switch", Markup::default(), stop_form))
             (card("Active halts", Markup::default(), halts))
         }
+        (circuits)
         (detectors)
     })
+}
+
+/// Renders the open circuit breakers, or nothing if there are none.
+async fn circuits_card(ctx: &PageContext) -> Result<Markup, RpcError> {
+    let request = admin::SessionsListRequest {
+        tripped: true,
+        ..Default::default()
+    };
+    let tripped = ctx.call(request).await?;
+    let runs = ctx.call(admin::SessionsListRunsRequest::default()).await?;
+    let row = |scope: &str, reason: &str, session: &str| {
+        let link = html! { @if !session.is_empty() { a href=(session_url(session)) { "View the session" } } };
+        [format::scope(scope), reason_text(reason), link]
+    };
+    let mut rows = Vec::from_iter(tripped.latched.iter().map(|scope| row(scope, "circuit_open", "")));
+    for run in runs.runs.iter().filter(|run| !run.circuit_trip_reason.is_empty()) {
+        rows.push(row(&run.scope, &run.circuit_trip_reason, &run.session_id));
+    }
+    // A session that has a key is listed as its run.
+    for session in tripped
+        .sessions
+        .iter()
+        .filter(|session| session.session_key.is_empty())
+    {
+        let id = &session.session_id;
+        rows.push(row(&format!("session/{id}"), &session.circuit_trip_reason, id));
+    }
+    let is_complete = tripped.next_page_token.is_empty() && runs.next_page_token.is_empty();
+    if rows.is_empty() && is_complete {
+        return Ok(Markup::default());
+    }
+    let columns = [
+        Column::primary("Scope"),
+        Column::wide("Reason"),
+        Column::text("Session"),
+    ];
+    let content = html! {
+        (table(columns, rows, Markup::default()))
+        @if !is_complete { p.quiet { "Run " code { "haltgate kill list" } " to see all open circuit breakers." } }
+    };
+    Ok(card("Open circuit breakers", Markup::default(), content))
 }
 
 /// Renders the detectors that must check in, or nothing if there are none.
@@ -231,6 +276,8 @@ fn detectors_card(response: admin::DetectorsListResponse) -> Markup {
             html! { (requirement.detector) },
             if requirement.overdue {
                 badge(Tone::Bad, "Overdue")
+            } else if requirement.checked_in_at_ns == 0 {
+                badge(Tone::Warning, "No check-in yet")
             } else {
                 badge(Tone::Good, "On time")
             },

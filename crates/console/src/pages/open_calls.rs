@@ -153,6 +153,7 @@ fn call_table(calls: &[admin::OpenCall], action: impl Fn(&admin::OpenCall) -> Op
             html! {
                 a.name href=(session_url(&call.session_id)) { (call_name(&call.tool_name)) }
                 " " span.note { "Call " (call.call_number) " " code { (call.call_request_id) } }
+                " " a.note href=(session_url(&call.session_id).at_call(call.call_number)) { "View the recorded arguments" }
             },
             format::scope(&call.agent),
             badge(tone, sentence_case(&call.state)),

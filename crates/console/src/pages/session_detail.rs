@@ -26,8 +26,9 @@ use crate::pages::open_calls::{call_number, unreported_card, unresolved_banner};
 use crate::pages::sessions::status_badges;
 use crate::view::chart::bar;
 use crate::view::format::{
-    self, absolute_time, agent_link, approximate_duration, compact_number, day_label, dollars, identity,
-    milliseconds, number, relative_time, sentence_case, session_label, signed, time_of_day,
+    self, absolute_time, agent_link, approximate_duration, child_session_label, compact_number, day_label,
+    dollars, identity, milliseconds, number, relative_time, sentence_case, session_label, signed,
+    time_of_day,
 };
 use crate::view::table::{Column, table};
 use crate::view::url::{approval_url, entry_url, guard_url, session_url, url};
@@ -41,6 +42,8 @@ use crate::view::widgets::{
 
 /// The number of audit entries on one page of the timeline. A call usually has two.
 const PAGE_SIZE: u32 = 400;
+/// The start of the reason in the first audit entry of a delegated session.
+const DELEGATED_BY: &str = "delegated by session/";
 
 pub async fn show(Path(id): Path<String>, query: QueryParams, ctx: PageContext) -> Response {
     let body = body(&ctx, &id, query_param(&query, "after")).await;
@@ -159,6 +162,14 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
     };
     let scope = format!("org/{}/agent/{}", summary.organization_id, summary.agent_id);
     let unresolved = unresolved_banner(ctx, &scope).boxed().await;
+    let children = children_card(ctx, &summary).boxed().await;
+    let label = match state
+        .as_ref()
+        .is_some_and(|state| !state.ancestor_session_ids.is_empty())
+    {
+        true => child_session_label(id),
+        false => session_label(&summary.name, id),
+    };
     let unreported = match &state {
         Some(state) if state.status() != SessionStatus::Terminated => unreported_card(ctx, id).boxed().await,
         Some(_) | None => Markup::default(),
@@ -171,7 +182,7 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
     };
     Ok(html! {
         (breadcrumb(&url("/console/sessions"), "All sessions"))
-        (heading(session_label(&summary.name, &summary.session_id), description, links))
+        (heading(label, description, links))
         @if let Some(state) = &state { (restrictions(state)) }
         (unresolved)
         @if summary.first_activity_ns > 0 { (tiles(&summary)) }
@@ -180,6 +191,7 @@ async fn body(ctx: &PageContext, id: &str, page_token: String) -> Result<Markup,
         }
         (card("Timeline", html! { span.quiet { "Times are in UTC" } }, or_unavailable(timeline.as_ref().cloned())))
         (unreported)
+        (children)
         (card("Details", Markup::default(), details(&summary, state.as_ref())))
     })
 }
@@ -227,6 +239,40 @@ fn tiles(summary: &AuditSession) -> Markup {
     }
 }
 
+/// Renders the sessions to which a session has delegated, including those that have ended.
+async fn children_card(ctx: &PageContext, parent: &AuditSession) -> Markup {
+    let reason = format!("{DELEGATED_BY}{}", parent.session_id);
+    let all = url("/console/audit").query("reason", &reason);
+    let request = AuditSearchRequest {
+        organization_id: parent.organization_id.clone(),
+        kind: "session_registered".to_owned(),
+        reason,
+        ..Default::default()
+    };
+    let response = ctx.call(request).await.unwrap_or_default();
+    if response.hits.is_empty() {
+        return Markup::default();
+    }
+    let rows = response
+        .hits
+        .iter()
+        .filter_map(|hit| hit.entry.as_ref())
+        .map(|entry| {
+            let id = &entry.session_id;
+            [
+                html! { a.name href=(session_url(id)) { (child_session_label(id)) } },
+                absolute_time(entry.timestamp_ns),
+            ]
+        });
+    let columns = [Column::primary("Session"), Column::text("Started")];
+    let more = html! { @if !response.next_page_token.is_empty() { a href=(all) { "View all" } } };
+    card(
+        "Delegated sessions",
+        more,
+        table(columns, rows, Markup::default()),
+    )
+}
+
 /// Returns links to the sessions, or `None` if there are none.
 fn session_links(ids: &[String]) -> Option<Markup> {
     (!ids.is_empty()).then(|| html! { @for id in ids { div { a href=(session_url(id)) { code { (id) } } } } })
@@ -257,7 +303,7 @@ fn details(summary: &AuditSession, state: Option<&SessionState>) -> Markup {
                     .filter(|nanos| *nanos > 0)
                     .map(absolute_time),
             )
-            .optional("Delegated to", session_links(&state.child_session_ids))
+            .optional("Open delegations", session_links(&state.child_session_ids))
             .row("Labels", describe_findings(&[], &state.labels))
             .row("Last tool", &state.last_tool_name)
             .optional("Budget on hold", held);
@@ -399,6 +445,7 @@ impl Timeline {
         let name = call_name(&entry.tool_name);
         let explanation = explanation(entry, &self.messages);
         html! {
+            @if entry.verdict() == Verdict::Allow { span id={ "call-" (entry.call_number) } {} }
             @if hit.model_call { span.kind.model { "Model" } } @else { span.kind { "Tool" } }
             " "
             @if let Some(target) = target { a.name href=(target) { (name) } } @else { b { (name) } }
@@ -423,7 +470,12 @@ impl Timeline {
                 "approval_voted" => {
                     (identity(&entry.operator_id)) " voted to approve " a href=(approval_url(&entry.approval_id)) { (name) }
                 },
-                "session_registered" => { span.quiet { "The session started." } },
+                "session_registered" => {
+                    span.quiet { "The session started." }
+                    @if let Some((parent, _)) = entry.reason.strip_prefix(DELEGATED_BY).and_then(|rest| rest.split_once(' ')) {
+                        " " a href=(session_url(parent)) { "View the session that delegated to it." }
+                    }
+                },
                 "session_ended" if entry.operator_id.is_empty() => { span.quiet { "The session ended." } },
                 "hold_expired" => { span.quiet { "The agent did not report the outcome of " (name) " in time." } },
                 "approval_expired" => { span.quiet { "The approval request for " (name) " expired." } },

@@ -203,7 +203,10 @@ async fn with_status(
         Column::number("Last activity"),
     ];
     let rows = response.sessions.iter().map(|session| {
-        let label = session_label(&session.session_key, &session.session_id);
+        let label = match session.ancestor_session_ids.is_empty() {
+            true => session_label(&session.session_key, &session.session_id),
+            false => format::child_session_label(&session.session_id),
+        };
         [
             html! { a.name href=(session_url(&session.session_id)) { (label) } },
             status_badges(session),

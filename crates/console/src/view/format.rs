@@ -4,6 +4,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use audit::signed_command::TOKEN_SEPARATOR;
 use decision::NanoUsd;
 use maud::{Markup, html};
 use time::OffsetDateTime;
@@ -179,6 +180,17 @@ pub fn identity(text: &str) -> Markup {
         ["node", id] => return html! { "node " (id) },
         _ => return html! { (text) },
     };
+    // The name of a service token is `ISSUER:NAME` or `ISSUER:cluster:NAME`.
+    let (name, description) = match name.split(TOKEN_SEPARATOR).collect::<Vec<_>>().as_slice() {
+        // Other roles keep the full name, so that a token cannot look like another user.
+        _ if !description.starts_with("detector ") => (name, description),
+        [issuer, token] => (*token, format!("{description}, token issued by {issuer}")),
+        [issuer, "cluster", token] => (
+            *token,
+            format!("{description}, token issued by cluster user {issuer}"),
+        ),
+        _ => (name, description),
+    };
     html! { span.identity title=(text) { b { (name) } " " span.quiet { "(" (description) ")" } } }
 }
 
@@ -229,6 +241,11 @@ pub fn session_label(name: &str, session_id: &str) -> String {
         "" => format!("Unnamed session {}", short_id(session_id)),
         name => name.to_owned(),
     }
+}
+
+/// Returns the label of a delegated session, which never has a name.
+pub fn child_session_label(session_id: &str) -> String {
+    format!("Delegated session {}", short_id(session_id))
 }
 
 fn short_id(id: &str) -> String {

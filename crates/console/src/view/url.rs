@@ -69,6 +69,11 @@ impl Url {
         Self(format!("{}#entry-{sequence}", self.0))
     }
 
+    /// Points to an allowed call in the timeline of a session.
+    pub fn at_call(self, number: u64) -> Self {
+        Self(format!("{}#call-{number}", self.0))
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }

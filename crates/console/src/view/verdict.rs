@@ -69,6 +69,9 @@ pub fn reason_text(code: &str) -> Markup {
             let (scope, meter) = blocker.split_once('#').unwrap_or_default();
             html! { "The limit “" (meter) "” of " b { (scope_name(scope).0) } " has too little left." }
         }
+        Some(Reason::OrganizationQuotaExceeded) => {
+            html! { "The organization's budget or one of its meters does not cover the call." }
+        }
         // The later sentences of an explanation tell the agent what to do instead.
         Some(reason) => {
             html! { (reason.explanation().split_inclusive(". ").next().unwrap_or_default().trim_end()) }

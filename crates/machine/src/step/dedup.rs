@@ -34,6 +34,14 @@ pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResul
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
         if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)? {
+            if recorded.payload != request.payload
+                && let StoredReply::Call(number) = recorded.reply
+                && let Some(earlier) = ctx.find::<Call>(&(call.session.clone(), number))?
+                && earlier.phase == Phase::AwaitingApproval
+                && let Some(approval) = earlier.row.approval
+            {
+                return Err(ConflictError::PendingCallChanged(request.id.clone(), approval).into());
+            }
             let StoredReply::Call(number) = recorded.row.reply_for(request)? else {
                 return Err(request_id_reused(request).into());
             };

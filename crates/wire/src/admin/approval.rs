@@ -139,6 +139,7 @@ pub fn approval(approval_id: &ApprovalId, approval: &Approval, params: ApprovalP
             .proposal
             .as_ref()
             .map(|reviewed| proposal::message(&reviewed.proposal)),
+        voided: false,
         evidence_sources: approval
             .proposal
             .as_ref()

@@ -84,6 +84,9 @@ impl admin::Approval {
             };
             match source.as_str() {
                 "" => format!("not verified: {subject}"),
+                source if source.starts_with("tool ") => {
+                    format!("reported as successful by the agent ({source}): {subject}")
+                }
                 source => format!("verified ({source}): {subject}"),
             }
         });

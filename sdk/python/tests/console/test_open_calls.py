@@ -19,6 +19,11 @@ def test_aborted_call_blocks_its_agent_until_it_is_reconciled(signed_in: OpenPag
         page.get_by_role("button", name="Abort this call").click()
         page.get_by_role("link", name="Review the unresolved calls.").click()
         assert pay("second")["reason"] == "unresolved_execution"
+        assert "bot-1 is blocked by a call" in cluster.doctor().stdout
+        assert "haltgate arguments show" in cluster.shell("haltgate session unresolved").stderr
+        page.get_by_role("link", name="View the recorded arguments").click()
+        expect(page.locator("tr:has(:target)")).to_contain_text("pay")
+        page.goto(f"{cluster.url}/console/unresolved")
         page.get_by_text("Reconcile", exact=True).click()
         page.get_by_label("Outcome").select_option("not_started")
         page.get_by_label("Justification").fill("the bank has no such transfer")

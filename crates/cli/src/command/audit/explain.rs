@@ -18,7 +18,7 @@ use machine::Guard;
 use serde_json::{Value, json};
 use wire::guard_config::guard_config;
 use wire::proto::haltgate::admin::v1::GuardsListRequest;
-use wire::proto::haltgate::audit::v1::AuditGetEntryRequest;
+use wire::proto::haltgate::audit::v1::{AuditGetEntryRequest, AuditSearchRequest};
 
 use crate::args::{Explain, Output};
 use crate::connection::Remote;
@@ -27,7 +27,7 @@ use crate::output::{self, Style};
 use wire::audit_export::Line;
 
 const FIELDS: &str = "verdict sequence kind time actor signed organization agent session tool reason rule \
-     explanation findings matched_rules all_reasons detail policy_digest";
+     explanation approval approved_by findings matched_rules all_reasons detail policy_digest";
 
 /// The known guards, by the digest with which audit entries refer to them.
 type Guards = BTreeMap<Digest, Guard>;
@@ -36,9 +36,14 @@ type Guards = BTreeMap<Digest, Guard>;
 pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     let sequence = args.sequence;
     let mut guards = Guards::new();
-    let entry = match (&args.file, &args.remote) {
+    let (entry, approved_by) = match (&args.file, &args.remote) {
         (Some(path), _) => find(path, sequence, &mut guards)?,
-        (None, Some(remote)) => fetch(&remote.connect()?, sequence, &mut guards).await?,
+        (None, Some(remote)) => {
+            let remote = remote.connect()?;
+            let entry = fetch(&remote, sequence, &mut guards).await?;
+            let approved_by = fetch_approvers(&remote, &entry).await;
+            (entry, approved_by)
+        }
         (None, None) => {
             let message = "either --file or the connection options are required";
             return Err(CliError::usage(message));
@@ -71,7 +76,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
     // docs/internals/specification.md).
     let explanation = decision.map(|decision| match (decision.rule, facts.get("exceeded_meter")) {
         (Rule::R5 | Rule::R5b | Rule::Q1 | Rule::Q2, Some(_)) => {
-            "An account or a meter has too little budget left; see the facts below."
+            "The call exceeds a meter, and possibly a budget; see `exceeded meter` below."
         }
         _ => decision.reason.explanation(),
     });
@@ -95,7 +100,7 @@ pub async fn run(args: Explain, output: Output) -> Result<(), CliError> {
         "session": entry.session_id, "tool": entry.tool_name, "verdict": entry.verdict.map(|verdict| verdict.as_str()),
         "reason": entry.reason, "all_reasons": entry.all_reasons, "detail": entry.detail,
         "rule": decision.map(|decision| format!("{:?}", decision.rule)), "explanation": explanation,
-        "signed": signed,
+        "signed": signed, "approval": entry.approval_id, "approved_by": approved_by,
         "findings": findings.to_string(), "matched_rules": rules,
         "policy_digest": hex(&entry.policy_digest), "facts": facts, "guard": guard,
     });
@@ -168,20 +173,57 @@ async fn fetch(remote: &Remote, sequence: u64, guards: &mut Guards) -> Result<En
     Ok(entry)
 }
 
-/// Finds an entry in an export, and loads the guards recorded before it. The export is not
-/// verified.
-fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<Entry, CliError> {
+/// Returns the users who had approved the call of a verdict, if the search index has the decision.
+async fn fetch_approvers(remote: &Remote, entry: &Entry) -> Option<String> {
+    if entry.kind != Kind::Verdict || entry.approval_id.is_empty() {
+        return None;
+    }
+    let request = AuditSearchRequest {
+        approval_id: entry.approval_id.clone(),
+        kind: Kind::ApprovalDecided.as_str().to_owned(),
+        ..Default::default()
+    };
+    let hits = remote.call(request).await.ok()?.hits;
+    let decision = hits
+        .into_iter()
+        .filter_map(|hit| hit.entry)
+        .find(|decision| decision.sequence < entry.sequence)?;
+    approvers(&wire::audit::entry(&decision).ok()?)
+}
+
+/// Returns the users who approved a call, or `None` if the decision was not to approve it.
+fn approvers(decision: &Entry) -> Option<String> {
+    if !matches!(decision.reason.as_str(), "approve" | "modify") {
+        return None;
+    }
+    let votes = audit::facts::lines(decision)?
+        .into_iter()
+        .find(|(name, _)| name == "votes");
+    Some(votes.map_or_else(|| decision.operator_id.clone(), |(_, votes)| votes))
+}
+
+/// Finds an entry in an export, and loads the guards recorded before it. For a verdict, this also
+/// returns the users who had approved the call. The export is not verified.
+fn find(path: &Path, sequence: u64, guards: &mut Guards) -> Result<(Entry, Option<String>), CliError> {
+    let mut decisions = BTreeMap::new();
     let lines = BufReader::new(std::fs::File::open(path).map_err(file_error(path))?);
     for line in serde_json::Deserializer::from_reader(lines).into_iter() {
         let Line::Entry(line) = line.map_err(CliError::failure)? else {
             continue;
         };
         if line.sequence == sequence {
-            return Entry::try_from(*line).map_err(CliError::failure);
+            let entry = Entry::try_from(*line).map_err(CliError::failure)?;
+            let approved_by = decisions
+                .remove(&entry.approval_id)
+                .filter(|_| entry.kind == Kind::Verdict);
+            return Ok((entry, approved_by.flatten()));
         }
-        if let Ok(entry) = Entry::try_from(*line)
-            && let Some(guard) = entry.guard_body().and_then(Guard::from_body)
-        {
+        let Ok(entry) = Entry::try_from(*line) else {
+            continue;
+        };
+        if entry.kind == Kind::ApprovalDecided {
+            decisions.insert(entry.approval_id.clone(), approvers(&entry));
+        } else if let Some(guard) = entry.guard_body().and_then(Guard::from_body) {
             guards.insert(guard.digest(), guard);
         }
     }

@@ -58,6 +58,13 @@ pub async fn run(args: ReportAudit, output: Output) -> Result<(), CliError> {
     if args.from.zip(args.to).is_some_and(|(from, to)| to <= from) {
         return Err(CliError::usage("--to must be later than --from"));
     }
+    let extension = args.out.as_ref().and_then(|path| path.extension());
+    if extension.is_some_and(|extension| extension.eq_ignore_ascii_case("pdf")) {
+        return Err(
+            CliError::usage("--out: a report can be written only as HTML or JSON")
+                .with_hint("write an .html file, and print it to PDF in a browser"),
+        );
+    }
     let report = build(&args).await?;
     let Some(path) = &args.out else {
         match output {

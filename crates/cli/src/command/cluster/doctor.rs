@@ -93,6 +93,8 @@ async fn check_cluster(args: &RemoteArgs, api_key: Option<&str>) -> Vec<Problem>
         problems.extend(check_api_keys(&remote, api_key).await);
         problems.extend(check_tokens(&remote).await);
         problems.extend(check_guards(&remote).await);
+        problems.extend(check_unresolved_calls(&remote).await);
+        problems.extend(check_detectors(&remote).await);
     }
     problems
 }
@@ -134,6 +136,40 @@ fn describe_hooks(agents: &[CodingAgent]) {
 fn unix_nanos(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Reports the agents that have calls with an unknown outcome.
+async fn check_unresolved_calls(remote: &Remote) -> Vec<Problem> {
+    let request = admin::SessionsListCallsRequest {
+        exclude_running: true,
+        ..Default::default()
+    };
+    let agents = match remote.list(request).await {
+        Ok(calls) => BTreeSet::from_iter(calls.into_iter().map(|call| call.agent)),
+        Err(error) => return check_failed("unresolved calls", &error),
+    };
+    Vec::from_iter(agents.iter().map(|agent| {
+        Problem::new(
+            format!("{agent} is blocked by a call whose outcome is unknown"),
+            format!("find the call with `haltgate session unresolved {agent}`, and reconcile it"),
+        )
+    }))
+}
+
+/// Reports the detectors that have missed a check-in.
+async fn check_detectors(remote: &Remote) -> Vec<Problem> {
+    let requirements = match remote.list(admin::DetectorsListRequest::default()).await {
+        Ok(requirements) => requirements,
+        Err(error) => return check_failed("detectors", &error),
+    };
+    let overdue = requirements.iter().filter(|requirement| requirement.overdue);
+    Vec::from_iter(overdue.map(|requirement| {
+        let (detector, scope) = (&requirement.detector, &requirement.scope);
+        Problem::new(
+            format!("the detector {detector} of {scope} is overdue"),
+            "restart the detector, and check its name with `haltgate detector list`",
+        )
+    }))
 }
 
 /// Reports service tokens that expire soon. A pager's token is rarely used, so its expiry would

@@ -10,7 +10,7 @@ use wire::proto::shackle::v1::GuardConfig;
 
 use crate::args::Preset;
 use crate::error::{CliError, file_error};
-use crate::input_file;
+use crate::{input_file, output};
 
 /// The reason that the text of a guard file is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +26,32 @@ pub enum GuardFileError {
 /// Reads a guard file and validates it as a node would, so that an error can name the file.
 pub fn read(path: &Path) -> Result<GuardConfig, CliError> {
     let text = input_file::read_text(path)?;
-    parse(&text).map_err(|error| {
+    let config = parse(&text).map_err(|error| {
         file_error(path)(error).with_hint("docs/reference/guard-file.md describes the format")
-    })
+    })?;
+    warn_about_implicit_denials(&text);
+    Ok(config)
+}
+
+/// Warns about rules that set a risk but have no `effect`. This needs the text of the file, because
+/// a parsed rule does not show whether `deny` was written or is the default.
+fn warn_about_implicit_denials(text: &str) {
+    let file: toml::Table = toml::from_str(text).unwrap_or_default();
+    for rule in file
+        .get("rules")
+        .and_then(toml::Value::as_array)
+        .into_iter()
+        .flatten()
+    {
+        let has = |key: &str| rule.get(key).is_some();
+        if (has("level") || has("points")) && !has("effect") {
+            let id = rule.get("id").and_then(toml::Value::as_str).unwrap_or_default();
+            output::warning(&format!(
+                "rule {id} does not set `effect`, so it denies every call that it matches"
+            ));
+            output::hint(r#"add `effect = "note"` to apply only its level and points, or `effect = "deny"`"#);
+        }
+    }
 }
 
 /// Reads a guard file, and returns it as the `limits` object of the HTTP API.

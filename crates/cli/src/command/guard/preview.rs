@@ -1,5 +1,7 @@
 //! Prints the effect of a change to guards, which are sets of limits and policy rules.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 use wire::proto::haltgate::admin::v1 as admin;
 
@@ -8,6 +10,8 @@ use crate::error::CliError;
 use crate::output;
 
 const MAX_WARNING_CHARS: usize = 140;
+/// More changes than this to one setting, such as the rules of a preset, share one warning.
+const MAX_WARNINGS_PER_SETTING: usize = 3;
 
 pub fn print_preview(preview: &admin::GuardsPreviewResponse, output: Output) {
     print_lint_warnings(&preview.lint_warnings);
@@ -44,13 +48,25 @@ pub fn warn_if_less_strict(preview: Result<admin::GuardsPreviewResponse, CliErro
     let Ok(preview) = preview else {
         return output::warning("could not determine whether the change is less strict");
     };
-    for change in preview.changes.iter().filter(|change| change.less_strict) {
+    let changes = preview.changes.iter().filter(|change| change.less_strict);
+    let mut counts = BTreeMap::<_, usize>::new();
+    for change in changes.clone() {
+        *counts.entry((&change.scope, change.key())).or_default() += 1;
+    }
+    counts.retain(|_, count| *count > MAX_WARNINGS_PER_SETTING);
+    for change in changes.filter(|change| !counts.contains_key(&(&change.scope, change.key()))) {
         // The description of a rule contains its whole definition, which only a dry run prints.
         let mut text = describe(change);
         if let Some((end, _)) = text.char_indices().nth(MAX_WARNING_CHARS) {
             text.replace_range(end.., "...");
         }
         output::warning(&format!("less strict: {text}"));
+    }
+    for ((scope, key), count) in &counts {
+        output::warning(&format!("less strict: {scope}: {key}: {count} changes"));
+    }
+    if !counts.is_empty() {
+        output::hint("to list every change before you make it, use --dry-run");
     }
 }
 

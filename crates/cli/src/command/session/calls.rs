@@ -28,10 +28,11 @@ pub async fn list(remote: &Remote, scope: String, output: Output) -> Result<(), 
             "request_id": call.call_request_id,
         })
     });
-    output.list(
-        &Vec::from_iter(rows),
-        "session call tool state agent allowed_at request_id",
-    );
+    let rows = Vec::from_iter(rows);
+    output.list(&rows, "session call tool state agent allowed_at request_id");
+    if output == Output::Table && !rows.is_empty() {
+        output::hint("to see a call's recorded arguments, run `haltgate arguments show SESSION --call CALL`");
+    }
     Ok(())
 }
 
@@ -80,6 +81,9 @@ pub async fn reconcile(args: CallAction, outcome: String, output: Output) -> Res
         json!({ "session": session, "call": number, "outcome": outcome, "log_index": log_index }),
         format!("reconciled call {number} of session {session} as {outcome} (log index {log_index})"),
     );
+    if outcome == "not_started" {
+        output::note("the call still counts toward budgets and meters, including the totals of arguments");
+    }
     if calls
         .iter()
         .any(|call| call.agent == agent && call.state != "running")

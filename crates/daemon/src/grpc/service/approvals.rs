@@ -38,15 +38,23 @@ pub async fn list(
 ) -> Result<proto::ApprovalsListResponse, RpcError> {
     let page = organization_page(message.page_size, &message.page_token, ApprovalId::parse)?;
     let principal = ctx.principal();
-    let (listed, log_index) = state
+    let ((approvals, next), log_index) = state
         .cluster
         .read_at(ctx, |view, _| {
-            query::approvals(view, &principal, message.all, page)
+            let listed = query::approvals(view, &principal, message.all, page)?;
+            let mut approvals = Vec::new();
+            for (id, row) in &listed.items {
+                approvals.push(proto::Approval {
+                    voided: query::is_approval_void(view, row)?,
+                    ..summary(id, row)
+                });
+            }
+            Ok((approvals, listed.next))
         })
         .await?;
     Ok(proto::ApprovalsListResponse {
-        approvals: listed.map_items(summary),
-        next_page_token: super::organization_page_token(listed.next),
+        approvals,
+        next_page_token: super::organization_page_token(next),
         log_index,
     })
 }
@@ -64,7 +72,12 @@ pub async fn get(
         return Err(state.admission.deny_as_not_found(ctx, &resource, not_found(&id)));
     }
     let arguments = load_params_for_user(state, &id, &found).await?;
-    let mut found = approval::approval(&id, &found, arguments);
+    let mut found = proto::Approval {
+        voided: state
+            .cluster
+            .read_local(|view| query::is_approval_void(view, &found))?,
+        ..approval::approval(&id, &found, arguments)
+    };
     if !message.show_secrets {
         approval::mask_secrets(&mut found);
     } else if !approval::secret_pointers(&found).is_empty() {
