@@ -112,7 +112,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster = Cluster(tmp_path_factory.mktemp("levels"), stack)
         yield cluster
         cluster.cli(ADMIN, "audit export --to audit.jsonl")
-        (cluster.directory / "keys.json").write_text(json.dumps(cluster.cli(ADMIN, "audit key list")))
+        (cluster.directory / "keys.json").write_text(
+            json.dumps(cluster.cli(ADMIN, "audit key list"))
+        )
         cluster.cli(ADMIN, "audit verify audit.jsonl --keys keys.json --replay")
 
 
@@ -343,3 +345,32 @@ def test_owner_can_only_tighten_and_only_the_owned_guard(cluster: Cluster) -> No
     ]:
         with pytest.raises(RuntimeError, match=error):
             cluster.put(name, text, user)
+
+
+def test_higher_level_cannot_omit_the_eligible_approvers(cluster: Cluster) -> None:
+    with pytest.raises(RuntimeError, match=r"levels\[2\]\.eligible"):
+        cluster.session(LEVELS.replace('eligible = ["approver/lead-*"], evidence', "evidence"))
+
+
+def test_delegating_does_not_make_excluded_evidence_look_verified(cluster: Cluster) -> None:
+    with cluster.session(f'evidence_tools = ["scan"]{LEVELS}').delegate() as child:
+        proposal = Proposal(evidence=[finish(child, "scan"), finish(child, "invented")])
+        approval = child.ask("restart", {}, proposal=proposal).approval
+        assert approval
+        shown = json.dumps(cluster.cli(ADA, f"approvals show {approval.id}"))
+    assert "tool scan" in shown
+    assert "tool invented" not in shown
+
+
+def test_request_expires_after_the_ttl_of_its_current_level(cluster: Cluster) -> None:
+    session = cluster.session(
+        LEVELS.replace("level = 3, points", "ttl_seconds = 1, level = 3, points")
+    )
+    lasting, escalated = session.ask("restart", {}), session.ask("restart", {"n": 1}, id="a")
+    cluster.decide(ADA, "escalate", escalated)
+    deadline = time.monotonic() + 60
+    while (verdict := session.ask("restart", {"n": 1}, id="a").verdict) == "HITL":
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    assert verdict == "DENY"
+    assert cluster.decide(ADA, "approve", lasting) == "approved"

@@ -116,9 +116,11 @@ impl RevocationChecker {
                 verified_at,
             } => self.check_certificate(*not_after, chain, verified_at)?,
             PresentedCredential::ApiKey(id) => self.check_exists(id, CredentialError::ApiKeyEnded)?,
-            PresentedCredential::Delegation(id, _) => {
+            PresentedCredential::Delegation(id, stored) => {
                 self.check_exists(id, CredentialError::DelegationEnded)?;
-                if self.tls.crl_contains(&caller.revocation_keys) {
+                if stored.expires_at <= SystemClock::default().now()
+                    || self.tls.crl_contains(&caller.revocation_keys)
+                {
                     return Err(CredentialError::DelegationEnded);
                 }
             }

@@ -103,14 +103,12 @@ impl Sources {
         (Self(summary.sources.iter().map(source).collect()), proposal)
     }
 
-    /// Returns the proposal with the sources that an enforced guard accepts.
+    /// Returns the proposal with the sources that approvers see as verified.
     pub fn review(&self, path: &GuardPath, proposal: &Proposal) -> ReviewedProposal {
         let name = |source: &Option<Source>| {
-            let is_accepted =
-                |source: &&Source| path.enforced().any(|(_, guard)| source.is_accepted_by(guard));
             source
                 .as_ref()
-                .filter(is_accepted)
+                .filter(|source| source.is_shown_as_verified(path))
                 .map(Source::name)
                 .unwrap_or_default()
         };
@@ -122,6 +120,15 @@ impl Sources {
 }
 
 impl Source {
+    /// Returns whether an enforced guard lists the source, or none excludes it. It is not enough that
+    /// one guard accepts every tool by default, because an agent can add such a guard by delegating.
+    fn is_shown_as_verified(&self, path: &GuardPath) -> bool {
+        let guards = || path.enforced().map(|(_, guard)| guard);
+        let needs_list =
+            matches!(self, Self::Tool(_)) && guards().any(|guard| guard.evidence_tools.is_some());
+        guards().any(|guard| self.is_accepted_by(guard) && (!needs_list || guard.evidence_tools.is_some()))
+    }
+
     fn is_accepted_by(&self, guard: &Guard) -> bool {
         match self {
             Self::Tool(tool) => {

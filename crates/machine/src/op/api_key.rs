@@ -1,16 +1,18 @@
 //! Issues and revokes API keys, which authenticate callers that have no client certificate.
 
 use audit::{Entry, Kind};
-use decision::{CredentialId, OrganizationId};
+use decision::{CredentialId, OrganizationId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{IssueCredential, Principal, RevokeCredential};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
+use crate::row::delegation::credential_id;
 use crate::row::reply::{Issued, Reply};
 use crate::row::{
-    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Key, Record, Requester,
-    RevokedCredential, Timer,
+    CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, Credential, Fault, Key, Record, Requester,
+    RevokedCredential, Session, Timer,
 };
+use crate::session_tree;
 use crate::step::credential;
 
 /// Issues an API key.
@@ -98,7 +100,11 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
             return Err(ctx.deny_as_not_found(by, &organization, error, not_found()));
         }
         let detail = format!("{} for {}", command.id, key.holder.name);
+        let delegated_session = key.holder.delegated_session().cloned();
         credential::revoke(ctx, key)?;
+        if let Some(id) = delegated_session {
+            revoke_descendants(ctx, &id)?;
+        }
         let sequence = ctx.record(Entry {
             organization_id: organization.as_str().to_owned(),
             detail,
@@ -106,4 +112,21 @@ pub(crate) fn revoke(ctx: &mut ApplyContext<'_>, command: &RevokeCredential) -> 
         });
         Ok(Reply::Done(ctx.position(sequence)))
     })
+}
+
+/// Revokes the credentials of the open sessions below a delegated session. Someone who has stolen a
+/// worker's credential could otherwise keep access by delegating before it is revoked.
+fn revoke_descendants(ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
+    let Some(session) = ctx.find::<Session>(id)? else {
+        return Ok(());
+    };
+    for descendant in session_tree::subtree(&*ctx.rows, &session)? {
+        if let Some(key_id) = credential_id(&descendant)
+            && let Some(key) = ctx.find::<Credential>(&key_id)?
+            && key.holder.delegated_session() == Some(&descendant)
+        {
+            credential::revoke(ctx, key)?;
+        }
+    }
+    Ok(())
 }

@@ -194,9 +194,13 @@ fn settle_call(
         session.update_successes(&call.tool, succeeded, ctx.now(), guards);
     }
     if let Some(mut root) = tree_counters::root(ctx, &session)? {
-        before.carry_over(ctx, &root, &hold, tokens(report))?;
+        let tokens = match charge.is_late {
+            true => tree_counters::uncounted_tokens(&mut hold, tokens(report)),
+            false => tokens(report),
+        };
+        before.carry_over(ctx, &root, &hold, tokens)?;
         record_outcome_on_root(report, path, &mut root, &call);
-        tree_counters::count_usage(ctx, root, path, amount, tokens(report))?;
+        tree_counters::count_usage(ctx, root, path, amount, tokens)?;
     } else {
         trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
     }

@@ -211,6 +211,11 @@ pub fn check_levels(levels: &[Level]) -> Result<(), (String, &'static str)> {
             ),
             (
                 "eligible",
+                lower.eligible.is_empty() || !row.eligible.is_empty(),
+                "must be set because the level before it sets it; otherwise an agent could raise the level of a call so that any approver can approve it",
+            ),
+            (
+                "eligible",
                 is_open_ended || count(&names) >= row.approvers,
                 "names fewer users than `approvers` requires; add users or lower `approvers`",
             ),

@@ -11,7 +11,7 @@ use decision::{Digest, NanoUsd, Reason, SessionId};
 use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::{Fault, Record, Session, TripPolicy};
+use crate::row::{Fault, Hold, LatchScope, Record, Session, TripPolicy, Unsettled};
 use crate::step::counters_and_breaker::{record_activity, trip, trip_if_over_limit};
 
 /// Copies the counters that the sessions of a tree share. Like the subagents of one session, they
@@ -81,9 +81,21 @@ fn trips_root(reason: &Reason, path: &GuardPath) -> bool {
         Reason::MaxRepeatExceeded
         | Reason::NameRepeatExceeded
         | Reason::RetryStorm
-        | Reason::LoopDetected => path.ignores_subagents(),
+        | Reason::LoopDetected => {
+            path.ignores_subagents() || path.effective().latch_scope == LatchScope::Agent
+        }
         _ => true,
     }
+}
+
+/// Returns the part of a late report's tokens that the root did not count when the hold expired, and
+/// deducts the rest from the hold for later reports.
+pub(crate) fn uncounted_tokens(hold: &mut Hold, reported: u64) -> u64 {
+    let (Some(counted), Unsettled::Charge) = (hold.model_tokens, hold.unsettled) else {
+        return reported;
+    };
+    hold.model_tokens = Some(counted.saturating_sub(reported));
+    reported.saturating_sub(counted)
 }
 
 /// Adds the cost and tokens of a descendant's call to the root, and saves the root.

@@ -10,7 +10,9 @@ use decision::{
     DurationNs, HitlRule, Limit, MeterName, NanoUsd, Pattern, Period, Reason, RuleId, ToolName, ToolPattern,
     Verdict,
 };
-use machine::command::{MeterChange, ModelCall, PostExec, PreExec, RenewHolds, SetBudget, SetMeter};
+use machine::command::{
+    Delegate, MeterChange, ModelCall, PostExec, PreExec, RenewHolds, SetBudget, SetMeter,
+};
 use machine::guard::evaluate::evaluate_arguments;
 use machine::reply::{VerdictReply, Warning};
 use machine::row::meter::{Meter, Unit};
@@ -385,4 +387,54 @@ fn denial_by_an_open_circuit_names_the_cause() {
     assert_eq!(denied.reason, Reason::CircuitOpen);
     let expected = format!("It opened because of {}: {}", cause.code(), cause.explanation());
     assert!(denied.explanation.unwrap().ends_with(&expected));
+}
+
+/// Opens a child of the current session, and makes it the current session.
+fn enter_child(world: &mut World, name: &str, budget: Option<i64>) {
+    let reply = world.apply(Command::Delegate(Delegate {
+        by: world.default_call(1).by,
+        parent: world.session.clone(),
+        request: request(name),
+        tools: None,
+        budget: budget.map(NanoUsd::new),
+        ttl: Some(DurationNs::from_secs(10)),
+        max_level: None,
+        secret: None,
+        certificate_expires_at: None,
+    }));
+    let Reply::Registered(child) = reply else {
+        panic!("{reply:?}")
+    };
+    world.session = child.session;
+}
+
+#[test]
+fn children_share_the_limits_of_their_root() {
+    for mut world in [with_budget(), with(|guard| guard.max_tokens = Some(1_000))] {
+        let parent = world.session.clone();
+        for (name, budget, output) in [("first", Some(400), 300), ("second", None, 500)] {
+            world.session = parent.clone();
+            enter_child(&mut world, name, budget);
+            let reply = ask(&mut world, 1, [1, 1, 5_000]).unwrap();
+            assert_eq!(reply.max_output_tokens, Some(output));
+        }
+        world.session = parent;
+        assert!(matches!(
+            ask(&mut world, 1, [1, 1, 1]),
+            Err(Refusal::BudgetHeld(_))
+        ));
+    }
+}
+
+#[test]
+fn late_report_of_a_child_counts_its_tokens_once() {
+    let mut world = with(|guard| guard.max_tokens = Some(1_000));
+    let parent = world.session.clone();
+    enter_child(&mut world, "child", None);
+    ask(&mut world, 1, [500; 3]).unwrap();
+    world.now += DurationNs::from_secs(10).nanos();
+    world.apply(Command::FireTimers);
+    assert_eq!(world.rows.session(&parent).unwrap().unwrap().tokens, 600);
+    settle(&mut world, 1, 650, true);
+    assert_eq!(world.rows.session(&parent).unwrap().unwrap().tokens, 650);
 }

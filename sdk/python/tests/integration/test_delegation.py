@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from decimal import Decimal
+from http.client import HTTPSConnection
 from typing import Any
 from uuid import uuid4
 
@@ -39,6 +42,10 @@ def tree(root: Session) -> Iterator[list[Session]]:
         budgets = [None, None, "0.04", "0.04"]
         leaves = [stack.enter_context(c.delegate(budget=b)) for c in children for b in budgets]
         yield [root, *children, *leaves]
+
+
+def read_status(node: DevNode, session: str | None, credential: str) -> int:
+    return node.request(f"/v1/sessions/{session}", authorization=f"Bearer {credential}").status
 
 
 def balance(admin: ClusterAdmin, session: Session) -> tuple[Decimal | int, Decimal | int]:
@@ -177,6 +184,55 @@ def test_revoking_an_api_key_revokes_nested_credentials(dev_node: DevNode) -> No
         assert dev_node.request(path, authorization=bearer).status == 200
         dev_node.cli("api-key", "revoke", key.split("_")[1], "--reason=test")
         assert dev_node.request(path, authorization=bearer).status == 401
+
+
+def test_revoking_a_worker_revokes_its_descendants(dev_node: DevNode, root: Session) -> None:
+    with root.delegate() as child, child.delegate() as grandchild, root.delegate() as sibling:
+        dev_node.cli("api-key", "revoke", child.credential.split("_")[1], "--reason=test")
+        statuses = [
+            read_status(dev_node, each.id, each.credential) for each in (child, grandchild, sibling)
+        ]
+        assert statuses == [401, 401, 200]
+
+
+@pytest.mark.parametrize("cause", ["revocation", "expiry"])
+def test_credentials_end_with_the_certificate(dev_node: DevNode, cause: str) -> None:
+    def pki(command: str) -> Any:
+        args = [dev_node.binary, "pki", *command.split(), "--output=json"]
+        return json.loads(subprocess.check_output(args, cwd=directory))
+
+    directory, name = dev_node.directory, uuid4().hex
+    ttl = "8s" if cause == "expiry" else "1h"
+    pki(f"issue org/acme/agent/{name} --dir=. --name={name} --ttl={ttl}")
+    tls = ssl.create_default_context(cafile=dev_node.ca)
+    tls.load_cert_chain(directory / f"{name}.crt", directory / f"{name}.key")
+
+    def post(path: str, body: Any, **headers: str) -> Any:
+        with closing(HTTPSConnection(dev_node.info["https"], context=tls, timeout=60)) as https:
+            headers |= {"idempotency-key": uuid4().hex, "content-type": "application/json"}
+            https.request("POST", f"/v1/sessions{path}", json.dumps(body), headers)
+            return json.load(https.getresponse())
+
+    secret = {"secret": "s" * 43}
+    child = post(f"/{post('', {})['session']}/delegations", secret)
+    bearer = f"Bearer {child['credential']}"
+    grandchild = post(f"/{child['session']}/delegations", secret, authorization=bearer)
+    assert read_status(dev_node, grandchild["session"], grandchild["credential"]) == 200
+    if cause == "revocation":
+        serial = pki(f"inspect {name}.crt")["revocation_keys"][0]
+        dev_node.cli("identity", "revoke", serial, "--reason=test")
+    until(lambda: read_status(dev_node, child["session"], child["credential"]) == 401)
+    assert read_status(dev_node, grandchild["session"], grandchild["credential"]) == 401
+
+
+def test_new_child_does_not_evade_the_latch_of_its_agent(dev_node: DevNode) -> None:
+    dev_node.put_guard('latch_scope = "agent"', "org/acme/agent/latched")
+    key = dev_node.cli("api-key", "issue", "org/acme/agent/latched")["key"]
+    with connect(dev_node, key) as client, client.session() as session:
+        with session.delegate() as child:
+            until(lambda: child.ask("loop", {}, estimate="0").reason == "circuit_open")
+        with pytest.raises(Unavailable, match="circuit breaker is open"), session.delegate():
+            pass
 
 
 def test_async_child_returns_its_budget_on_exit(dev_node: DevNode) -> None:

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use decision::SessionId;
+use decision::{DurationNs, SessionId, Timestamp};
 use machine::command::Principal;
 use machine::reply::{CommitPosition, Registered};
 use machine::row::Read as _;
@@ -14,6 +14,7 @@ use wire::{RpcError, ValidationError};
 
 use crate::auth::admission::RequestContext;
 use crate::identity::bearer_credential::ApiKey;
+use crate::identity::caller::PresentedCredential;
 use crate::state::ServerState;
 use crate::state::cluster_access::log_index;
 
@@ -27,7 +28,11 @@ pub async fn delegate(
     let mut by = ctx.principal();
     let keys = ctx.caller.revocation_keys.iter().filter(|key| **key != by.name);
     by.certificate_keys = Some(keys.cloned().collect());
-    let command = wire::agent::delegation::delegate(&message, by)?;
+    let mut command = wire::agent::delegation::delegate(&message, by)?;
+    if let PresentedCredential::Certificate { not_after, .. } = &ctx.caller.credential {
+        let since_epoch = DurationNs::from_secs(u64::try_from(*not_after).unwrap_or(0));
+        command.certificate_expires_at = Some(Timestamp::ZERO.plus(since_epoch));
+    }
     state.check_session_owner(ctx, &command.parent).await?;
     state.limits.check_registration(ctx)?;
     let child = state.propose(ctx, command).await?.session;

@@ -62,7 +62,7 @@ fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Sessi
         open_account(ctx, &id, budget, source);
     }
     if let Some(secret) = command.secret {
-        issue_credential(ctx, &command.by, &id, key_id, secret, expires_at)?;
+        issue_credential(ctx, command, &id, key_id, secret, expires_at)?;
     }
     let inherited_owner = parent
         .delegation
@@ -256,18 +256,25 @@ fn open_account(
 /// session has ended, so that a late report does not lose its cost and labels.
 ///
 /// The holder keeps the name, the certificate keys and the API key of the caller that delegated
-/// first, so that revoking any of them also revokes this credential.
+/// first, so that revoking any of them also revokes this credential. It does not outlive them either.
 fn issue_credential(
     ctx: &mut ApplyContext<'_>,
-    by: &Principal,
+    command: &Delegate,
     child: &SessionId,
     id: CredentialId,
     secret: Digest,
     expires_at: Timestamp,
 ) -> Result<(), Fault> {
-    let api_key = match (&by.credential, by.delegated_session()) {
-        (Some(presented), Some(_)) => ctx.require::<Credential>(presented)?.row.holder.credential,
-        (presented, _) => presented.clone(),
+    let by = &command.by;
+    let (api_key, latest_expiry) = match (&by.credential, by.delegated_session()) {
+        (Some(presented), Some(_)) => {
+            let presented = ctx.require::<Credential>(presented)?.row;
+            (presented.holder.credential, presented.expires_at)
+        }
+        (presented, _) => (
+            presented.clone(),
+            command.certificate_expires_at.unwrap_or(Timestamp::MAX),
+        ),
     };
     let credential = Credential {
         holder: Principal {
@@ -279,7 +286,7 @@ fn issue_credential(
         secret,
         issued_by: by.name.clone(),
         issued_at: ctx.now(),
-        expires_at: expires_at.plus(SESSION_RETENTION),
+        expires_at: expires_at.plus(SESSION_RETENTION).min(latest_expiry),
         console: None,
         shared_sessions: false,
         token_access: None,
