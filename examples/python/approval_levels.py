@@ -5,13 +5,10 @@ the service that runs the tool. The tools are simulated.
 """
 
 import json
-import ssl
 import subprocess
-import uuid
-from http.client import HTTPSConnection
 from typing import Any
 
-from haltgate import Haltgate, Proposal
+from haltgate import Denied, Haltgate, Proposal
 from haltgate.testing import Node
 
 GUARD = """
@@ -46,19 +43,13 @@ def cli(node: Node, user: str, *args: str) -> Any:
     return json.loads(subprocess.check_output(command, env=environment, cwd=node.directory))
 
 
-def redeem(node: Node, ticket: str | None) -> str:
-    """Redeems a ticket, which a tool's service does immediately before it acts."""
-    context = ssl.create_default_context(cafile=node.ca)
-    connection = HTTPSConnection(node.info["https"], context=context)
-    headers = {
-        "Authorization": f"Bearer {node.api_key}",
-        "Content-Type": "application/json",
-        "Idempotency-Key": uuid.uuid4().hex,
-    }
-    connection.request("POST", "/v1/tickets/redeem", json.dumps({"ticket": ticket}), headers)
-    reply = json.load(connection.getresponse())
-    connection.close()
-    return "the host is isolated" if reply["redeemed"] else f"refused ({reply['reason']})"
+def isolate_host(client: Haltgate, ticket: str | None, host: str) -> str:
+    """Simulates the tool's service, which redeems the ticket immediately before it acts."""
+    try:
+        client.redeem(ticket, "isolate_host", {"host": host})
+    except Denied as denied:
+        return f"refused ({denied.reason})"
+    return "the host is isolated"
 
 
 with (
@@ -100,5 +91,5 @@ with (
     # The agent sends the call again, and passes its ticket to the tool's service.
     with session.call("isolate_host", host, id="isolate-1", proposal=proposal) as call:
         assert call.verdict is not None
-        print("First use of the ticket:", redeem(node, call.verdict.ticket))
-        print("Second use of the ticket:", redeem(node, call.verdict.ticket))
+        print("First use of the ticket:", isolate_host(client, call.verdict.ticket, **call.params))
+        print("Second use of the ticket:", isolate_host(client, call.verdict.ticket, **call.params))

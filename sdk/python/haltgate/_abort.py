@@ -16,7 +16,15 @@ CallKey = tuple[str, str]
 
 
 class CallAborted(Denied):
-    """Replaces the cancellation of an async tool, so that only that call ends."""
+    """Raised by an async tool or a generator that was stopped, so that only that call ends."""
+
+
+def aborted_error(cause: str | None) -> CallAborted:
+    message = (
+        f"Haltgate aborted this call while it was running ({cause}). It may have partly completed. "
+        "Do not repeat it; tell the user."
+    )
+    return CallAborted(message, reason="call_aborted", model_message=message)
 
 
 class Aborts:
@@ -61,11 +69,7 @@ class Aborts:
             # A cancellation from anywhere else must still end the task.
             if not is_canceled or (sys.version_info >= (3, 11) and task and task.cancelling() > 1):
                 raise
-            message = (
-                f"Haltgate aborted this call while it was running ({self.reasons.get(key)}). It "
-                "may have partly completed. Do not repeat it; tell the user."
-            )
-            raise CallAborted(message, reason="call_aborted", model_message=message) from error
+            raise aborted_error(self.reasons.get(key)) from error
         finally:
             is_running = False
             self._listeners.pop(key, None)

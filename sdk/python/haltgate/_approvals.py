@@ -26,6 +26,15 @@ from haltgate.verdict import Verdict
 
 # How often a prompt checks whether it is still needed, in seconds.
 _POLL_INTERVAL = 0.05
+# The fields of `haltgate approvals show` that describe a proposal.
+_PROPOSAL_FIELDS = (
+    "purpose",
+    "evidence",
+    "alternatives",
+    "declared_type",
+    "declared_blast_radius",
+    "declared_irreversible",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +54,7 @@ class ApprovalRequest:
     reason: str
     """The code of the rule that requires approval, such as `policy:large-payment`."""
     message: str
-    """An explanation for the approver."""
+    """An explanation for the approver. It includes the agent's proposal, if there is one."""
     estimate: str
     """The expected cost in US dollars."""
 
@@ -142,7 +151,9 @@ class _Question:
         shown = self._node.command("approvals", "show", self._id)
         self._digest = shown["info_digest"]
         self._deadline = min(self._deadline, monotonic() + shown["expires_at_ns"] / 1e9 - time())
-        explanation = shown["rule_message"] or self._verdict.message, shown["findings"]
+        explanation = [shown["rule_message"] or self._verdict.message, shown["findings"]]
+        if proposal := {name: shown[name] for name in _PROPOSAL_FIELDS if shown.get(name)}:
+            explanation.append(f"The agent's proposal: {dump_json(proposal, sort_keys=False)}")
         return ApprovalRequest(
             self._id,
             shown["tool"] or shown["model"],

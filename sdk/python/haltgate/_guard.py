@@ -12,14 +12,16 @@ import inspect
 import types
 import typing
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from inspect import Parameter
 from typing import Any, TypeVar
 
+from haltgate._abort import aborted_error
 from haltgate._client_logic import Money, Wait
 from haltgate._dispatcher import Slots, find_slots
 from haltgate._edits import apply_edit, unusable_edit
 from haltgate._params import has_json_form, unrepresentable
+from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseSession, call_fields
 from haltgate.verdict import Denied
 
@@ -32,6 +34,7 @@ def guard_decorator(
     estimate: Any,
     wait: Wait | None,
     exclude: Collection[str],
+    proposal: Proposal | Callable[..., Proposal | None] | None,
     supports_blocking: bool = True,
     dispatcher: bool | None = False,
 ) -> Callable[[F], F]:
@@ -65,6 +68,9 @@ def guard_decorator(
             if isinstance(price, Mapping):
                 price = price.get(called)
             fields = call_fields(called, None, False, None, None, None)
+            fields["proposal"] = proposal_fields(
+                proposal(*args, **kwargs) if callable(proposal) else proposal
+            )
             invocation.call = session._call_type(
                 session, invocation.params, None, price, wait, fields, copy_params=False
             )
@@ -207,7 +213,8 @@ class _Invocation:
             yield
         except BaseException as error:
             # A consumer that stops reading a generator early has not made it fail.
-            self.call._exit(None if isinstance(error, GeneratorExit) else error)
+            is_success = isinstance(error, GeneratorExit) and not self.call.aborted
+            self.call._exit(None if is_success else error)
             raise
         self.call._exit(None)
 
@@ -282,9 +289,22 @@ def _wrap_coroutine(prepare: _Prepare) -> Callable[..., Any]:
 def _wrap_generator(prepare: _Prepare) -> Callable[..., Any]:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         invocation = prepare(args, kwargs)
-        invocation.call._begin()
-        with invocation.reporting():
-            return (yield from invocation.run())
+        call = invocation.call._begin()
+        # This is `yield from`, with a check for an abort before each step.
+        with invocation.reporting(), closing(invocation.run()) as generator:
+            resume, value = generator.send, None
+            while not call.aborted:
+                try:
+                    item = resume(value)
+                except StopIteration as stop:
+                    return stop.value
+                try:
+                    resume, value = generator.send, (yield item)
+                except GeneratorExit:
+                    raise
+                except BaseException as error:  # noqa: BLE001 (the generator handles it)
+                    resume, value = generator.throw, error
+            raise aborted_error(call.aborted)
 
     return wrapper
 
@@ -292,21 +312,24 @@ def _wrap_generator(prepare: _Prepare) -> Callable[..., Any]:
 def _wrap_async_generator(prepare: _Prepare) -> Callable[..., Any]:
     async def wrapper(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         invocation = prepare(args, kwargs)
-        await invocation.call._begin_async()
+        call = await invocation.call._begin_async()
         # This is `yield from`, which async generators do not have.
         with invocation.reporting(), suppress(StopAsyncIteration):
             generator = invocation.run()
-            item = await generator.asend(None)
-            while True:
+            resume, value = generator.asend, None
+            while not call.aborted:
+                # Between steps, the task runs the consumer's code, which an abort must not cancel.
+                with call._abortable():
+                    item = await resume(value)
                 try:
-                    sent = yield item
+                    resume, value = generator.asend, (yield item)
                 except GeneratorExit:
                     await generator.aclose()
                     raise
                 except BaseException as error:  # noqa: BLE001 (the generator handles it)
-                    item = await generator.athrow(error)
-                else:
-                    item = await generator.asend(sent)
+                    resume, value = generator.athrow, error
+            await generator.aclose()
+            raise aborted_error(call.aborted)
 
     return wrapper
 

@@ -32,6 +32,7 @@ from haltgate._limits import (
 )
 from haltgate._local_guards import delete_guards, numeric_limits, store_guards
 from haltgate._private_node import LocalClient, NodeAddress, PrivateNode
+from haltgate._proposal import Proposal
 from haltgate._run import Run
 from haltgate.client import Haltgate
 
@@ -205,6 +206,7 @@ def guard(
     estimate: Price | Mapping[str, Price] | Callable[..., Price] | None = None,
     wait: Wait | None = None,
     exclude: Collection[str] = (),
+    proposal: Proposal | Callable[..., Proposal | None] | None = None,
     dispatcher: bool | None = None,
 ) -> Callable[[F], F]: ...
 def guard(
@@ -213,6 +215,7 @@ def guard(
     estimate: Price | Mapping[str, Price] | Callable[..., Price] | None = None,
     wait: Wait | None = None,
     exclude: Collection[str] = (),
+    proposal: Proposal | Callable[..., Proposal | None] | None = None,
     dispatcher: bool | None = None,
 ) -> Any:
     """Returns a decorator that runs a function only if the current session allows the call.
@@ -232,6 +235,8 @@ def guard(
         wait: How long a call may wait for approval. By default, it waits until the request expires.
         exclude: The names of parameters that the application supplies, such as a database
             connection. They are not sent, so rules and approvers do not see them.
+        proposal: The justification of each call, or a function that computes it from the guarded
+            function's arguments.
         dispatcher: Whether the function is a dispatcher. By default, it is one if both its name and
             its first two parameters say so, as in `call_tool(name, args)` or
             `dispatch(tool, **kwargs)`.
@@ -243,11 +248,15 @@ def guard(
     """
     global _has_priced_tool
     if callable(tool) or isinstance(tool, (classmethod, staticmethod)):
-        return guard(estimate=estimate, wait=wait, exclude=exclude, dispatcher=dispatcher)(tool)
+        return guard(
+            estimate=estimate, wait=wait, exclude=exclude, proposal=proposal, dispatcher=dispatcher
+        )(tool)
     _has_priced_tool |= estimate is not None
     parse_wait(wait)
     price = _exact_estimate(estimate)
-    return guard_decorator(_session_for_tool, tool, price, wait, exclude, dispatcher=dispatcher)
+    return guard_decorator(
+        _session_for_tool, tool, price, wait, exclude, proposal, dispatcher=dispatcher
+    )
 
 
 def current_session() -> Run:

@@ -32,6 +32,7 @@ from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
 from haltgate._threads import run_in_thread
+from haltgate._ticket import redeem_ticket
 from haltgate.client import Haltgate, options_from_env
 from haltgate.verdict import Verdict
 
@@ -93,6 +94,10 @@ class AsyncHaltgate:
             "metadata": metadata,
         }
         return AsyncSession(self, key, options)
+
+    async def redeem(self, ticket: str | None, tool: str, params: Mapping[str, Any]) -> None:
+        """Consumes the ticket of an allowed call, or raises `Denied`. See `Haltgate.redeem`."""
+        await self._run(redeem_ticket(self._transport._cluster, ticket, tool, params))
 
     async def close(self, timeout: float = 2.0) -> None:
         """Waits up to `timeout` seconds for queued reports to be sent. See `Haltgate.close`."""
@@ -204,6 +209,7 @@ class AsyncSession(BaseSession[AsyncCall]):
         estimate: Money | Callable[..., Money] | None = None,
         wait: Wait | None = None,
         exclude: Collection[str] = (),
+        proposal: Proposal | Callable[..., Proposal | None] | None = None,
     ) -> Callable[[F], F]:
         """Returns a decorator that wraps every invocation of an async function in `call`.
 
@@ -212,7 +218,9 @@ class AsyncSession(BaseSession[AsyncCall]):
         Raises:
             TypeError: The decorator is applied to a regular function or generator.
         """
-        return guard_decorator(lambda: self, tool, estimate, wait, exclude, supports_blocking=False)
+        return guard_decorator(
+            lambda: self, tool, estimate, wait, exclude, proposal, supports_blocking=False
+        )
 
     async def ask(
         self,

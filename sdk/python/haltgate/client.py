@@ -23,6 +23,7 @@ from haltgate._http import Credentials, StrPath, log
 from haltgate._params import encode_params
 from haltgate._proposal import Proposal, proposal_fields
 from haltgate._session import BaseCall, BaseSession, call_fields
+from haltgate._ticket import redeem_ticket
 from haltgate._transport import Transport
 from haltgate.verdict import Verdict
 
@@ -134,6 +135,24 @@ class Haltgate(Transport):
         }
         return Session(self, key, options)
 
+    def redeem(self, ticket: str | None, tool: str, params: Mapping[str, Any]) -> None:
+        """Consumes the ticket of an allowed call, or raises `Denied` if the tool must not run.
+
+        A service that runs a tool for an agent calls this method immediately before it acts. It
+        needs the credentials of any agent in the same organization, but no session.
+
+        Args:
+            ticket: The `ticket` of the agent's verdict.
+            tool: The name of the tool that the service is about to run.
+            params: The arguments with which the service is about to run it.
+
+        Raises:
+            Denied: The ticket is missing or is for another tool or other arguments
+                (`ticket_mismatch`), or it is no longer usable, for example after a halt.
+            Unavailable: The ticket is forged, or no valid response arrived in time.
+        """
+        self._run(redeem_ticket(self._cluster, ticket, tool, params))
+
     def __enter__(self) -> Self:
         return self
 
@@ -183,6 +202,7 @@ class Session(BaseSession[Call]):
         estimate: Money | Callable[..., Money] | None = None,
         wait: Wait | None = None,
         exclude: Collection[str] = (),
+        proposal: Proposal | Callable[..., Proposal | None] | None = None,
     ) -> Callable[[F], F]:
         """Returns a decorator that wraps every invocation of a function in `call`.
 
@@ -193,7 +213,7 @@ class Session(BaseSession[Call]):
 
         The function can be async, in which case waiting does not block the event loop. It can also
         be a generator, which is authorized when its first item is requested and is reported when it
-        ends.
+        ends. If its call is aborted, it raises `Denied` instead of producing another item.
 
         Args:
             tool: The name of the tool. The default is the name of the function.
@@ -202,11 +222,13 @@ class Session(BaseSession[Call]):
             wait: How long to wait for an approver if a call needs approval.
             exclude: The names of parameters that the application supplies, such as a database
                 connection. They are not sent, so rules and approvers do not see them.
+            proposal: The justification of each call, or a callable that computes it from the
+                function's arguments.
 
         Raises:
             ValueError: `exclude` names a parameter that the function does not have.
         """
-        return guard_decorator(lambda: self, tool, estimate, wait, exclude)
+        return guard_decorator(lambda: self, tool, estimate, wait, exclude, proposal)
 
     def ask(
         self,

@@ -18,7 +18,7 @@ from pydantic import SecretStr
 from test_params import Color, Transfer
 from test_session import PENDING, SUCCESSOR, outcomes, until
 
-from haltgate import Denied, Haltgate, Session
+from haltgate import AsyncHaltgate, Denied, Haltgate, Proposal, Session
 from haltgate._adapter import Authorizer
 from haltgate.testing import AsyncScripted, Scripted, deny
 
@@ -268,3 +268,29 @@ def test_edited_call_is_charged_its_own_estimate(
         pay()
     until(lambda: outcomes(node))
     assert [Decimal(outcome["cost"]) for outcome in outcomes(node).values()] == [amount]
+
+
+def test_guard_sends_a_fixed_or_computed_proposal(node: FakeNode) -> None:
+    async def deploy(why: str) -> None: ...
+
+    async def main() -> None:
+        async with AsyncHaltgate(node.url, api_key="hg_test", ca=node.ca, timeout=60) as client:
+            await client.session().guard(proposal=lambda why: Proposal(why))(deploy)(why="computed")
+
+    with Haltgate(node.url, api_key="hg_test", ca=node.ca, timeout=60) as client:
+        client.session().guard("deploy", proposal=Proposal("fixed"))(lambda: None)()
+    asyncio.run(main())
+    assert [call.body["proposal"]["purpose"] for call in node.calls] == ["fixed", "computed"]
+
+
+def test_generator_receives_exceptions_and_returns_its_value() -> None:
+    @Scripted().session().guard()
+    def pages() -> Generator[int, None, str]:
+        with pytest.raises(KeyError):
+            yield 1
+        return "caught"
+
+    generator = pages()
+    next(generator)
+    with pytest.raises(StopIteration, match="caught"):
+        generator.throw(KeyError())

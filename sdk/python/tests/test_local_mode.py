@@ -8,7 +8,7 @@ import os
 import subprocess
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -422,3 +422,48 @@ def test_credentials_stay_out_of_the_environment() -> None:
     before = json.dumps(dict(os.environ))
     haltgate.init()
     assert json.dumps(dict(os.environ)) == before
+
+
+@pytest.mark.parametrize(("approvers", "expected"), [(1, "ran"), (2, "hitl_pending")])
+def test_local_approver_sees_the_proposal_and_has_one_vote(
+    tmp_path: Path, approvers: int, expected: str
+) -> None:
+    messages = []
+
+    def approve(request: ApprovalRequest) -> bool:
+        messages.append(request.message)
+        return True
+
+    (tmp_path / "guard.toml").write_text(
+        'max_level = 2\ntools = [{ tool = "deploy", level = 2 }]\n'
+        f"levels = [{{ level = 2, approvers = {approvers}, evidence = 1 }}]"
+    )
+    haltgate.init(guard_file=tmp_path / "guard.toml", approvals=approve)
+
+    @haltgate.guard(proposal=lambda name, args: haltgate.Proposal(args["why"], ["tests"]))
+    def run_tool(name: str, args: Any) -> str:
+        return "ran"
+
+    assert outcome(run_tool, "deploy", {"why": "too early"}) == "evidence_missing"
+    with haltgate.current_session().call("run_tests", {}, id="tests"):
+        pass
+    assert outcome(run_tool, "deploy", {"why": "urgent fix"}) == expected
+    (message,) = messages
+    assert "urgent fix" in message and "run_tests" in message
+
+
+def test_deadline_aborts_a_generator_and_blocks_later_calls(tmp_path: Path) -> None:
+    (tmp_path / "guard.toml").write_text('call_deadline_seconds = 1\nunresolved = "block"')
+    haltgate.init(guard_file=tmp_path / "guard.toml")
+
+    @haltgate.guard
+    async def export() -> AsyncGenerator[None, None]:
+        await asyncio.sleep(60)
+        yield
+
+    async def main() -> None:
+        await anext(export())
+
+    with pytest.raises(Denied, match="deadline_exceeded"):
+        asyncio.run(main())
+    assert outcome(pay, 1) == "unresolved_execution"

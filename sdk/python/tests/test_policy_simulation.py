@@ -53,7 +53,7 @@ COMMON: Json = {
 }
 RULES = [rule("large", "ask", "pay", when=over(600)), rule("huge", "deny", "pay", when=over(800))]
 PLAIN = COMMON | {"rules": RULES}
-INSPECTING = PLAIN | {
+INSPECTING: Json = PLAIN | {
     "extends": ["solo"],
     "tools": [{"tool": "read_mail", "adds_labels": ["seen"]}],
 }

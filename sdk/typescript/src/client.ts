@@ -3,6 +3,7 @@ import { Connections } from "./connections.js";
 import { checkOptions } from "./errors.js";
 import { Outbox } from "./outbox.js";
 import { Session, type SessionOptions } from "./session.js";
+import { redeemTicket } from "./ticket.js";
 import { Transport } from "./transport.js";
 
 const OPTIONS = ["endpoints", "apiKey", "ca", "cert", "key", "timeoutMs", "fetch"];
@@ -81,6 +82,21 @@ export class Haltgate {
   /** Returns a session for one run of an agent, without contacting the cluster. */
   session(options: SessionOptions = {}): Session {
     return new Session(this.#state, options);
+  }
+
+  /**
+   * Consumes the ticket of an allowed call, or throws `Denied` if the tool must not run.
+   *
+   * A service that runs a tool for an agent calls this method immediately before it acts, with the
+   * tool and the parameters that it is about to use. It needs the credentials of any agent in the
+   * same organization, but no session.
+   *
+   * @throws {Denied} The ticket is missing or is for another tool or other parameters
+   *   (`ticket_mismatch`), or it is no longer usable, for example after a halt.
+   * @throws {Unavailable} The ticket is forged, or no valid response arrived in time.
+   */
+  redeem(ticket: string | undefined, tool: string, params: object): Promise<void> {
+    return redeemTicket(this.transport, ticket, tool, params);
   }
 
   /**

@@ -5,11 +5,12 @@ import { current } from "./current.js";
 import { checkOptions, warn } from "./errors.js";
 import { isRecord } from "./json.js";
 import { encodeParams, unrepresentable, unusableEdit } from "./params.js";
+import type { Proposal } from "./proposal.js";
 import { formatDollars, type Money, parseWait } from "./units.js";
 
 const OPTIONS = [
   ...["estimate", "names", "wait", "tags", "model", "estimatedTokens"],
-  ...["followApproval", "subagent", "secretParams"],
+  ...["followApproval", "subagent", "cwd", "projectDir", "proposal", "secretParams"],
 ];
 
 const SPREAD = "...";
@@ -18,10 +19,12 @@ const FURTHER_ARGUMENTS = "__args__";
 /** The options of a guarded function with the arguments `A`. */
 export interface GuardOptions<A extends unknown[] = never[]> extends Omit<
   CallOptions,
-  "id" | "estimate" | "signal" | "convertEdit"
+  "id" | "estimate" | "proposal" | "signal" | "convertEdit"
 > {
   /** The expected cost, or a function that computes it from the arguments. */
   estimate?: Money | ((...args: A) => Money | undefined) | undefined;
+  /** The justification of each call, or a synchronous function of the arguments that returns it. */
+  proposal?: Proposal | ((...args: A) => Proposal | undefined) | undefined;
   /**
    * The names under which rules and approvers see the positional arguments. `null` marks an
    * argument that the application supplies, such as a connection, which is not sent. `"..."` marks
@@ -52,7 +55,7 @@ export function guardFunction<This, A extends unknown[], R>(
     throw new TypeError('guard takes a tool name and a function, as in guard("search", search)');
   }
   checkOptions("guard", options, OPTIONS);
-  const { estimate, names, ...callOptions } = options;
+  const { estimate, proposal, names, ...callOptions } = options;
   if (estimate !== undefined && typeof estimate !== "function") formatDollars(estimate, "estimate");
   parseWait(options.wait);
   if (names?.some((name, index) => name !== null && names.indexOf(name) !== index)) {
@@ -74,8 +77,11 @@ export function guardFunction<This, A extends unknown[], R>(
     const [params, toArguments] = names ? bindNamed(given, names) : bindUnnamed(given);
     // The copy is made before the first `await`, after which the caller can change its objects.
     const { copy } = encodeParams(params);
-    const estimate = price(args);
-    const call = await (await getSession()).begin(tool, copy, { ...callOptions, estimate });
+    const computed = {
+      estimate: price(args),
+      proposal: typeof proposal === "function" ? proposal(...args) : proposal,
+    };
+    const call = await (await getSession()).begin(tool, copy, { ...callOptions, ...computed });
     let authorized: A;
     try {
       authorized = toArguments(call.params) as A;

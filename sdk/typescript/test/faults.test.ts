@@ -340,3 +340,18 @@ test("begin rejects an unknown option", async (t) => {
 test("an error with an empty list of causes does not make a model request free", () => {
   assert.equal(isUnsent(new AggregateError([])), false);
 });
+
+test("every call and its successor carry the directories and the proposal", async (t) => {
+  const node = await FakeNode.start(t);
+  const successor = { params: { path: "b" }, nonce: "1", call: "2", request_id: "edited" };
+  node.on.calls = inTurn(withFields({ verdict: "HITL", successor }), withFields({}));
+  const session = node.client().session();
+  const options = { cwd: "/app/src", projectDir: "/app", proposal: { purpose: "review" } };
+  await session.call("read", { path: "a" }, options, () => {});
+  await session.ask("read", {}, options);
+  await session.guard("read", () => {}, options)();
+  assert.deepEqual(
+    node.received("calls").map(({ body }) => [body.cwd, body.project_dir, body.proposal]),
+    Array(4).fill(["/app/src", "/app", { purpose: "review" }]),
+  );
+});

@@ -432,3 +432,29 @@ test("an exported audit log verifies only with its keys and without changes", as
   const shortened = write("shortened.jsonl", lines.toSpliced(lines.length >> 1, 1).join("\n"));
   assert.equal((await haltgate.verifyAudit(shortened, { keys })).ok, false);
 });
+
+test("guarded tools and dispatchers compute proposals, which the approver sees", async () => {
+  const guardFile = write(
+    "levels.toml",
+    `max_level = 2
+    tools = [{ tool = "deploy", level = 2 }]
+    levels = [{ level = 2, approvers = 1, evidence = 1 }]`,
+  );
+  const messages: string[] = [];
+  await haltgate.init({ guardFile, approvals: ({ message }) => messages.push(message) > 0 });
+  const evidence: haltgate.Call<object>[] = [];
+  const runTests = haltgate.guard("run_tests", () => evidence.push(haltgate.currentCall()!));
+  const deploy = haltgate.guard("deploy", (_: { why: string }) => "ran", {
+    proposal: ({ why }) => ({ purpose: why, evidence }),
+  });
+  const dispatch = haltgate.guard((_tool: string, _args: string) => "ran", {
+    dispatcher: true,
+    proposal: (tool, args) => ({ purpose: `${tool} with ${args}`, evidence }),
+  });
+  await assert.rejects(deploy({ why: "too early" }), { reason: "evidence_missing" });
+  await runTests();
+  assert.equal(await deploy({ why: "urgent fix" }), "ran");
+  assert.equal(await dispatch("deploy", "{}"), "ran");
+  assert.match(messages.join("\n"), /urgent fix.*\n.*deploy with \{\}/);
+  assert.match(messages[0]!, /run_tests/);
+});

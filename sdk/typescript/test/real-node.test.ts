@@ -192,3 +192,23 @@ test("an abort cancels one call, whose outcome must then be reconciled", async (
   await session.call("pay", {}, (call) => call.unknown());
   await assert.rejects(session.call("mail", {}, mustNotRun), { reason: "unresolved_execution" });
 });
+
+test("a ticket is redeemed once, and only for its tool and parameters", async () => {
+  const file = join(dirname(cluster.socket), "tickets.toml");
+  writeFileSync(file, 'agents = ["*"]\nticket_ttl_seconds = 300');
+  await cluster.cli("admin", "guard", "put", "org/acme/guard/tickets", file);
+  // An export waits until the node has registered the key with which it also signs tickets.
+  await cluster.cli("admin", "audit", "export", `--to=${file}.jsonl`);
+  await using session = client.session({ guard: "tickets" });
+  const numbers = [1, -0, 0.5, 1e-4, -1.5e-5, 1e-7, 1e-10, 1.5e16, 1e21, 10n ** 30n];
+  const params = { "\u{1f600}": "\n\x1f\x7f", "\uff5e": { 9: null, 10: new Date(0) }, numbers };
+  const { ticket } = await session.ask("pay", params);
+  const mismatch = { name: "Denied", reason: "ticket_mismatch" };
+  await assert.rejects(client.redeem(ticket, "wipe", params), mismatch);
+  await assert.rejects(client.redeem(ticket, "pay", { ...params, all: true }), mismatch);
+  for (const malformed of [undefined, "not Base64", ticket!.slice(0, 60)]) {
+    await assert.rejects(client.redeem(malformed, "pay", params), mismatch);
+  }
+  await client.redeem(ticket, "pay", params);
+  await assert.rejects(client.redeem(ticket, "pay", params), /delegation:ticket_redeemed/);
+});

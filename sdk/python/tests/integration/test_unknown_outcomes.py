@@ -6,7 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from decimal import Decimal
 from pathlib import Path
 
@@ -168,6 +168,69 @@ def test_deadline_aborts_a_call(
         with pytest.raises(Denied, match="deadline_exceeded"):
             asyncio.run(transfer())
         assert attempt(session, "mail") == "unresolved_execution"
+
+
+@pytest.mark.parametrize("keeps_reading", [True, False])
+def test_abort_closes_a_generator(dev: DevNode, keeps_reading: bool) -> None:
+    dev.put_guard(GUARD)
+    with Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
+        session, events = client.session(), []
+
+        @session.guard()
+        def export() -> Generator[None, None, None]:
+            try:
+                yield
+                events.append("continued")
+            finally:
+                events.append("closed")
+
+        pages = export()
+        next(pages)
+        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        until(lambda: session._aborts.reasons)
+        if keeps_reading:
+            with pytest.raises(Denied, match="aborted_by_operator"):
+                next(pages)
+        else:
+            pages.close()
+        assert events == ["closed"]
+        client.close(60)
+        assert attempt(session, "mail") == "unresolved_execution"
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_abort_stops_an_async_generator_but_not_its_consumer(
+    dev: DevNode, is_waiting: bool
+) -> None:
+    client = AsyncHaltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60)
+    session, events = client.session(), []
+
+    async def abort() -> None:
+        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        await asyncio.to_thread(until, lambda: session._aborts.reasons)
+
+    @session.guard()
+    async def export() -> AsyncIterator[None]:
+        try:
+            yield
+            if is_waiting:
+                await abort()
+                await asyncio.sleep(60)
+            events.append("continued")
+        finally:
+            events.append("closed")
+
+    async def main() -> None:
+        async with client, session:
+            pages = export()
+            await anext(pages)
+            if not is_waiting:
+                await abort()
+            with pytest.raises(Denied, match="aborted_by_operator"):
+                await anext(pages)
+            assert events == ["closed"]
+
+    asyncio.run(main())
 
 
 def test_kill_list_shows_an_open_circuit_until_it_is_reset(dev: DevNode) -> None:

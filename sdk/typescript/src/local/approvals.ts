@@ -16,6 +16,8 @@ import { hasTerminal, prompt } from "./terminal.js";
 
 // A sign-in link expires after a minute.
 const LINK_RENEWAL_MS = 55_000;
+// The fields of `haltgate approvals show` that describe a proposal.
+const PROPOSAL_FIELD = /^(purpose|evidence|alternatives|declared_\w+)$/;
 
 /** A call that needs approval, as the `approvals` callback of `init` receives it. */
 export interface ApprovalRequest {
@@ -27,7 +29,7 @@ export interface ApprovalRequest {
   readonly params: JsonObject;
   /** The code of the rule that requires approval, such as `policy:large-payment`. */
   readonly reason: string;
-  /** An explanation for the approver. */
+  /** An explanation for the approver. It includes the agent's proposal, if there is one. */
   readonly message: string;
   /** The expected cost in US dollars. */
   readonly estimate: string;
@@ -121,12 +123,19 @@ async function announceConsole(node: NodeAddress, { signal }: Question): Promise
 async function decide(node: NodeAddress, question: Question, callback: ApprovalCallback) {
   const { id, signal } = question;
   const shown = await administer<Shown>(node, "approvals", "show", id);
+  const explanation = [shown.rule_message || question.message, shown.findings];
+  const proposal = Object.entries(shown).filter(
+    ([name, value]) => PROPOSAL_FIELD.test(name) && value && value.length !== 0,
+  );
+  if (proposal.length > 0) {
+    explanation.push(`The agent's proposal: ${JSON.stringify(Object.fromEntries(proposal))}`);
+  }
   const request: ApprovalRequest = {
     id,
     tool: shown.tool || shown.model,
     params: parseJson(shown.params || "{}") as JsonObject,
     reason: shown.reason,
-    message: [shown.rule_message || question.message, shown.findings].filter(Boolean).join(" "),
+    message: explanation.filter(Boolean).join(" "),
     estimate: shown.estimate_usd,
     signal,
   };

@@ -86,6 +86,7 @@ export function guard(...args: unknown[]): Tool {
       ...rest,
     ];
     const price = estimateOf(called);
+    const { proposal } = options;
     return guardFunction(
       toolSession,
       called,
@@ -93,6 +94,7 @@ export function guard(...args: unknown[]): Tool {
       {
         ...options,
         estimate: typeof price === "function" ? (params) => price(...toArguments(params)) : price,
+        proposal: typeof proposal === "function" ? proposal(...toArguments(params)) : proposal,
       },
     )(params);
   };
