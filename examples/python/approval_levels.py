@@ -6,6 +6,7 @@ the service that runs the tool. The tools are simulated.
 
 import json
 import subprocess
+import time
 from typing import Any
 
 from haltgate import Denied, Haltgate, Proposal
@@ -64,6 +65,9 @@ with (
     for lead in leads:
         identity = f"org/acme/approver/{lead}"
         cli(node, "clients/admin", "pki", "issue", identity, "--dir", ".", "--name", lead)
+    # A new node can verify tickets only after it has registered its signing key.
+    while not cli(node, "clients/admin", "audit", "key", "list"):
+        time.sleep(0.05)
 
     # The agent collects evidence and makes its proposal.
     host = {"host": "prod-db-1"}

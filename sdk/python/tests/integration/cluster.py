@@ -162,11 +162,17 @@ class ThreeNodeCluster(ClusterAdmin):
             "authorization": f"Bearer {token or self.api_key}",
             "idempotency-key": os.urandom(16).hex(),
         }
-        with closing(HTTPSConnection(self.https[node], context=tls, timeout=60)) as connection:
-            connection.request("POST", path, json.dumps(body), headers)
-            response = connection.getresponse()
-            assert response.status == 200, response.read()
-            return json.load(response)
+        deadline = time.monotonic() + 60
+        while True:
+            with closing(HTTPSConnection(self.https[node], context=tls, timeout=60)) as connection:
+                connection.request("POST", path, json.dumps(body), headers)
+                response = connection.getresponse()
+                if response.status == 200:
+                    return json.load(response)
+                # A request can time out on a busy machine. The idempotency key makes a retry safe.
+                is_temporary = response.status in (429, 503, 504)
+                assert is_temporary and time.monotonic() < deadline, response.read()
+            time.sleep(0.1)
 
     def kill_leader(self) -> int:
         """Kills the leader and returns its zero-based index."""

@@ -1,11 +1,14 @@
-"""Tests argument totals on three real nodes (docs/how-to/limit-order-and-totals.md)."""
+"""Tests order rules and argument totals on real nodes (docs/how-to/limit-order-and-totals.md)."""
 
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from cluster import ThreeNodeCluster
+import pytest
+from cluster import DevNode, ThreeNodeCluster
+
+from haltgate import Haltgate
 
 
 def test_concurrent_refunds_fill_the_total_exactly() -> None:
@@ -24,3 +27,23 @@ def test_concurrent_refunds_fill_the_total_exactly() -> None:
             assert Counter(pool.map(refund, range(64))) == {"ALLOW": 10, "DENY": 54}
     finally:
         cluster.stop()
+
+
+def test_call_does_not_overtake_the_report_that_it_depends_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with DevNode() as dev, Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
+        dev.put_guard(
+            'rules = [{ id = "order", tools = ["deploy"], given = { not_succeeded = "test" } }]'
+        )
+        session, send = client.session(), client._outbox._send
+
+        def send_slowly(request: Any) -> None:
+            time.sleep(0.2)
+            send(request)
+
+        monkeypatch.setattr(client._outbox, "_send", send_slowly)
+        for ok in True, False:
+            with session.call("test", {}) as call:
+                call.done(ok=ok)
+            assert session.ask("deploy", {}).allowed == ok
