@@ -59,10 +59,10 @@ pub(crate) fn handle_deadline(ctx: &mut ApplyContext<'_>, id: &DetectorId) -> Re
         start_period(ctx, requirement, elected_at);
         return Ok(());
     }
-    let is_stopped = ctx
-        .rows
-        .halt(&requirement.scope)?
-        .is_some_and(|halt| halt.detector_mode.is_some());
+    // A halt that the tenant can release does not replace the pause for a cluster operator.
+    let is_stopped = ctx.rows.halt(&requirement.scope)?.is_some_and(|halt| {
+        halt.detector_mode.is_some() && (halt.cluster_operator.is_some() || !requirement.by_cluster_operator)
+    });
     if !(requirement.is_overdue && is_stopped) {
         match stop_scope(ctx, missed_check_in(&requirement)) {
             Err(ApplyError::Fault(fault)) => return Err(fault),
