@@ -76,9 +76,10 @@ pub struct PolicySimulator {
     /// that have been pruned.
     completed: BTreeMap<Key, Row>,
     run_limits: BTreeMap<Digest, SharedGuard>,
-    /// The labels that any guard so far has used. A session cannot have others.
+    /// The labels that any guard so far has used. A session cannot have others, unless this contains
+    /// the overflow label, which stands for all labels.
     used_labels: BTreeSet<Keyword>,
-    /// Whether any guard so far has tracked the outcomes of calls.
+    /// Whether any guard so far may have tracked the outcomes of calls.
     tracks_outcomes: bool,
     sessions: BTreeMap<String, PastSession>,
     paths: BTreeMap<String, Arc<Paths>>,
@@ -107,6 +108,13 @@ impl PolicySimulator {
             indirect_changes: SettingSet::EMPTY,
             changes_labels: false,
         }
+    }
+
+    /// Records that the entries of some earlier guards are missing. Those guards may have left any
+    /// label or unresolved call.
+    pub fn assume_unknown_guards(&mut self) {
+        self.used_labels.insert(Keyword::overflow());
+        self.tracks_outcomes = true;
     }
 
     /// Predicts the verdict of an entry, given that all earlier entries were passed to
@@ -201,11 +209,19 @@ impl PolicySimulator {
         let path = [&self.logged, &self.completed]
             .into_iter()
             .find_map(|rows| GuardPath::for_session(rows, &session.row).ok())?;
+        // The limits of runs and pruned guards are known only from the session's latest verdict.
+        let is_logged = |scope: &GuardScope| self.logged.contains_key(&Key::Guard(scope.clone()));
         let guards = path
             .guards()
             .iter()
+            .filter(|(scope, _)| is_logged(scope))
+            .chain(
+                session
+                    .prerequisite_guards
+                    .iter()
+                    .filter(|(scope, _)| !is_logged(scope)),
+            )
             .map(|(_, guard)| guard)
-            .chain(&session.limits)
             .chain([&self.candidate]);
         session
             .row
@@ -256,6 +272,10 @@ impl PolicySimulator {
         self.tracks_outcomes |= guard.unresolved != UnresolvedPolicy::Ignore;
         let scope = match Detail::from_entry(entry) {
             Ok(Detail::GuardVersion { guard, .. }) => guard.parse().ok(),
+            Ok(Detail::Restored { .. }) => {
+                self.assume_unknown_guards();
+                Some(GuardScope::Default)
+            }
             _ => Some(GuardScope::Default),
         };
         // An entry does not name the layer of a run's limits, so they are found by their digest.

@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 from test_cli_conveniences import User
 from test_real_node import BINARY
+from test_session import until as wait_until
 
 from haltgate.testing import Node
 
@@ -58,6 +59,7 @@ INSPECTING = PLAIN | {
     "tools": [{"tool": "read_mail", "adds_labels": ["seen"]}],
 }
 AFTER_MAIL = {"labels": [{"label": "seen", "at_least": 2}]}
+UNTESTED = rule("untested", "deny", "deploy", given={"not_succeeded": "test"})
 CANDIDATE = INSPECTING | {
     "extends": ["team"],
     "tools": [*INSPECTING["tools"], {"tool": "pay"}, {"tool": "deploy"}],
@@ -213,6 +215,7 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
         guard | {"allowed_tools": {"tools": ["pay", "Bash"]}, "rate_max_calls": 12},
         guard | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
         COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
+        COMMON | {"extends": ["risk"]},
         guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
     ]
     uncertain: list[Json] = [
@@ -342,3 +345,76 @@ def test_delegated_session_keeps_its_guard_and_shares_counters(api: Api) -> None
     api.call("pay")
     assert api.verdicts({"max_total_calls": 2}) == [ALLOW, DENY, ALLOW, DENY]
     assert api.verdicts({"max_delegation_depth": 0}) == [ALLOW, DENY, DENY, ALLOW]
+
+
+def test_prerequisites_follow_the_recorded_outcomes(api: Api) -> None:
+    def make_calls(run: str) -> list[str]:
+        verdicts = [api.call("deploy", session_key=run)["verdict"]]
+        outcomes: list[Json] = [{"ok": ok} for ok in (True, False, True)]
+        for number, outcome in enumerate([*outcomes, {"execution": "unknown"}]):
+            fields: Json = {"session_key": run, "params": {"build": number}}
+            verdicts.append(api.call("test", f"test-{number}", **fields)["verdict"])
+            api.post("calls/outcome", {"session_key": run, "call": f"test-{number}"} | outcome)
+            verdicts.append(api.call("deploy", **fields)["verdict"])
+        return verdicts
+
+    candidate = {"rules": [UNTESTED]}
+    make_calls("before")
+    predicted = api.verdicts(candidate)
+    api.put(candidate)
+    assert predicted == make_calls("after")
+    assert predicted[::2] == [DENY, ALLOW, DENY, ALLOW, DENY]
+
+
+def test_unrecorded_arguments_may_exhaust_the_work_limit(api: Api) -> None:
+    scan = "args.items.exists(item, item in args.blocked)"
+    # The session has no labels, so this rule only uses up the work limit.
+    costly = rule("costly", "deny", "pay", expr=scan, given=AFTER_MAIL)
+    by_agent = rule("agent", "deny", "pay", expr="agent == 'other'")
+    by_amount = rule("amount", "deny", "pay", expr="args.amount > 100")
+    params = {"amount": 1, "items": [1] * 1000, "blocked": [2] * 1000}
+    api.put({"record_arguments": "RECORD_ARGUMENTS_NONE"}, "default")
+    guards = [
+        COMMON | {"tools": INSPECTING["tools"], "rules": rules}
+        for rules in ([costly], [costly, by_agent], [costly, by_amount], [by_amount])
+    ]
+    real = []
+    for number, guard in enumerate(guards):
+        api.put(guard)
+        real.append(api.call("pay", params=params, session_key=f"run-{number}")["verdict"])
+    assert real == [ALLOW, DENY, DENY, ALLOW]
+    for number, guard in enumerate(guards):
+        predicted = api.verdicts(guard)
+        assert set(predicted) <= {real[number], "arguments"}, number
+        assert predicted[number] == real[number]
+
+
+def test_missing_guards_may_have_left_state(api: Api) -> None:
+    blocking = {"unresolved": "UNRESOLVED_POLICY_BLOCK"}
+    api.put(blocking | {"tools": INSPECTING["tools"]})
+    api.call("read_mail", "mail")
+    api.post("calls/outcome", {"session_key": "run", "call": "mail", "execution": "unknown"})
+    api.put({})
+    hide_earlier_guards(api)
+    api.call("pay")
+    tainted = rule("tainted", "deny", "pay", given={"labels": [{"label": "seen"}]})
+    candidates: list[Json] = [blocking, {"tools": INSPECTING["tools"], "rules": [tainted]}, {}]
+    assert [api.verdicts(each)[-1] for each in candidates] == ["history", "arguments", ALLOW]
+
+
+def test_prerequisite_of_a_missing_guard_can_be_met(api: Api) -> None:
+    api.put({"rules": [UNTESTED]})
+    hide_earlier_guards(api)
+    api.call("test", "test")
+    api.post("calls/outcome", {"session_key": "run", "call": "test", "ok": True})
+    assert api.call("deploy")["verdict"] == ALLOW
+    assert api.verdicts({}, scope="org/acme/agent/bot-1") == [ALLOW, ALLOW]
+
+
+def hide_earlier_guards(api: Api) -> None:
+    """Has the effect of pruning, because a simulation reads only the last 5,000 guard changes."""
+    others = [{"scope": f"org/other-{number}", "config": {}} for number in range(16)]
+    for _ in range(313):
+        api.post("admin/guards/put-bundle", {"guards": others})
+    api.put({}, "default")
+    wait_until(lambda: not api.simulate({}).get("truncated"))

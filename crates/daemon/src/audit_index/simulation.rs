@@ -25,6 +25,8 @@ pub struct SimulationEntries {
     pub start: u64,
     /// Whether the oldest entries of the time range are missing.
     pub is_truncated: bool,
+    /// Whether any entries that contain guards may be missing.
+    pub lacks_guards: bool,
     /// The newest entry of the index.
     pub indexed: u64,
 }
@@ -67,6 +69,7 @@ impl AuditIndex {
             sequences.sort_unstable();
             let excess = sequences.len().saturating_sub(SESSION_ENTRIES_MAX);
             let last_omitted = sequences.drain(..excess).next_back();
+            let mut lacks_guards = first > 1;
             for kind in GUARD_KINDS {
                 // The default guard and the ceiling belong to no organization.
                 let filter = if *kind == Kind::LimitsSet {
@@ -74,19 +77,16 @@ impl AuditIndex {
                 } else {
                     &Filter::default()
                 };
-                sequences.extend(newest(
-                    connection,
-                    filter,
-                    *kind,
-                    &(first..end),
-                    GUARD_ENTRIES_MAX,
-                )?);
+                let found = newest(connection, filter, *kind, &(first..end), GUARD_ENTRIES_MAX)?;
+                lacks_guards |= found.len() == GUARD_ENTRIES_MAX;
+                sequences.extend(found);
             }
             sequences.sort_unstable();
             Ok(SimulationEntries {
                 sequences,
                 start,
                 is_truncated: last_omitted >= Some(start) || first > 1 && start == first,
+                lacks_guards,
                 indexed: database.head.sequence,
             })
         })

@@ -2,6 +2,9 @@
 //!
 //! A rule that lacks an input keeps its recorded result if its conditions are unchanged. Otherwise
 //! it has no effect in the lenient evaluation, and fails in the strict one.
+//!
+//! All expressions of a call share one work limit. An expression that reads missing arguments can
+//! therefore also make the other expressions fail.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,15 +36,20 @@ pub(super) fn evaluate(
 ) -> [RuleEvaluation; 2] {
     let path = &call.paths.new;
     let (mut lenient, mut strict) = (Vec::new(), Vec::new());
+    let work = Work::compare(call);
     for (guard, hits) in path.guards().iter().zip(evaluate_known_inputs(call, node)) {
         let mut bounds = [Hits::default(); 2];
         let has_same_catalog = OnceCell::new();
         for (index, rule) in guard.1.rules.iter().enumerate() {
-            let results = match lacks_input(call, rule, hits.unevaluable.contains(index)) {
+            let work = work.filter(|_| has_expression(call, rule));
+            let needs_record = matches!(work, Some(Work::Same | Work::Less))
+                || lacks_input(call, rule, hits.unevaluable.contains(index));
+            let results = match needs_record {
                 true => recorded_result(call, guard, rule, &has_same_catalog)
                     .unwrap_or([NO_MATCH, MATCH_AND_ERROR]),
                 false => [result(hits, index); 2],
             };
+            let results = work.map_or(results, |work| work.widen(results));
             for (bound, result) in bounds.iter_mut().zip(results) {
                 let masks = [&mut bound.matching, &mut bound.unevaluable, &mut bound.unresolved];
                 masks
@@ -57,6 +65,83 @@ pub(super) fn evaluate(
     }
     let [fewest, most] = labels(call, used_labels);
     [(lenient, fewest), (strict, most)].map(|(hits, labels)| apply_state(path, call, hits, labels))
+}
+
+/// How the work of the enforced expressions compares with that of the recorded evaluation.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    /// The same expressions run in the same order.
+    Same,
+    /// Some of the expressions have been removed.
+    Less,
+    /// No expression reads missing arguments any longer.
+    Known,
+    /// The expressions may exceed the work limit.
+    Unknown,
+}
+
+impl Work {
+    /// Returns `None` if neither evaluation has an expression that reads missing arguments.
+    fn compare(call: &PastCall<'_>) -> Option<Self> {
+        let has_target = || {
+            let guards = call.paths.old.guards().iter().chain(call.paths.new.guards());
+            let mut entries = guards.flat_map(|(_, guard)| guard.catalog());
+            entries
+                .any(|entry| !entry.target.is_empty() && entry.tool.matches_ignore_case(&call.command.tool))
+        };
+        let is_unbounded = |rule: &Rule| {
+            (reads(rule, "args") || reads(rule, "target") && has_target()) && lacks_input(call, rule, true)
+        };
+        let new = expressions(call, &call.paths.new, Mode::Enforce);
+        if !new.iter().any(|(_, rule)| is_unbounded(rule)) {
+            let mut old = call.paths.old.guards().iter().flat_map(|(_, guard)| &guard.rules);
+            return (!new.is_empty() && old.any(is_unbounded)).then_some(Self::Known);
+        }
+        let are_unchanged = new
+            .iter()
+            .all(|(guard, rule)| recorded_result(call, guard, rule, &OnceCell::new()).is_some());
+        // Each mode has its own work limit, and another catalog can make expressions run again.
+        let by_mode = [Mode::Enforce, Mode::Observe].map(|mode| {
+            let old = expressions(call, &call.paths.old, mode);
+            let mut rest = old.iter();
+            let is_subsequence = new.iter().all(|(guard, rule)| {
+                rest.any(|(other, earlier)| other.0 == guard.0 && earlier.id == rule.id)
+            });
+            match are_unchanged && is_subsequence && call.has_same_catalog(mode, Mode::Enforce) {
+                true if old.len() == new.len() => Self::Same,
+                true => Self::Less,
+                false => Self::Unknown,
+            }
+        });
+        by_mode.into_iter().min()
+    }
+
+    /// Adds the possible effects of the work limit to the lenient and the strict result of a rule.
+    fn widen(self, [lenient, strict]: [RuleResult; 2]) -> [RuleResult; 2] {
+        match (self, lenient) {
+            // The record does not show whether the work limit caused the error.
+            (Self::Less | Self::Known | Self::Unknown, [_, true, _]) => [NO_MATCH, MATCH_AND_ERROR],
+            (Self::Unknown, _) => [lenient, MATCH_AND_ERROR],
+            (Self::Same | Self::Less | Self::Known, _) => [lenient, strict],
+        }
+    }
+}
+
+/// Returns the rules whose expressions share the work limit of `mode`, each with its guard.
+fn expressions<'p>(
+    call: &PastCall<'_>,
+    path: &'p GuardPath,
+    mode: Mode,
+) -> Vec<(&'p (GuardScope, SharedGuard), &'p Rule)> {
+    let guards = path.guards().iter().filter(|(_, guard)| guard.mode == mode);
+    guards
+        .flat_map(|guard| guard.1.rules.iter().map(move |rule| (guard, rule)))
+        .filter(|(_, rule)| has_expression(call, rule))
+        .collect()
+}
+
+fn has_expression(call: &PastCall<'_>, rule: &Rule) -> bool {
+    rule.expr.is_some() && rule.applies_to(&call.command.tool)
 }
 
 /// Runs the first phase of the evaluation, and returns the results for each guard.

@@ -12,6 +12,7 @@ use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::session::SharedBy;
 use crate::row::{Session, SharedGuard};
+use crate::scope::GuardScope;
 use crate::step::counters_and_breaker::{record_loop_denial, record_outcome, remember_call, subagent};
 
 /// A session as far as the audit log shows it.
@@ -23,8 +24,8 @@ pub(super) struct PastSession {
     /// The session with a history in which all results differ, which is the most lenient case.
     pub lenient: Session,
     pub continues_run: bool,
-    /// The limits of the session's run and delegation at its latest call, if they have prerequisites.
-    pub limits: Vec<SharedGuard>,
+    /// The guards of the session's latest call that have prerequisites.
+    pub prerequisite_guards: Vec<(GuardScope, SharedGuard)>,
     /// The ID of the root of the session's delegation tree, which may be the session itself.
     pub root: String,
     pub depth: u32,
@@ -63,7 +64,7 @@ impl PastSession {
             row,
             continues_run: entry.reason.starts_with("continues "),
             has_counters: true,
-            limits: Vec::new(),
+            prerequisite_guards: Vec::new(),
             root: entry.session_id.clone(),
             depth: 0,
             has_children: false,
@@ -97,11 +98,11 @@ impl PastSession {
         new: &GuardPath,
     ) {
         let decision = inputs.decide();
-        let limits = old
+        let guards = old
             .guards()
             .iter()
-            .filter(|(scope, guard)| scope.is_run() && guard.prerequisites().next().is_some());
-        self.limits = limits.map(|(_, guard)| guard.clone()).collect();
+            .filter(|(_, guard)| guard.prerequisites().next().is_some());
+        self.prerequisite_guards = guards.cloned().collect();
         self.has_history &= !((self.has_children || self.depth > 0) && old.ignores_subagents());
         if decision.verdict != Verdict::Deny {
             self.answered.insert(call.call_number);

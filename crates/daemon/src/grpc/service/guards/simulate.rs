@@ -154,6 +154,9 @@ impl Run {
             protected_ports: &self.state.protected.ports,
             ..Surroundings::default()
         };
+        if selected.lacks_guards {
+            self.simulator.assume_unknown_guards();
+        }
         for sequences in selected.sequences.chunks(RECORDS_PER_BATCH) {
             let entries = self.read(sequences)?;
             let records = match self.may_read_arguments {
