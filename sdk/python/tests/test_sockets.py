@@ -24,6 +24,7 @@ from sp1_client import Connection, Frames, Message, WebSocket, encode, unix_sock
 from test_real_node import BINARY, cli, put_guard, spent
 from test_session import until
 
+from haltgate import Haltgate
 from haltgate.testing import Node
 
 pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
@@ -442,3 +443,27 @@ def test_configuration_error_names_the_field(
     command = [str(BINARY), "sidecar", f"--config={tmp_path}/config", f"--wait={wait}"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert result.returncode == 2 and field in result.stderr
+
+
+def test_delegated_credential_is_confined_to_its_session(node: Node) -> None:
+    with (
+        Haltgate(node.url, api_key=node.api_key, ca=node.ca).session() as parent,
+        parent.delegate(tools=["search"]) as child,
+        websocket(node, child.credential) as client,
+        start(node.local_url, child.credential, agent("bot-1")) as sidecar,
+        sidecar.frames() as frames,
+    ):
+        other = {"session_id": parent.id}
+        for connection in client, frames:
+            assert register(connection) == {"session_id": child.id}
+            for kind, fields in [
+                ("register", other),
+                ("pre_exec", sp1_call(other, 1)),
+                ("post_exec", {**other, "call_number": 1}),
+                ("heartbeat", other),
+            ]:
+                assert connection.request(kind, fields)["code"] == "AUTHENTICATION_FAILED"
+        assert sidecar.http("/pre_exec", http_call())["decision"] == "ALLOW"
+        assert_denied(sidecar.http("/pre_exec", http_call("pay")), "escalation")
+        cli(node, "kill", "engage", f"session/{parent.id}", "--reason=test")
+        assert_denied(sidecar.http("/pre_exec", http_call()), "run_halted")
