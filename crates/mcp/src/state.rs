@@ -89,7 +89,7 @@ impl Proxy {
         (self.config.warn)(message);
     }
 
-    /// Reports the calls that are waiting for input as failed, and waits for all outcome reports.
+    /// Reports the calls that are waiting for input as aborted, and waits for all outcome reports.
     pub(crate) async fn flush_reports(&self) {
         self.continuations.clear();
         self.reports.close();

@@ -30,7 +30,7 @@ const ANNOTATIONS: [(&str, bool); 4] = [
 /// The reasons for a denial after which the session is opened again.
 const EXPIRED_SESSION_REASONS: [&str; 3] = ["session_stale", "session_terminated", "session_not_found"];
 
-/// A call that has been allowed. If it is dropped, the call is reported as canceled.
+/// A call that has been allowed. If it is dropped, the call is reported as aborted.
 pub struct Running {
     pub call: AllowedCall,
     reports: TaskTracker,
@@ -59,7 +59,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         // `AllowedCall` would send this report too, but the proxy could exit before it arrives.
         if self.has_started {
-            drop(self.finish(Some("the call was canceled".to_owned()), None));
+            self.reports.spawn(self.call.abort());
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::outcome_report::{OutcomeReport, truncate};
 /// The permission to run a tool once, from [`GuardedSession::authorize`](crate::GuardedSession::authorize).
 ///
 /// If it is dropped before [`start`](Self::start), the call is reported as not started. If it is
-/// dropped after that and before [`finish`](Self::finish), the call is reported as failed.
+/// dropped after that and before [`finish`](Self::finish), the call is reported as aborted.
 #[derive(Debug)]
 pub struct AllowedCall {
     pub(crate) edited_params: Option<Vec<u8>>,
@@ -70,6 +70,17 @@ impl AllowedCall {
                 .map(|hash| hash.as_bytes().to_vec())
                 .unwrap_or_default();
         }
+        self.deliver()
+    }
+
+    /// Starts to report that the tool was interrupted, so that its outcome is unknown. The returned
+    /// future behaves like that of [`finish`](Self::finish).
+    pub fn abort(&mut self) -> impl Future<Output = bool> + use<> {
+        self.report.start();
+        self.deliver()
+    }
+
+    fn deliver(&mut self) -> impl Future<Output = bool> + use<> {
         let delivery = self.report.send();
         async {
             match delivery {

@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -263,6 +263,21 @@ def test_halt_cancels_calls_and_tasks(start: Start, home: Home) -> None:
         assert "run_halted" in text(proxy.request("resources/read", uri="a:b"))
     assert not is_error(proxy.call("echo"))
     assert len(proxy.received()) == 3
+
+
+@pytest.mark.parametrize("tool", ["hang", "die"])
+def test_call_without_a_response_is_unresolved(tmp_path: Path, tool: str) -> None:
+    with closing(Home(tmp_path)) as home:
+        home.put_guard('unresolved = "block"')
+        with closing(Proxy(home, tmp_path)) as proxy:
+            proxy.call("fail")
+            request = proxy.send("tools/call", name=tool)
+            wait_for(lambda: len(proxy.received()) == 2)
+            if tool == "hang":
+                proxy.cancel(request)
+            wait_for(lambda: "reported_aborted" in str(home.local("session", "unresolved")))
+        with closing(Proxy(home, tmp_path)) as restarted:
+            assert "unresolved_execution" in text(restarted.call("echo"))
 
 
 def test_changed_tool_is_disabled_until_it_is_accepted(start: Start, home: Home) -> None:

@@ -73,6 +73,8 @@ pub struct Event {
     pub tool_response: Option<Box<RawValue>>,
     /// The tool's error. It can be any JSON value, so that an odd one does not fail the report.
     pub error: Option<Box<RawValue>>,
+    /// `true` if the user interrupted the tool. Any other JSON value is ignored.
+    pub is_interrupt: Option<Box<RawValue>>,
     /// The duration of the call in milliseconds, which can also be any JSON value.
     pub duration_ms: Option<Box<RawValue>>,
 }
@@ -221,7 +223,12 @@ impl Event {
 
     fn outcome(&self) -> proto::PostExecNotification {
         let duration = self.duration_ms.as_deref().and_then(read_count);
+        let execution = match self.was_interrupted() {
+            true => proto::Execution::Aborted,
+            false => proto::Execution::Completed,
+        };
         proto::PostExecNotification {
+            execution: execution.into(),
             success: self.phase == Phase::Succeeded,
             error_message: self.error.as_deref().map(read_error).unwrap_or_default(),
             duration_ms: duration.map_or(0, |ms| i64::try_from(ms.0).unwrap_or(i64::MAX)),
@@ -231,6 +238,22 @@ impl Event {
             }),
             ..proto::PostExecNotification::default()
         }
+    }
+
+    /// Returns whether the tool was stopped early, so that it may have had a part of its effect.
+    fn was_interrupted(&self) -> bool {
+        #[derive(Deserialize)]
+        struct ShellResult {
+            interrupted: bool,
+        }
+
+        // In the result of another tool, a field with this name can have any meaning.
+        let response = self.tool_response.as_ref().filter(|_| self.tool_name == "Bash");
+        let shell = response.and_then(|response| parse_object::<ShellResult>(response.get()).ok());
+        self.is_interrupt
+            .as_ref()
+            .is_some_and(|flag| flag.get() == "true")
+            || shell.is_some_and(|result| result.interrupted)
     }
 }
 

@@ -192,3 +192,25 @@ def test_delegation_does_not_evade_the_block(dev: DevNode) -> None:
         with parent.delegate(tools=["pay", "balance"], ttl="10m") as child:
             assert attempt(child, "pay") == "unresolved_execution"
             assert attempt(child, "balance") == "ran"
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "is_blocked"),
+    [
+        ("PostToolUseFailure", {"error": "stopped", "is_interrupt": True}, True),
+        ("PostToolUse", {"tool_response": {"interrupted": True}}, True),
+        ("PostToolUseFailure", {"error": "exit 1", "is_interrupt": False}, False),
+    ],
+)
+def test_interruption_in_a_hook_event_is_an_unknown_outcome(
+    dev: DevNode, name: str, fields: dict[str, object], is_blocked: bool
+) -> None:
+    def send(name: str, call: str, **fields: object) -> str:
+        event = {"session_id": "run", "tool_name": "Bash", "tool_input": {"command": "make"}}
+        body = {**event, **fields, "hook_event_name": name, "tool_use_id": call}
+        return str(dev.request("/v1/hooks/claude-code", body).body)
+
+    dev.put_guard(GUARD)
+    send("PreToolUse", "first")
+    send(name, "first", **fields)
+    assert ("unresolved_execution" in send("PreToolUse", "second")) == is_blocked
