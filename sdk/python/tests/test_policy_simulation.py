@@ -54,7 +54,7 @@ COMMON: Json = {
 }
 RULES = [rule("large", "ask", "pay", when=over(600)), rule("huge", "deny", "pay", when=over(800))]
 PLAIN = COMMON | {"rules": RULES}
-INSPECTING = PLAIN | {
+INSPECTING: Json = PLAIN | {
     "extends": ["solo"],
     "tools": [{"tool": "read_mail", "adds_labels": ["seen"]}],
 }
@@ -215,7 +215,7 @@ def test_only_changed_rules_need_recorded_arguments(api: Api, guard: Json) -> No
         guard | {"allowed_tools": {"tools": ["pay", "Bash"]}, "rate_max_calls": 12},
         guard | {"max_repeat_calls": 1, "window_max_calls": 4, "max_call_usd": 0.000015},
         COMMON | {"hitl_mode": "HITL_ALWAYS", "max_total_calls": 9},
-        COMMON | {"extends": ["risk"]},
+        COMMON | {"rules": [rule("target", "deny", "deploy", expr="target == 'prod'")]},
         guard | {"rules": [rule("after-mail", "ask", "deploy", given=AFTER_MAIL), *RULES]},
     ]
     uncertain: list[Json] = [
