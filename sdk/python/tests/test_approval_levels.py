@@ -64,13 +64,13 @@ class Cluster:
         self.cli(ADMIN, "budget set org/acme unlimited")
         for number in range(8):
             self.issue(f"lead-{number}", f"org/acme/approver/lead-{number}")
-        files: dict[str, Any] = {
+        self.files: dict[str, Any] = {
             "ca": directory / "ca.crt",
             "cert": directory / "clients/agent.crt",
             "key": directory / "clients/agent.key",
         }
         self.clients = [
-            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **files))
+            stack.enter_context(Haltgate(f"https://{node['https']}", timeout=30, **self.files))
             for node in self.nodes
         ]
 
@@ -112,7 +112,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster = Cluster(tmp_path_factory.mktemp("levels"), stack)
         yield cluster
         cluster.cli(ADMIN, "audit export --to audit.jsonl")
-        (cluster.directory / "keys.json").write_text(json.dumps(cluster.cli(ADMIN, "audit key list")))
+        (cluster.directory / "keys.json").write_text(
+            json.dumps(cluster.cli(ADMIN, "audit key list"))
+        )
         cluster.cli(ADMIN, "audit verify audit.jsonl --keys keys.json --replay")
 
 
@@ -292,11 +294,34 @@ def test_revoking_the_first_voter_cancels_the_approval(cluster: Cluster) -> None
     assert session.ask("deploy", {}, id="a").verdict == "DENY"
 
 
+def test_rerun_with_other_evidence_keeps_the_approval(cluster: Cluster) -> None:
+    def run(evidence: str) -> Verdict:
+        client = Haltgate(f"https://{cluster.nodes[0]['https']}", timeout=30, **cluster.files)
+        with client, client.session("rerun", guard="rerun") as session:
+            return session.ask("deploy", {}, id="a", proposal=Proposal(evidence=[evidence]))
+
+    cluster.put("rerun", LEVELS)
+    pending = run("first")
+    for lead in "lead-0", "lead-1":
+        cluster.decide(lead, "approve", pending)
+    with pytest.raises(Unavailable, match="same tool, arguments, options and proposal"):
+        run("second")
+    allowed = run("first")
+    assert allowed.allowed and pending.approval
+    cluster.cli(ADMIN, "audit export --to rerun.jsonl")
+    for source in "", "--file rerun.jsonl":
+        explained = cluster.cli(ADMIN, f"explain {allowed.audit_sequence} {source}")
+        assert explained["approval"] == pending.approval.id
+        assert explained["approved_by"] == "org/acme/approver/lead-0, org/acme/approver/lead-1"
+
+
 def test_changing_the_guard_voids_its_approvals(cluster: Cluster) -> None:
     session = cluster.session(name="changed")
     cluster.decide(ADA, "approve", session.ask("restart", {}, id="a"))
     pending = session.ask("deploy", {})
     cluster.put("changed", LEVELS.replace("lead-*", "chief-*"))
+    listed = [row for row in cluster.cli(ADA, "approvals list") if row["session"] == session.id]
+    assert [row["status"] for row in listed] == ["void", "void"]
     assert session.ask("restart", {}, id="a").reason == "approval_void"
     with pytest.raises(RuntimeError, match="was canceled"):
         cluster.decide("lead-0", "approve", pending)
@@ -343,3 +368,32 @@ def test_owner_can_only_tighten_and_only_the_owned_guard(cluster: Cluster) -> No
     ]:
         with pytest.raises(RuntimeError, match=error):
             cluster.put(name, text, user)
+
+
+def test_higher_level_cannot_omit_the_eligible_approvers(cluster: Cluster) -> None:
+    with pytest.raises(RuntimeError, match=r"levels\[2\]\.eligible"):
+        cluster.session(LEVELS.replace('eligible = ["approver/lead-*"], evidence', "evidence"))
+
+
+def test_delegating_does_not_make_excluded_evidence_look_verified(cluster: Cluster) -> None:
+    with cluster.session(f'evidence_tools = ["scan"]{LEVELS}').delegate() as child:
+        proposal = Proposal(evidence=[finish(child, "scan"), finish(child, "invented")])
+        approval = child.ask("restart", {}, proposal=proposal).approval
+        assert approval
+        shown = json.dumps(cluster.cli(ADA, f"approvals show {approval.id}"))
+    assert "tool scan" in shown
+    assert "tool invented" not in shown
+
+
+def test_request_expires_after_the_ttl_of_its_current_level(cluster: Cluster) -> None:
+    session = cluster.session(
+        LEVELS.replace("level = 3, points", "ttl_seconds = 1, level = 3, points")
+    )
+    lasting, escalated = session.ask("restart", {}), session.ask("restart", {"n": 1}, id="a")
+    cluster.decide(ADA, "escalate", escalated)
+    deadline = time.monotonic() + 60
+    while (verdict := session.ask("restart", {"n": 1}, id="a").verdict) == "HITL":
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    assert verdict == "DENY"
+    assert cluster.decide(ADA, "approve", lasting) == "approved"

@@ -6,7 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from decimal import Decimal
 from pathlib import Path
 
@@ -170,6 +170,69 @@ def test_deadline_aborts_a_call(
         assert attempt(session, "mail") == "unresolved_execution"
 
 
+@pytest.mark.parametrize("keeps_reading", [True, False])
+def test_abort_closes_a_generator(dev: DevNode, keeps_reading: bool) -> None:
+    dev.put_guard(GUARD)
+    with Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
+        session, events = client.session(), []
+
+        @session.guard()
+        def export() -> Generator[None, None, None]:
+            try:
+                yield
+                events.append("continued")
+            finally:
+                events.append("closed")
+
+        pages = export()
+        next(pages)
+        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        until(lambda: session._aborts.reasons)
+        if keeps_reading:
+            with pytest.raises(Denied, match="aborted_by_operator"):
+                next(pages)
+        else:
+            pages.close()
+        assert events == ["closed"]
+        client.close(60)
+        assert attempt(session, "mail") == "unresolved_execution"
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_abort_stops_an_async_generator_but_not_its_consumer(
+    dev: DevNode, is_waiting: bool
+) -> None:
+    client = AsyncHaltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60)
+    session, events = client.session(), []
+
+    async def abort() -> None:
+        dev.cli("session", "abort", session.id, "1", "--justification=test")
+        await asyncio.to_thread(until, lambda: session._aborts.reasons)
+
+    @session.guard()
+    async def export() -> AsyncIterator[None]:
+        try:
+            yield
+            if is_waiting:
+                await abort()
+                await asyncio.sleep(60)
+            events.append("continued")
+        finally:
+            events.append("closed")
+
+    async def main() -> None:
+        async with client, session:
+            pages = export()
+            await anext(pages)
+            if not is_waiting:
+                await abort()
+            with pytest.raises(Denied, match="aborted_by_operator"):
+                await anext(pages)
+            assert events == ["closed"]
+
+    asyncio.run(main())
+
+
 def test_kill_list_shows_an_open_circuit_until_it_is_reset(dev: DevNode) -> None:
     dev.put_guard("max_total_calls = 1")
     with Haltgate(dev.url, api_key=dev.api_key, ca=dev.ca, timeout=60) as client:
@@ -192,3 +255,25 @@ def test_delegation_does_not_evade_the_block(dev: DevNode) -> None:
         with parent.delegate(tools=["pay", "balance"], ttl="10m") as child:
             assert attempt(child, "pay") == "unresolved_execution"
             assert attempt(child, "balance") == "ran"
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "is_blocked"),
+    [
+        ("PostToolUseFailure", {"error": "stopped", "is_interrupt": True}, True),
+        ("PostToolUse", {"tool_response": {"interrupted": True}}, True),
+        ("PostToolUseFailure", {"error": "exit 1", "is_interrupt": False}, False),
+    ],
+)
+def test_interruption_in_a_hook_event_is_an_unknown_outcome(
+    dev: DevNode, name: str, fields: dict[str, object], is_blocked: bool
+) -> None:
+    def send(name: str, call: str, **fields: object) -> str:
+        event = {"session_id": "run", "tool_name": "Bash", "tool_input": {"command": "make"}}
+        body = {**event, **fields, "hook_event_name": name, "tool_use_id": call}
+        return str(dev.request("/v1/hooks/claude-code", body).body)
+
+    dev.put_guard(GUARD)
+    send("PreToolUse", "first")
+    send(name, "first", **fields)
+    assert ("unresolved_execution" in send("PreToolUse", "second")) == is_blocked
