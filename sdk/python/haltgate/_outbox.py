@@ -54,8 +54,6 @@ class Report:
     queued_at: float
     retry_delay: float = _MIN_RETRY_DELAY
     is_withdrawn: bool = False
-    is_tried: bool = False
-    """Whether an attempt to send the report has ended, successfully or not."""
     repeat_until: float = 0.0
     """The time until which the report is sent again even if the cluster accepts it."""
 
@@ -215,7 +213,6 @@ class Outbox:
     def _deliver(self, report: Report) -> None:
         """Makes one attempt to send a report, and then queues it again or removes it."""
         is_finished = report.is_withdrawn or self._try_send(report)
-        report.is_tried = True
         if is_finished and self._journal and not report.is_withdrawn:
             self._journal.record(_journal_key(report.request), None)
         with self._condition:

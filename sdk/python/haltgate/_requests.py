@@ -30,8 +30,6 @@ class CallRequest:
     """Whether a request is unanswered that the cluster may treat as the retry of a waiting call."""
     evidence_sessions: tuple[str, ...] = ()
     """The sessions whose calls the proposal cites. An empty string is the call's own session."""
-    tool: str = ""
-    """The name of the tool, which is empty for a model call."""
 
 
 def session_path(session_id: str) -> str:

@@ -70,8 +70,6 @@ if TYPE_CHECKING:
 
 # The maximum size of each collection of call or session IDs that is kept in memory.
 _MAX_REMEMBERED_IDS = 10_000
-# A call waits for at most this many earlier reports, which bounds the work for each call.
-_MAX_RECENT_REPORTS = 64
 # If no verdict arrives for a call ID that the application chose, the application has this many
 # seconds to retry it. After that, the call is reported as not started, which is final.
 _RETRY_WINDOW = 10.0
@@ -120,8 +118,6 @@ class BaseSession(Generic[CallType]):
         self._pending_ids: set[str] = set()
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
         self._label_reports: dict[tuple[str, str], Request] = {}
-        # The latest reports of tool calls, each with the name of its tool if that succeeded.
-        self._recent_reports: deque[tuple[Report, str]] = deque(maxlen=_MAX_RECENT_REPORTS)
         self._renewer = HoldRenewer(transport)
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
@@ -388,7 +384,7 @@ class BaseSession(Generic[CallType]):
         outcome = build_outcome(
             ok, error, cost, tokens_in, tokens_out, tokens_cached, model, result, labels
         )
-        self._recent_reports.append((self._report(self.id, id, outcome), ""))
+        self._report(self.id, id, outcome)
 
     def end(self) -> None:
         """Ends the session.
@@ -421,12 +417,12 @@ class BaseSession(Generic[CallType]):
         self._halt_listeners.append(listener)
         self._watcher.notify(listener)
 
-    def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> Report:
+    def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
         """Queues an outcome report. `_deliver_labels` also gets one that restricts the session."""
         request = outcome_request(session_id, call_id, outcome)
         if outcome.get("labels") or outcome.get("execution") in ("aborted", "unknown"):
             self._label_reports[session_id, call_id] = request
-        return self._transport._outbox.put(request)
+        self._transport._outbox.put(request)
 
     def _exit(self) -> None:
         """Ends the session at the end of its `with` block, unless it may be resumed.
@@ -533,7 +529,6 @@ class BaseSession(Generic[CallType]):
             lost = self._lost_attempts.pop((os.getpid(), call.id), None)
             if lost and self._transport._outbox.withdraw(lost[1]):
                 call = lost[0]
-        call.tool = fields.get("tool") or ""
         if proposal := fields.get("proposal"):
             call.evidence_sessions = (*{item.get("session", "") for item in proposal["evidence"]},)
         call.body = encode_call(params, {**fields, "estimate": price, "attempt": call.attempt})
@@ -556,8 +551,6 @@ class BaseSession(Generic[CallType]):
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
         yield from self._deliver_labels()
-        if call.tool:
-            yield from self._wait_for_earlier_tools(call.tool)
         # A call counts as evidence only once it has been reported.
         for cited in call.evidence_sessions:
             yield from self._wait_for_reports(cited or self.id)
@@ -581,18 +574,6 @@ class BaseSession(Generic[CallType]):
         verdict = yield from self._decide(call, wait)
         self._reports_first |= verdict.await_report
         return verdict
-
-    def _wait_for_earlier_tools(self, tool: str) -> Steps[None]:
-        """Waits briefly for the reports that a rule on the order of calls may depend on.
-
-        A call does not wait for a success of its own tool, so that a loop is not slowed down.
-        """
-        timeout = self._transport._cluster.timeout / 4
-        for report, succeeded_tool in self._recent_reports.copy():
-            if succeeded_tool == tool:
-                continue
-            while not report.is_tried and monotonic() < report.queued_at + timeout:
-                yield 0.001
 
     def _deliver_labels(self) -> Steps[None]:
         """Sends the reports with labels or an unknown outcome before another call is evaluated.
@@ -933,9 +914,7 @@ class BaseCall:
             error = None
         if error is not None:
             self._outcome |= {"ok": False, "error": describe_error(error)}
-        fields = self._report_fields(allowed)
-        report = self._session._report(allowed.session_id, self.id, fields)
-        self._session._recent_reports.append((report, allowed.tool if fields.get("ok") else ""))
+        self._session._report(allowed.session_id, self.id, self._report_fields(allowed))
         self._span.end(error, self._outcome.get("ok", True))
 
 

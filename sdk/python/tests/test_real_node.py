@@ -30,7 +30,6 @@ from test_session import until
 from haltgate import ApprovalPending, AsyncHaltgate, Denied, Haltgate, Unavailable
 from haltgate._client_logic import Attempt
 from haltgate._http import Request, Response
-from haltgate._outbox import Report
 from haltgate.testing import Node
 
 BINARY = os.environ.get("HALTGATE_BIN") or shutil.which("haltgate")
@@ -176,7 +175,7 @@ def test_reported_labels_apply_to_the_next_call(
         model_prices = [{ model = "m", price = { input_usd = 1.0, output_usd = 1.0, cached_input_usd = 0.1 } }]""",
     )
     # Disable background delivery, to show that the labels do not depend on it.
-    monkeypatch.setattr(client._outbox, "put", lambda request: Report(request, 0, is_tried=True))
+    monkeypatch.setattr(client._outbox, "put", lambda *_: None)
     session = client.session(guard="no-untrusted")
     with session.call("read", {}) as call:
         call.done(labels=["untrusted"], model="m", tokens_in=1_000, tokens_cached=1_000)
