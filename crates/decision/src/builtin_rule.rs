@@ -75,8 +75,7 @@ impl Rule {
             Rule::P1 | Rule::R5 | Rule::Q3 | Rule::Q5 | Rule::R6 | Rule::Q6 => true,
             // A model often tries a tool that it may not use, and then continues with another one.
             Rule::P2 => false,
-            Rule::U1 => false,
-            Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 => false,
+            Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::U1 => false,
             Rule::P3 | Rule::R5b | Rule::Q1 | Rule::Q2 | Rule::Q4Rate | Rule::Q4Window => false,
             Rule::R7 | Rule::R8 | Rule::R9 | Rule::X | Rule::R10 => false,
         }
@@ -85,10 +84,9 @@ impl Rule {
     /// Returns whether a guard in observe mode only records a match of this rule.
     pub const fn is_observable(self) -> bool {
         match self {
-            Rule::U1 => false,
             Rule::P2 | Rule::P3 | Rule::R5 | Rule::R5b | Rule::R6 | Rule::R7 | Rule::R8 | Rule::R9 => true,
             Rule::Q3 | Rule::Q4Rate | Rule::Q4Window | Rule::Q5 | Rule::Q6 | Rule::X => true,
-            Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 => false,
+            Rule::K1 | Rule::K2 | Rule::R1 | Rule::R2 | Rule::R3 | Rule::R4 | Rule::U1 => false,
             Rule::P1 | Rule::Q1 | Rule::Q2 | Rule::R10 => false,
         }
     }

@@ -41,7 +41,7 @@ pub use input::{CallContext, CallInput};
 pub use predicate::{CHOICES_MAX, PATH_MAX, Predicate, TEXT_MAX, Test};
 pub use prerequisite::{Prerequisite, Successes};
 pub use rule_mask::RuleMask;
-pub use state_condition::{Justification, LabelTest, StateCondition};
+pub use state_condition::{LabelTest, ProposalMetrics, StateCondition};
 pub use value::Scalar;
 
 use crate::inspector_signal::{Signal, Signals};
@@ -126,7 +126,7 @@ impl Hits {
         rules: &[Rule],
         tool: &Tool<'_>,
         labels: &Labels,
-        justification: Justification,
+        proposal: ProposalMetrics,
         has_succeeded: impl Fn(&Prerequisite) -> bool,
     ) -> Hits {
         let mut unmet = RuleMask::default();
@@ -136,7 +136,7 @@ impl Hits {
         ) {
             if rule.given.as_ref().is_some_and(|given| {
                 !given.is_met(tool, labels)
-                    || !given.matches_justification(justification)
+                    || !given.matches_proposal(proposal)
                     || given.not_succeeded.as_ref().is_some_and(&has_succeeded)
             }) {
                 unmet.insert(index);
@@ -171,7 +171,7 @@ impl Hits {
     pub fn scoring_rules(self, rules: &[Rule]) -> impl Iterator<Item = &Rule> {
         selected(rules, self.matching.union(self.unresolved))
             .map(|(_, rule)| rule)
-            .filter(|rule| rule.scores())
+            .filter(|rule| rule.affects_level())
     }
 
     /// Combines the effects of the rules.
@@ -399,7 +399,7 @@ impl Rule {
     }
 
     /// Returns whether the rule can raise the risk level of a call.
-    pub fn scores(&self) -> bool {
+    pub fn affects_level(&self) -> bool {
         self.points.is_some() || self.level.is_some()
     }
 
@@ -411,7 +411,7 @@ impl Rule {
         context: &CallContext<'_>,
         fuel: &mut Fuel,
     ) -> bool {
-        if !(self.stops_calls() || self.scores()) || self.ignore_unresolved == Some(true) {
+        if !(self.stops_calls() || self.affects_level()) || self.ignore_unresolved == Some(true) {
             return false;
         }
         let mut may_match = |assumed: Signals| {
@@ -506,7 +506,7 @@ impl Rule {
             ("message", self.message.is_some()),
             (
                 "ignore_unresolved",
-                self.ignore_unresolved.is_some() && !self.scores(),
+                self.ignore_unresolved.is_some() && !self.affects_level(),
             ),
         ] {
             if is_set && !self.stops_calls() {

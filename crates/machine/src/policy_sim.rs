@@ -74,7 +74,7 @@ pub struct PolicySimulator {
     logged: BTreeMap<Key, Row>,
     /// The guards in `logged`, and the current guard of every other scope. This replaces entries
     /// that have been pruned.
-    completed: BTreeMap<Key, Row>,
+    logged_or_current: BTreeMap<Key, Row>,
     run_limits: BTreeMap<Digest, SharedGuard>,
     /// The labels that any guard so far has used. A session cannot have others, unless this contains
     /// the overflow label, which stands for all labels.
@@ -99,7 +99,7 @@ impl PolicySimulator {
             scope,
             candidate,
             logged: BTreeMap::new(),
-            completed: rows.collect(),
+            logged_or_current: rows.collect(),
             run_limits: BTreeMap::new(),
             used_labels: BTreeSet::new(),
             tracks_outcomes: false,
@@ -158,8 +158,8 @@ impl PolicySimulator {
             return Some(Prediction::Decided(recorded));
         }
         if !paths.is_supported
-            || !support::knows_facts(&inputs.enforced)
-            || !support::knows_call(&inputs.metadata)
+            || !support::supports_facts(&inputs.enforced)
+            || !support::supports_call(&inputs.metadata)
         {
             return Some(Prediction::Undecidable(Undecidable::Unsupported));
         }
@@ -206,7 +206,7 @@ impl PolicySimulator {
             ToolName::parse(&entry.tool_name).ok()?,
         );
         let session = self.sessions.get_mut(&entry.session_id)?;
-        let path = [&self.logged, &self.completed]
+        let path = [&self.logged, &self.logged_or_current]
             .into_iter()
             .find_map(|rows| GuardPath::for_session(rows, &session.row).ok())?;
         // The limits of runs and pruned guards are known only from the session's latest verdict.
@@ -283,7 +283,7 @@ impl PolicySimulator {
             self.run_limits.insert(guard.digest(), guard);
             return;
         };
-        for rows in [&mut self.logged, &mut self.completed] {
+        for rows in [&mut self.logged, &mut self.logged_or_current] {
             rows.insert(Key::Guard(scope.clone()), Row::SharedGuard(guard.clone()));
         }
         self.paths.clear();
@@ -303,11 +303,13 @@ impl PolicySimulator {
         let innermost_first = inputs.metadata.guards.iter().rev();
         let layers = Vec::from_iter(innermost_first.map_while(|digest| self.run_limits.get(digest)));
         // A stored guard can have the same digest as the limits of some run, so try fewer layers too.
-        let paths = [&self.logged, &self.completed].into_iter().find_map(|rows| {
-            (0..=layers.len())
-                .rev()
-                .find_map(|count| self.load_paths(rows, session.clone(), layers.get(..count)?, digest))
-        });
+        let paths = [&self.logged, &self.logged_or_current]
+            .into_iter()
+            .find_map(|rows| {
+                (0..=layers.len())
+                    .rev()
+                    .find_map(|count| self.load_paths(rows, session.clone(), layers.get(..count)?, digest))
+            });
         let paths = Arc::new(paths?);
         if self.paths.len() >= CACHED_PATHS_MAX {
             self.paths.clear();

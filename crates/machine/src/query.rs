@@ -327,7 +327,10 @@ fn build_view<R: Rows>(
         },
         account: runs::session_account(rows, &id, &session, &path)?,
         guard: path.effective().clone(),
-        guard_path: scopes.filter(|scope| !scope.is_run()).cloned().collect(),
+        guard_path: scopes
+            .filter(|scope| !scope.is_caller_supplied())
+            .cloned()
+            .collect(),
         limits: path.run_limits().cloned().collect(),
         labels: crate::guard::evaluate::labels(rows, &session, now)?,
         now,

@@ -207,7 +207,7 @@ impl GuardScope {
 
     /// Returns whether this is the scope of limits that a caller supplied for its run, or for a
     /// delegated session within that run.
-    pub fn is_run(&self) -> bool {
+    pub fn is_caller_supplied(&self) -> bool {
         matches!(self, Self::Run(..) | Self::Delegation(..))
     }
 }

@@ -117,7 +117,7 @@ class BaseSession(Generic[CallType]):
         # The IDs of the calls that are waiting for approval.
         self._pending_ids: set[str] = set()
         # Reports that restrict the session and may not be accepted yet, by session and call ID.
-        self._label_reports: dict[tuple[str, str], Request] = {}
+        self._restricting_reports: dict[tuple[str, str], Request] = {}
         self._renewer = HoldRenewer(transport)
         self._open_streams = OpenStreams()
         self._halt_listeners.append(self._open_streams.cut)
@@ -243,7 +243,7 @@ class BaseSession(Generic[CallType]):
         # The path is known only once this session is open.
         child._register_request = Request("POST", "", new_id(), encode_json(fields))
         # A label restricts the whole tree, so every session must wait for its delivery.
-        child._label_reports = self._label_reports
+        child._restricting_reports = self._restricting_reports
         return child
 
     def _new_delegate(self) -> Self:
@@ -418,10 +418,10 @@ class BaseSession(Generic[CallType]):
         self._watcher.notify(listener)
 
     def _report(self, session_id: str, call_id: str, outcome: Mapping[str, Any]) -> None:
-        """Queues an outcome report. `_deliver_labels` also gets one that restricts the session."""
+        """Queues an outcome report. `_deliver_restricting_reports` also gets one that restricts the session."""
         request = outcome_request(session_id, call_id, outcome)
         if outcome.get("labels") or outcome.get("execution") in ("aborted", "unknown"):
-            self._label_reports[session_id, call_id] = request
+            self._restricting_reports[session_id, call_id] = request
         self._transport._outbox.put(request)
 
     def _exit(self) -> None:
@@ -550,7 +550,7 @@ class BaseSession(Generic[CallType]):
     def _request(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         """Opens the session if necessary, and returns the verdict for a call."""
         yield from self._open()
-        yield from self._deliver_labels()
+        yield from self._deliver_restricting_reports()
         # A call counts as evidence only once it has been reported.
         for cited in call.evidence_sessions:
             yield from self._wait_for_reports(cited or self.id)
@@ -575,12 +575,12 @@ class BaseSession(Generic[CallType]):
         self._reports_first |= verdict.await_report
         return verdict
 
-    def _deliver_labels(self) -> Steps[None]:
+    def _deliver_restricting_reports(self) -> Steps[None]:
         """Sends the reports with labels or an unknown outcome before another call is evaluated.
 
         The outbox also sends these reports, but the cluster ignores duplicates.
         """
-        for (session_id, call_id), report in self._label_reports.copy().items():
+        for (session_id, call_id), report in self._restricting_reports.copy().items():
             try:
                 if not report.is_accepted:
                     yield from self._transport._report_steps(report)
@@ -598,7 +598,7 @@ class BaseSession(Generic[CallType]):
                         f"whose report failed: {str(error).removesuffix(f' ({error.reason})')}"
                     )
                     raise unavailable(error.reason, detail) from error
-            self._label_reports.pop((session_id, call_id), None)
+            self._restricting_reports.pop((session_id, call_id), None)
 
     def _decide(self, call: CallRequest, wait: float) -> Steps[Verdict]:
         call.session_id = self.id

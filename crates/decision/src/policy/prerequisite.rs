@@ -46,7 +46,7 @@ impl Successes {
     }
 
     /// Returns whether a success meets the prerequisite at the time `now`.
-    pub fn meet(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
+    pub fn satisfy(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
         self.reports.iter().any(|(pattern, at)| {
             *pattern == prerequisite.tool && prerequisite.within.is_none_or(|limit| now.since(*at) < limit)
         })

@@ -48,7 +48,7 @@ crate::stored! {
 /// The size of the justification in a call's proposal. The default describes a call without a
 /// proposal, so omitting the proposal never avoids a rule.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Justification {
+pub struct ProposalMetrics {
     /// The number of verified sources of evidence.
     pub evidence: u32,
     /// The number of characters in the purpose.
@@ -67,11 +67,11 @@ impl StateCondition {
     }
 
     /// Returns whether the conditions on the call's proposal are met.
-    pub(super) fn matches_justification(&self, justification: Justification) -> bool {
+    pub(super) fn matches_proposal(&self, proposal: ProposalMetrics) -> bool {
         let is_below = |value: u32, limit: Option<u32>| limit.is_none_or(|limit| value < limit);
-        is_below(justification.evidence, self.evidence_below)
-            && is_below(justification.purpose_chars, self.purpose_shorter_than)
-            && is_below(justification.alternatives, self.alternatives_below)
+        is_below(proposal.evidence, self.evidence_below)
+            && is_below(proposal.purpose_chars, self.purpose_shorter_than)
+            && is_below(proposal.alternatives, self.alternatives_below)
     }
 
     pub(super) fn is_met(&self, tool: &Tool<'_>, labels: &Labels) -> bool {

@@ -292,7 +292,7 @@ impl GuardPath {
 
     /// Iterates over the limits that the caller supplied for the session's run.
     pub fn run_limits(&self) -> impl Iterator<Item = &Guard> {
-        let layers = self.guards.iter().filter(|(scope, _)| scope.is_run());
+        let layers = self.guards.iter().filter(|(scope, _)| scope.is_caller_supplied());
         layers.map(|(_, guard)| &**guard)
     }
 

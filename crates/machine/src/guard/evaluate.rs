@@ -358,12 +358,12 @@ impl RuleEvaluation {
                     .cloned()
                     .collect()
             };
-            let justification = self.sources.justification(guard, call);
+            let proposal = self.sources.proposal_metrics(guard, call);
             let hits = hits.filter_by_state(
                 &guard.rules,
                 tool,
                 &self.findings.labels,
-                justification,
+                proposal,
                 &has_succeeded,
             );
             for rule in hits.matching_rules(&guard.rules) {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use audit::facts::ProposalSummary;
-use decision::policy::Justification;
+use decision::policy::ProposalMetrics;
 use decision::{Digest, RequestId, SessionId, ToolName, hex};
 
 use crate::command::PreExec;
@@ -64,10 +64,10 @@ impl Sources {
     }
 
     /// Returns what the guard's rules can test about the call's proposal.
-    pub fn justification(&self, guard: &Guard, call: &PreExec) -> Justification {
+    pub fn proposal_metrics(&self, guard: &Guard, call: &PreExec) -> ProposalMetrics {
         call.proposal
             .as_ref()
-            .map_or_else(Justification::default, |proposal| Justification {
+            .map_or_else(ProposalMetrics::default, |proposal| ProposalMetrics {
                 evidence: self.count_for(guard),
                 purpose_chars: count(proposal.purpose.trim().chars()),
                 alternatives: count(&proposal.alternatives),

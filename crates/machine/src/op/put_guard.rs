@@ -141,7 +141,7 @@ fn check_policy_signature(
 /// Validates one guard against the stored guards. `is_signed` is whether its bundle has a
 /// signature.
 pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyResult<()> {
-    if put.scope.is_run() {
+    if put.scope.is_caller_supplied() {
         return Err(Refusal::PermissionDenied(AccessError::Guard(put.scope.clone())).into());
     }
     let stored = rows.guard_or_deletion(&put.scope)?;

@@ -75,8 +75,8 @@ impl Paths {
         drop((old_labels, new_labels));
         // Another parent would bring its own halts and accounts, whose state was not recorded.
         let is_supported = old.named().map(|(id, _)| id).eq(new.named().map(|(id, _)| id))
-            && support::knows_guard(candidate)
-            && old.enforced().all(|(_, guard)| support::knows_guard(guard));
+            && support::supports_guard(candidate)
+            && old.enforced().all(|(_, guard)| support::supports_guard(guard));
         let changes_model_cost = support::MODEL_COST.iter().any(|setting| {
             !setting.is_equal(replaced, candidate)
                 || replaced.explicit_settings().contains(setting)
@@ -94,7 +94,7 @@ impl Paths {
     }
 
     /// Returns whether `read` gives the same result for both paths.
-    pub fn agree<'p, T: PartialEq>(&'p self, read: impl Fn(&'p GuardPath) -> T) -> bool {
+    pub fn have_same<'p, T: PartialEq>(&'p self, read: impl Fn(&'p GuardPath) -> T) -> bool {
         read(&self.old) == read(&self.new)
     }
 }
@@ -152,7 +152,7 @@ impl<'c> PastCall<'c> {
         // give the same price for every estimate.
         let has_same_price = match is_model_call {
             true => !paths.changes_model_cost,
-            false => paths.agree(|path| {
+            false => paths.have_same(|path| {
                 [None, Some(NanoUsd::ZERO)].map(|estimate| path.price(&command.tool, estimate))
             }),
         };

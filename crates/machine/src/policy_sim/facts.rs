@@ -132,7 +132,7 @@ fn update_budgets(facts: &mut Facts<'_>, call: &PastCall<'_>, evaluation: &RuleE
         .is_some_and(|max| facts.estimate > max);
 
     let [old_tokens, tokens] = [&paths.old, &paths.new].map(|path| path.expected_tokens(command.tokens));
-    let has_other_account = !paths.agree(|path| path.effective().budget_scope);
+    let has_other_account = !paths.have_same(|path| path.effective().budget_scope);
     let modes = || enforced_accounts(&paths.old).zip(enforced_accounts(&paths.new));
     if is_strict {
         // The enforced facts omit the balance of an account that was only observed.
@@ -173,13 +173,13 @@ fn update_counters(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool) 
     // A run with limits takes its counters from one session to the next.
     let is_known = call.root.has_counters && !(call.root.continues_run && path.run_limits().next().is_some());
     let if_known = |is_reached: bool| if is_known { is_reached } else { is_strict };
-    if !paths.agree(|path| path.effective().timeout) {
+    if !paths.have_same(|path| path.effective().timeout) {
         facts.timed_out = path
             .effective()
             .timeout
             .is_some_and(|limit| if_known(timed_out(session.first_call_at, now, limit)));
     }
-    if !paths.agree(|path| path.effective().max_total_calls) {
+    if !paths.have_same(|path| path.effective().max_total_calls) {
         facts.total_calls_reached = path
             .effective()
             .max_total_calls
@@ -210,7 +210,7 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
     facts.max_repeat = new.max_repeats_for(&call.command.tool);
     facts.error_amplification = new.error_amplification || new.error_signals_in_params;
     let bound = detector_bound(call, is_strict);
-    let counts_alike = call.paths.agree(|path| {
+    let counts_alike = call.paths.have_same(|path| {
         let breakers = &path.effective().breakers;
         (
             subagent(path, &call.command),
@@ -242,7 +242,7 @@ fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
     // The sessions of a delegation tree can share one history, which is not rebuilt.
     let is_shared =
         call.root.has_children && (path.ignores_subagents() || call.paths.old.ignores_subagents());
-    if !session.has_history || is_shared || !call.paths.agree(|path| subagent(path, &call.command)) {
+    if !session.has_history || is_shared || !call.paths.have_same(|path| subagent(path, &call.command)) {
         return Facts {
             same_tool: is_strict,
             repeats: u32::MAX,

@@ -263,8 +263,8 @@ fn recorded_result(
         .enumerate()
         .find(|(_, old)| old.id == rule.id)?;
     let [before, after] = [old, rule].map(|rule| {
-        let unresolved =
-            reads_inspection(rule).then_some((rule.stops_calls() || rule.scores(), rule.ignore_unresolved));
+        let unresolved = reads_inspection(rule)
+            .then_some((rule.stops_calls() || rule.affects_level(), rule.ignore_unresolved));
         (
             &rule.tags,
             &rule.when,

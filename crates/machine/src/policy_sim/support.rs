@@ -69,9 +69,9 @@ const VARIABLES: &[&str] = &[
 ];
 
 /// Returns whether the simulator understands everything in a guard.
-pub(super) fn knows_guard(guard: &SharedGuard) -> bool {
+pub(super) fn supports_guard(guard: &SharedGuard) -> bool {
     guard.explicit_settings().without(KNOWN) == SettingSet::EMPTY
-        && guard.rules.iter().all(knows_rule)
+        && guard.rules.iter().all(supports_rule)
         && guard.catalog().iter().all(|entry| {
             has_only!(entry, ToolFact::new(entry.tool.clone());
                 tool_type operation target adds_labels sinks blast_radius irreversible level inspect
@@ -79,7 +79,7 @@ pub(super) fn knows_guard(guard: &SharedGuard) -> bool {
         })
 }
 
-fn knows_rule(rule: &Rule) -> bool {
+fn supports_rule(rule: &Rule) -> bool {
     let mut variables = rule.expr.iter().flat_map(|expr| expr.variables());
     variables.all(|name| VARIABLES.contains(&name))
         && has_only!(rule, Rule::new(rule.id.clone(), rule.effect);
@@ -91,7 +91,7 @@ fn knows_rule(rule: &Rule) -> bool {
 }
 
 /// Returns whether the simulator understands all facts of a recorded verdict.
-pub(super) fn knows_facts(facts: &Facts<'_>) -> bool {
+pub(super) fn supports_facts(facts: &Facts<'_>) -> bool {
     has_only!(facts, Facts::default();
         halt pause status malformed circuit_tripped nonce digest nonce_seen delegation_failed
         tool_not_allowed model_not_allowed type_not_allowed operation_not_allowed policy_denied
@@ -103,7 +103,7 @@ pub(super) fn knows_facts(facts: &Facts<'_>) -> bool {
 }
 
 /// Returns whether the simulator understands everything that an entry records about its call.
-pub(super) fn knows_call(metadata: &CallMetadata<'_>) -> bool {
+pub(super) fn supports_call(metadata: &CallMetadata<'_>) -> bool {
     has_only!(metadata, CallMetadata::default();
         guards model estimated_tokens inspectors signals rules labels points level exceeded_meter
         subagent input_tokens max_output_tokens price_table fallback_price hosted_tools proposal
@@ -112,7 +112,7 @@ pub(super) fn knows_call(metadata: &CallMetadata<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Facts, KNOWN, Setting, knows_facts};
+    use super::{Facts, KNOWN, Setting, supports_facts};
 
     #[test]
     fn every_setting_is_classified() {
@@ -125,11 +125,11 @@ mod tests {
 
     #[test]
     fn unlisted_fact_is_not_known() {
-        assert!(knows_facts(&Facts {
+        assert!(supports_facts(&Facts {
             opaque: true,
             ..Facts::default()
         }));
-        assert!(!knows_facts(&Facts {
+        assert!(!supports_facts(&Facts {
             budget_off: true,
             ..Facts::default()
         }));

@@ -289,7 +289,7 @@ impl Session {
     pub(crate) fn has_succeeded(&self, prerequisite: &Prerequisite, now: Timestamp) -> bool {
         self.successes
             .as_ref()
-            .is_some_and(|successes| successes.meet(prerequisite, now))
+            .is_some_and(|successes| successes.satisfy(prerequisite, now))
     }
 
     /// Returns the sessions above a delegated session, from its parent to the root.

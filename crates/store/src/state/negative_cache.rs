@@ -29,7 +29,7 @@ impl KeyFilter {
     /// Returns whether the filter applies to this kind of key. The limits of runs are left out,
     /// because there can be many, and they are read only if they exist.
     pub fn covers(key: &Key) -> bool {
-        matches!(key, Key::Halt(_)) || matches!(key, Key::Guard(scope) if !scope.is_run())
+        matches!(key, Key::Halt(_)) || matches!(key, Key::Guard(scope) if !scope.is_caller_supplied())
     }
 
     /// Returns `true` if the row certainly does not exist. The first call loads the keys from `db`.
