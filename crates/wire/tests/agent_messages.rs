@@ -435,6 +435,10 @@ fn invalid_report_field_gives_a_warning_and_keeps_the_cost() {
         let fields: Vec<_> = parsed.warnings.iter().map(|warning| &*warning.field).collect();
         assert_eq!(fields, [field]);
         assert_eq!(parsed.report.actual, Some(NanoUsd::new(5_000_000_000)), "{field}");
+        assert_eq!(
+            parsed.report.execution == machine::command::Execution::Unknown,
+            field == "execution"
+        );
         assert!(parsed.report.labels.unwrap().contains("untrusted"), "{field}");
     }
 }

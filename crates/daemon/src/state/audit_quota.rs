@@ -15,7 +15,6 @@ use std::sync::Arc;
 use cluster::{Clock as _, Node, SystemClock};
 use decision::{OrganizationId, Timestamp};
 use machine::Command;
-use machine::row::detector::Severity;
 use machine::row::{AuditUsage, Fault, Key, Read as _, Row, Rows};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError};
@@ -85,7 +84,8 @@ impl AuditQuota {
             Command::OpenConsole(_) => true,
             // A rejected check-in would pause the detector's scope.
             Command::CheckIn(_) => true,
-            Command::DetectorReport(report) => report.severity != Severity::Low,
+            // A detector runs unattended, so it may exceed the quota only to stop a running scope.
+            Command::DetectorReport(_) => false,
             _ => rpc.is_stop(),
         };
         let organization = command.by().and_then(|by| by.organization.as_ref());

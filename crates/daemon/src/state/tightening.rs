@@ -4,7 +4,8 @@
 //! That is harmless, because the result decides only whether the command may use disk space. The
 //! state machine still authorizes and validates it.
 
-use machine::command::{ApprovalDecision, Limit, MeterChange, Principal, PutGuard, Request};
+use machine::command::{ApprovalDecision, HaltMode, Limit, MeterChange, Principal, PutGuard, Request};
+use machine::row::detector::Severity;
 use machine::row::meter::Meter;
 use machine::row::{Account, Fault, IdempotencyRecord, Read as _, Requester, Rows};
 use machine::{Command, query};
@@ -55,6 +56,15 @@ async fn tightens_guards(
 fn tightens_without_guards(rows: &impl Rows, command: &Command) -> Result<bool, Fault> {
     Ok(match command {
         Command::Decide(decide) => decide.decision == ApprovalDecision::Reject,
+        Command::DetectorReport(report) => {
+            let mode = match report.severity {
+                Severity::Low => None,
+                Severity::Medium => Some(HaltMode::Pause),
+                Severity::High => Some(HaltMode::Halt),
+            };
+            (query::exists(rows, &report.scope)? && mode > query::detector_mode(rows, &report.scope)?)
+                || is_retry(rows, &report.by, &report.request)?
+        }
         Command::AdjustSpend(adjust) => !adjust.amount.is_negative(),
         // An allocation cannot be lowered or suspended, so returning it is the way to stop it.
         Command::ReturnAllocation(_) => true,

@@ -258,6 +258,25 @@ async fn users_can_tighten_limits_after_their_quota_is_used_up() {
     assert!(!is_accepted(async || put("mixed", "max_total_calls = 4").await).await);
     assert!(is_accepted(async || set("suspend", Limit::Suspended(())).await).await);
     assert!(!is_accepted(async || set("resume", Limit::AmountNanos(1)).await).await);
+
+    // A detector can stop a running agent, but cannot keep adding reports and halts.
+    let detector = node.connect("org/acme/detector/spend").await.unwrap();
+    for (id, agent, severity, expected) in [
+        ("low", "bot-1", admin::Severity::Low, false),
+        ("invented", "nobody", admin::Severity::High, false),
+        ("stop", "bot-1", admin::Severity::High, true),
+        ("again", "bot-1", admin::Severity::High, false),
+    ] {
+        let request = admin::DetectorsReportRequest {
+            request_id: id.to_owned(),
+            scope: format!("org/acme/agent/{agent}"),
+            severity: severity.into(),
+            reason: "test".to_owned(),
+        };
+        let client = admin::detectors_client::DetectorsClient::new(detector.clone());
+        let send = async || client.clone().report(request.clone()).await.map(drop);
+        assert_eq!(is_accepted(send).await, expected, "{id}");
+    }
     engage(&node, "org/acme").await;
     node.stop().await;
 }

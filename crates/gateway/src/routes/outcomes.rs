@@ -245,9 +245,9 @@ impl Outcome {
             Some("aborted") => proto::Execution::Aborted,
             Some("unknown") => proto::Execution::Unknown,
             Some(_) => {
-                let warning = "execution: ignored, because it is not completed, not_started, paused, aborted or unknown";
+                let warning = "execution: treated as unknown, because it is not completed, not_started, paused or aborted";
                 warnings.push(warning.to_owned());
-                proto::Execution::Completed
+                proto::Execution::Unknown
             }
         };
         let (error_message, partial) = (self.error.unwrap_or_default(), self.partial.unwrap_or(false));

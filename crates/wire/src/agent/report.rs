@@ -188,6 +188,8 @@ impl Warnings {
 
 fn execution(message: &proto::PostExecNotification, warnings: &mut Warnings) -> Execution {
     match warnings.ignore_invalid(parse_enum("execution", message.execution)) {
+        // A report is never rejected, but an unknown value must not pass for a known outcome.
+        None if !message.partial => Execution::Unknown,
         None | Some(proto::Execution::Completed) => Execution::Completed,
         Some(_) if message.partial => {
             warnings.add(

@@ -97,7 +97,31 @@ fn verdicts_of_random_commands_replay_from_the_export() {
         verdicts: verdicts.len().try_into().unwrap(),
     };
     assert_eq!(verify_export(&chain, true).unwrap(), Some(all));
-    assert!(verdicts.iter().any(|entry| entry.reason.starts_with("observe:")));
+    // The commands must have used each optional feature.
+    for reason in [
+        "observe:",
+        "level:",
+        "level_exceeded:",
+        "evidence_missing",
+        "delegated by",
+        "unresolved_execution",
+        "the detector",
+        "policy:order",
+        "invalid_amount:",
+    ] {
+        assert!(
+            chain.iter().any(|entry| entry.reason.starts_with(reason)),
+            "{reason}"
+        );
+    }
+    for kind in [
+        Kind::ApprovalVoted,
+        Kind::CallAborted,
+        Kind::CallReconciled,
+        Kind::DetectorReport,
+    ] {
+        assert!(chain.iter().any(|entry| entry.kind == kind), "{kind}");
+    }
     for entry in &chain {
         assert!(audit::facts::lines(entry).is_some(), "{entry:?}");
         assert!(
