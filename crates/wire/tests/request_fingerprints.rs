@@ -123,6 +123,7 @@ fn fingerprint_covers_every_relevant_field() {
     let mut unchecked = requests_with_id();
     check_agent_requests(&mut unchecked);
     check_delegation(&mut unchecked);
+    check_detector_commands(&mut unchecked);
     check_session_commands(&mut unchecked);
     check_open_call_commands(&mut unchecked);
     check_budget_commands(&mut unchecked);
@@ -1126,6 +1127,55 @@ fn check_open_call_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) 
                 message.agent = text("org/acme/agent/b")
             }),
             ("outcome", Changed, |message| message.outcome = text("executed")),
+        ],
+    );
+}
+
+fn check_detector_commands(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
+    let base = admin::DetectorsReportRequest {
+        request_id: text("r"),
+        scope: text("org/a"),
+        severity: admin::Severity::Low.into(),
+        reason: text("test"),
+    };
+    let request = |message: &_| wire::admin::detector::report(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "DetectorsReportRequest",
+        &base,
+        request,
+        &[
+            ("scope", Changed, |message| message.scope = text("org/b")),
+            ("severity", Changed, |message| {
+                message.set_severity(admin::Severity::High)
+            }),
+            ("reason", Changed, |message| message.reason = text("other")),
+        ],
+    );
+
+    let base = admin::DetectorsRequireRequest {
+        request_id: text("r"),
+        detector: text("a"),
+        scope: text("org/a"),
+        period_seconds: 60,
+        ..Default::default()
+    };
+    let request = |message: &_| wire::admin::detector::require(message, caller()).unwrap().request;
+    check_fields(
+        unchecked,
+        "DetectorsRequireRequest",
+        &base,
+        request,
+        &[
+            ("detector", Changed, |message| message.detector = text("b")),
+            ("scope", Changed, |message| message.scope = text("org/b")),
+            ("period_seconds", Changed, |message| message.period_seconds = 61),
+            ("remove", Changed, |message| {
+                (message.remove, message.period_seconds) = (true, 0)
+            }),
+            ("justification", Changed, |message| {
+                message.justification = text("other")
+            }),
         ],
     );
 }

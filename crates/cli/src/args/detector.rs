@@ -24,7 +24,9 @@ pub enum Detector {
         #[arg(long, value_name = "TEXT")]
         reason: String,
     },
-    /// Tell the cluster that a detector is running. This needs the detector's certificate.
+    /// Tell the cluster that a detector is running.
+    ///
+    /// This needs the detector's certificate.
     #[command(after_help = examples!["haltgate detector check-in --cert detector.crt --key detector.key"])]
     CheckIn(RemoteArgs),
     /// Pause a scope whenever a detector stops checking in.
@@ -44,7 +46,9 @@ pub enum Detector {
     /// List the detectors that must check in.
     #[command(after_help = examples!["haltgate detector list"])]
     List(RemoteArgs),
-    /// Show whether a detector has halted a scope (VIOLATED), paused it (DEGRADED) or neither (VALID).
+    /// Show whether a detector has stopped a scope.
+    ///
+    /// This prints VIOLATED for a halt, DEGRADED for a pause, and VALID otherwise.
     #[command(after_help = examples!["haltgate detector integrity org/acme/agent/bot-1"])]
     Integrity {
         #[command(flatten)]

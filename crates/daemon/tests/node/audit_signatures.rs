@@ -46,4 +46,5 @@ async fn entries_are_signed_only_on_request() {
             assert_eq!(response.entry.as_ref(), Some(expected));
         }
     }
+    node.stop().await;
 }

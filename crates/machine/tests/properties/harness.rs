@@ -70,6 +70,23 @@ impl Harness {
                 request,
             })])?;
         }
+        // Remove the check-in requirements, which would otherwise keep pausing their scopes.
+        let removals = self.rows.iter().filter_map(|(key, row)| match (key, row) {
+            (Key::CheckIn((_, detector)), Row::CheckInRequirement(requirement)) => {
+                Some(Command::RequireCheckIn(machine::command::RequireCheckIn {
+                    by: root(),
+                    detector: detector.clone(),
+                    scope: requirement.scope.clone(),
+                    period_seconds: None,
+                    justification: String::new(),
+                    request: request(&format!("remove-{}", requirement.scope), ""),
+                }))
+            }
+            _ => None,
+        });
+        for removal in Vec::from_iter(removals) {
+            self.commit(vec![removal])?;
+        }
         // Release the halts, because the state machine retains some rows for as long as a halt is
         // engaged. Two users release each halt, in case the two-person rule applies.
         let engaged = |(key, row): (&Key, &Row)| match (key, row) {
