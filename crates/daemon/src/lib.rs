@@ -37,8 +37,8 @@ mod telemetry;
 mod tls;
 mod verdict_pipeline;
 
-pub use audit_index::{AuditIndex, SampleLog};
 #[cfg(feature = "testing")]
+pub use audit_index::{AuditIndex, SampleLog};
 pub use cluster::PROBE_ORGANIZATION;
 pub use cluster::{Clock, SystemClock};
 pub use config::{Config, ConfigError};
