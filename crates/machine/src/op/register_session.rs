@@ -40,8 +40,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
         let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
         return Err(ctx.permission_denied(by, AccessError::Scope(scope)));
     }
-    discard_obsolete_reply(ctx, register)?;
-    ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
+    let obsolete = take_obsolete_reply(ctx, register)?;
+    let result = ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
         let limits = session_lookup::new_limits(&*ctx.rows, register)??;
         let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
         // Load the session again, because its staleness depends on the current log time.
@@ -62,27 +62,38 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
             guard,
             position: ctx.position(sequence),
         })))
-    })
+    });
+    // A refused command must not change the state.
+    if let (Err(_), Some(record)) = (&result, obsolete) {
+        ctx.save(record);
+    }
+    result
 }
 
-/// Discards the stored reply of this request if its session no longer exists, so that a retry opens
-/// a new session instead of returning an unusable ID.
-fn discard_obsolete_reply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult<()> {
+/// Removes and returns the stored reply of this request if its session no longer exists, so that a
+/// retry opens a new session instead of returning an unusable ID.
+fn take_obsolete_reply(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+) -> ApplyResult<Option<Record<IdempotencyRecord>>> {
     let Some(request) = &register.request else {
-        return Ok(());
+        return Ok(None);
     };
     let id = (Requester::identity(&register.by), request.id.clone());
     if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)?
-        && let StoredReply::Reply(reply) = recorded.row.reply_for(request)?
+        && let StoredReply::Reply(reply) = recorded.row.clone().reply_for(request)?
         && let Reply::Registered(registered) = *reply
     {
         match ctx.session(&registered.session) {
             Ok(_) => {}
-            Err(ApplyError::Refused(_)) => ctx.remove::<IdempotencyRecord>(&id),
+            Err(ApplyError::Refused(_)) => {
+                ctx.remove::<IdempotencyRecord>(&id);
+                return Ok(Some(recorded));
+            }
             Err(fault @ ApplyError::Fault(_)) => return Err(fault),
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Resumes an existing session of the agent, and makes it active again if it is stale.

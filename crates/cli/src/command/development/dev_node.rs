@@ -36,6 +36,10 @@ const DEFAULT_PORTS: Ports = Ports {
 };
 /// How long to wait for the node to become ready.
 pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for an initialized node to report that it is ready. A node under an emergency
+/// stop never does.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The file that sets the environment variables for an agent.
 const AGENT_ENV_FILE: &str = "agent-env";
 /// The settings that a development node adds to its configuration file. The node logs only
@@ -108,6 +112,21 @@ pub async fn run(args: Dev, selected_context: Option<String>, output: Output) ->
         result = Box::pin(dev_node.set_up(output)) => result?,
     };
     node.await.map_err(node_error)
+}
+
+/// Waits for the node's next readiness check. Until then, `haltgate status` would report the new
+/// cluster as degraded.
+async fn wait_until_ready(remote: &Remote) {
+    let poll = async {
+        while remote
+            .call(admin::ClusterStatusRequest::default())
+            .await
+            .is_ok_and(|status| !status.ready)
+        {
+            tokio::time::sleep(READINESS_POLL_INTERVAL).await;
+        }
+    };
+    let _timed_out = tokio::time::timeout(READINESS_TIMEOUT, poll).await;
 }
 
 /// Creates the node's directory with a `.gitignore` file, so that Git and ripgrep skip its keys. An
@@ -210,6 +229,7 @@ impl DevNode {
         );
         let remote = Remote::new(endpoints, &credentials, STARTUP_TIMEOUT)?;
         let key = self.api_key(&remote).await?;
+        wait_until_ready(&remote).await;
         let value = json!({
             "grpc": self.grpc, "https": self.https, "http": self.http, "ca": credentials.ca, "key": key,
             "organization": ORGANIZATION, "agent": AGENT, "socket": self.socket,
