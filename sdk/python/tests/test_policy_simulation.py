@@ -136,6 +136,8 @@ class Api:
             if number % CALLS_PER_SESSION == 0:
                 if session:
                     self.post(f"sessions/{session}/end", {})
+                    # That route reads no body, so the node may close the connection.
+                    self.connection.close()
                 session = self.post("sessions", {})["session"]
             call = call if generator.random() < 0.2 else random_call(generator)
             verdicts = [self.check(session, call, config) for config in candidates]
