@@ -32,6 +32,7 @@ const LAYERS: &[&str] = &[
     "row::price",
     "row::delegation",
     "row::guard",
+    "row::shared_guard",
     "row::halt",
     "row::budget_hold",
     "row::call_history",

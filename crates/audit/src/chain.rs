@@ -34,6 +34,18 @@ impl ChainHead {
             hash: [0; 32],
         }
     }
+
+    /// Appends an entry by setting its chain ID, sequence number, entry ID and previous hash, and
+    /// moves this head to it.
+    pub fn append(&mut self, entry: &mut Entry) {
+        // This cannot saturate in practice: at one entry per nanosecond, it would take 584 years.
+        self.sequence = self.sequence.saturating_add(1);
+        entry.sequence = self.sequence;
+        entry.entry_id = entry_id(entry.timestamp, &self.chain_id, self.sequence);
+        entry.previous_hash = self.hash;
+        entry.chain_id.clone_from(&self.chain_id);
+        self.hash = canonical_encoding::hash(entry);
+    }
 }
 
 /// The result of appending an entry with [`link`].
@@ -45,19 +57,10 @@ pub struct Linked {
     pub head: ChainHead,
 }
 
-/// Appends an entry after `head` by setting its chain ID, sequence number, entry ID and previous
-/// hash.
-pub fn link(head: &ChainHead, entry: Entry) -> Linked {
-    // This cannot saturate in practice: at one entry per nanosecond, it would take 584 years.
-    let sequence = head.sequence.saturating_add(1);
-    let entry = Entry {
-        sequence,
-        entry_id: entry_id(entry.timestamp, &head.chain_id, sequence),
-        previous_hash: head.hash,
-        chain_id: head.chain_id.clone(),
-        ..entry
-    };
-    let head = ChainHead::at(&entry);
+/// Appends an entry to a copy of `head`. See [`ChainHead::append`].
+pub fn link(head: &ChainHead, mut entry: Entry) -> Linked {
+    let mut head = head.clone();
+    head.append(&mut entry);
     Linked { entry, head }
 }
 

@@ -341,6 +341,13 @@ fn baseline<'f>(nonce: Option<u64>, digest: Option<Digest>) -> Facts<'f> {
     }
 }
 
+impl<'f> CallMetadata<'f> {
+    /// Decodes only the metadata of a verdict, which is faster than [`DecisionInputs::from_entry`].
+    pub fn from_verdict(entry: &'f Entry) -> Option<Self> {
+        Self::default().read(&mut facts_decoder(entry)?)
+    }
+}
+
 impl<'f> DecisionInputs<'f> {
     /// Computes the decision.
     ///

@@ -10,7 +10,7 @@
 //! entry. These signatures are not stored. [`SealedRange`] computes them on request.
 
 use crate::canonical_encoding::{self, push_with_length};
-use crate::chain::is_chain_leading_to;
+use crate::chain::{ChainHead, is_chain_leading_to};
 use crate::crypto::keyring::{KeyRing, PublicKey};
 use crate::crypto::signer::Signer;
 use crate::entry::Entry;
@@ -52,17 +52,26 @@ pub fn seal(signer: &Signer, entries: &[Entry]) -> Result<Seal, Error> {
     if u64::try_from(entries.len()).unwrap_or(u64::MAX) > max || !is_chain_leading_to(earlier, last) {
         return Err(Error::InvalidSealRange { max });
     }
-    let (from, to) = (earlier.first().unwrap_or(last).sequence, last.sequence);
-    let message = chain_message(&last.chain_id, from, to, &canonical_encoding::hash(last));
-    Ok(Seal {
-        from,
-        to,
-        key_id: signer.key_id().to_owned(),
-        chain_signature: signer.sign(&message),
-    })
+    Ok(Seal::sign(
+        signer,
+        earlier.first().unwrap_or(last).sequence,
+        &ChainHead::at(last),
+    ))
 }
 
 impl Seal {
+    /// Signs the range from the entry `from` to the entry `last`. This authenticates the earlier
+    /// entries only if the caller has checked or computed their links.
+    pub fn sign(signer: &Signer, from: u64, last: &ChainHead) -> Self {
+        let message = chain_message(&last.chain_id, from, last.sequence, &last.hash);
+        Self {
+            from,
+            to: last.sequence,
+            key_id: signer.key_id().to_owned(),
+            chain_signature: signer.sign(&message),
+        }
+    }
+
     /// Returns the number of entries in the range.
     pub fn entry_count(&self) -> usize {
         usize::try_from(self.to.saturating_add(1).saturating_sub(self.from)).unwrap_or(usize::MAX)

@@ -58,10 +58,9 @@ impl ActiveHalts {
         path: &GuardPath,
     ) -> Result<Self, Fault> {
         let mut halts = Self::default();
-        let mut enclosing = vec![HaltScope::Global, HaltScope::Organization, HaltScope::Agent];
-        enclosing.extend(path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string())));
-        enclosing.push(HaltScope::Session);
-        for kind in enclosing {
+        let outer = [HaltScope::Global, HaltScope::Organization, HaltScope::Agent];
+        let guards = path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string()));
+        for kind in outer.into_iter().chain(guards).chain([HaltScope::Session]) {
             if let Some(scope) = stored_scope(&kind, session, id)
                 && let Some(halt) = rows.halt(&scope)?
             {

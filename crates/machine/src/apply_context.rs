@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use audit::{Entry, Kind, Linked, link};
+use audit::{Entry, Kind};
 use decision::{CredentialId, DenyReason, Digest, OrganizationId, RequestId, SessionId, Timestamp, hex};
 
 use crate::command::{Batch, Command, Principal, Request};
@@ -174,8 +174,12 @@ impl<'t> ApplyContext<'t> {
             let since = self.cluster.now;
             self.cluster.leader_term = Some(LeaderTerm { term, since });
         }
-        self.seed = Digest::sha256(&[batch.seed.as_slice(), &ordinal.to_be_bytes()].concat());
+        self.seed = Digest::sha256_parts(&[&batch.seed, &ordinal.to_be_bytes()]);
         self.random_count = 0;
+        // Most commands append one entry.
+        if ordinal == 0 {
+            self.entries.reserve(batch.commands.len());
+        }
         (self.proof, self.clock) = (None, batch.clock);
         let index = usize::try_from(ordinal).unwrap_or(usize::MAX);
         self.authenticated_by_node = batch.authenticated_by_node.get(index).and_then(Option::as_ref);
@@ -195,9 +199,7 @@ impl<'t> ApplyContext<'t> {
     pub fn close(mut self) -> (Vec<Entry>, Vec<Event>) {
         if self.initialized {
             self.rows.put(Key::Cluster, Row::Cluster(self.cluster));
-            let mut changes = Vec::new();
-            self.rows.append_changes(&mut changes);
-            self.chain.add_changes(&changes);
+            self.chain.add_changes(self.rows.finish_batch());
             self.rows.put(Key::Chain, Row::Chain(self.chain));
         }
         (self.entries, self.events)
@@ -458,10 +460,9 @@ impl<'t> ApplyContext<'t> {
         if self.proof.is_some() && signed_command::from_entry(&entry).is_some() {
             entry.signed_command.clone_from(&self.proof);
         }
-        let Linked { entry, head } = link(&self.chain.head, entry);
+        self.chain.head.append(&mut entry);
         // The frontier is the right edge of the Merkle tree over all entries.
-        self.chain.frontier.push(&head.hash);
-        self.chain.head = head;
+        self.chain.frontier.push(&self.chain.head.hash);
         self.entries.push(entry);
         self.chain.head.sequence
     }
@@ -508,8 +509,7 @@ impl<'t> ApplyContext<'t> {
 
     pub fn random(&mut self) -> [u8; 32] {
         self.random_count = self.random_count.saturating_add(1);
-        let source = [self.seed.as_bytes().as_slice(), &self.random_count.to_be_bytes()].concat();
-        *Digest::sha256(&source).as_bytes()
+        *Digest::sha256_parts(&[self.seed.as_bytes(), &self.random_count.to_be_bytes()]).as_bytes()
     }
 
     /// Generates an ID that consists of the prefix and 16 random bytes in hexadecimal.

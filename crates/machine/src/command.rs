@@ -489,7 +489,10 @@ impl PreExec {
     /// Returns the tool name in lowercase. Per-tool call limits and loop detection use this form,
     /// so that changing the case does not evade them.
     pub fn lowercase_tool(&self) -> ToolName {
-        ToolName::parse(&self.tool.as_str().to_ascii_lowercase()).unwrap_or_else(|_| self.tool.clone())
+        let name = self.tool.as_str();
+        let has_uppercase = name.bytes().any(|byte| byte.is_ascii_uppercase());
+        let lowercase = has_uppercase.then(|| ToolName::parse(&name.to_ascii_lowercase()).ok());
+        lowercase.flatten().unwrap_or_else(|| self.tool.clone())
     }
 }
 

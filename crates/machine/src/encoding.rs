@@ -13,7 +13,7 @@ pub fn bytes<T: Encode<()>>(value: &T) -> Vec<u8> {
 }
 
 /// Appends the on-disk encoding of a value to `bytes`.
-pub(crate) fn append<T: Encode<()>>(value: &T, bytes: &mut Vec<u8>) {
+pub fn append<T: Encode<()>>(value: &T, bytes: &mut Vec<u8>) {
     #[expect(
         clippy::expect_used,
         reason = "a derived encoder fails only if its writer fails, and this writer is infallible"

@@ -39,6 +39,7 @@ pub mod revocation;
 pub mod run;
 pub mod scope_state;
 pub mod session;
+pub(crate) mod shared_guard;
 pub mod ticket;
 pub mod usage;
 
@@ -65,8 +66,7 @@ pub use decision::{HaltMode, Limit};
 pub use detector::{CheckInRequirement, DetectorId};
 pub use erasure::Erasure;
 pub use guard::{
-    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, SharedGuard, ToolLimit, TripPolicy,
-    Unsettled, Window,
+    BudgetScope, Guard, LatchScope, PauseScope, RecordArguments, ToolLimit, TripPolicy, Unsettled, Window,
 };
 pub use halt::{HALT_HISTORY_MAX, Halt, HaltChange, PendingRelease, SECOND_APPROVAL_TIMEOUT};
 pub use idempotency::{IdempotencyRecord, REQUEST_RETENTION, StoredReply};
@@ -81,11 +81,12 @@ pub use session::{
     PendingCall, REJECTED_MAX, SESSION_RETENTION, SESSION_STALE_AFTER, SESSION_TTL, Session, SessionStatus,
     Trip, WINDOWS_MAX,
 };
+pub use shared_guard::SharedGuard;
 pub use ticket::{Authorization, Ticket};
 use usage::{Interval, UsageName, UsageOwner};
 pub use usage::{UsageAgents, UsagePeriod, UsageTotals};
 
-pub use crate::encoding::bytes;
+pub use crate::encoding::{append, bytes};
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
 decision::stored! {

@@ -6,8 +6,9 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use crate::encoding::{append, bytes};
+use crate::encoding::append;
 use crate::row::{Fault, Key, Row, Rows};
 
 /// The most guards or agents that one command reads to find out whether a guard or an account is
@@ -18,8 +19,8 @@ pub(crate) const SCAN_MAX: usize = 4_096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "almost all changes are puts")]
 pub enum Change {
-    /// Writes a row. The last field is the row's on-disk encoding.
-    Put(Key, Row, Vec<u8>),
+    /// Writes a row.
+    Put(Key, Row),
     /// Deletes a row.
     Delete(Key),
 }
@@ -28,10 +29,10 @@ pub enum Change {
 pub trait RowsMut: Rows {
     fn put(&mut self, key: Key, row: Row);
     fn delete(&mut self, key: Key);
-    /// Finishes the current batch, and appends its changes to `buffer` in key order. Each change is
-    /// encoded as a CBOR pair of the key and the row, or null for a deletion. The chain row is left
-    /// out, because it stores the digest of these changes.
-    fn append_changes(&mut self, buffer: &mut Vec<u8>);
+    /// Finishes the current batch, and returns its changes in key order. Each change is encoded as a
+    /// CBOR pair of the key and the row, or null for a deletion. The chain row is left out, because
+    /// it stores the digest of these changes.
+    fn finish_batch(&mut self) -> &[u8];
 }
 
 /// Lets an overlay be the base of another one, which can validate changes without applying them.
@@ -49,18 +50,21 @@ impl Rows for &(dyn RowsMut + '_) {
 #[derive(Debug)]
 struct OverlayEntry {
     row: Option<Row>,
-    /// The on-disk encoding. It is empty until the current batch has finished.
-    bytes: Vec<u8>,
+    /// The location of the row's on-disk encoding in `Overlay::encoded`, or `None` if the row has
+    /// changed in the current batch.
+    encoding: Option<Range<usize>>,
 }
 
 /// A set of uncommitted changes on top of the rows in `R`.
 #[derive(Debug)]
 pub struct Overlay<'a, R> {
     base: &'a R,
-    /// The changes of finished batches.
-    finished_batches: BTreeMap<Key, OverlayEntry>,
-    /// The changes of the current batch, which take precedence.
-    current_batch: BTreeMap<Key, OverlayEntry>,
+    /// The position of each changed row in `entries`. The rows are not in the map itself, because
+    /// every insertion would move several of them.
+    positions: BTreeMap<Key, usize>,
+    entries: Vec<OverlayEntry>,
+    /// The encoded changes of the finished batches.
+    encoded: Vec<u8>,
     /// Speeds up repeated scans from the same start key. The pair is `(start, last_shadowed)`. A
     /// base row is shadowed if this overlay has replaced or deleted it. All base rows from `start`
     /// to `last_shadowed` are shadowed, so the next scan from `start` skips them.
@@ -73,9 +77,9 @@ pub struct Overlay<'a, R> {
 impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         match self
-            .current_batch
+            .positions
             .get(key)
-            .or_else(|| self.finished_batches.get(key))
+            .and_then(|position| self.entries.get(*position))
         {
             Some(entry) => Ok(entry.row.clone()),
             None => self.base.read(key),
@@ -95,9 +99,7 @@ impl<R: Rows> Rows for Overlay<'_, R> {
             .base
             .scan(base_from, until, limit.saturating_add(change_count))?;
         // Remember how far the shadowed rows at the start of the range now extend.
-        let is_shadowed = |(key, _): &&(Key, Row)| {
-            self.finished_batches.contains_key(key) || self.current_batch.contains_key(key)
-        };
+        let is_shadowed = |(key, _): &&(Key, Row)| self.positions.contains_key(key);
         let last_shadowed = found.iter().take_while(is_shadowed).last();
         let shadowed = last_shadowed
             .map(|(key, _)| (from.clone(), key.clone()))
@@ -120,52 +122,56 @@ impl<'a, R: Rows> Overlay<'a, R> {
     pub fn over(base: &'a R) -> Self {
         Self {
             base,
-            finished_batches: BTreeMap::new(),
-            current_batch: BTreeMap::new(),
+            positions: BTreeMap::new(),
+            entries: Vec::new(),
+            encoded: Vec::new(),
             shadowed: RefCell::default(),
         }
     }
 
     /// Returns the changes in key order.
-    pub fn into_changes(mut self) -> Vec<Change> {
-        self.finish_batch(|_, _| ());
-        self.finished_batches
-            .into_iter()
-            .map(|(key, entry)| match entry.row {
-                Some(row) => Change::Put(key, row, entry.bytes),
+    pub fn into_changes(self) -> Vec<Change> {
+        let mut changes = Vec::with_capacity(self.entries.len());
+        self.for_each_change(|key, row, _| {
+            changes.push(match row {
+                Some(row) => Change::Put(key, row),
                 None => Change::Delete(key),
-            })
-            .collect()
+            });
+        });
+        changes
+    }
+
+    /// Calls `visit` for each change in key order, with the key, the row and the row's on-disk
+    /// encoding. For a deletion, the row is `None` and the encoding must be ignored.
+    pub fn for_each_change(mut self, mut visit: impl FnMut(Key, Option<Row>, &[u8])) {
+        let mut unfinished = Vec::new();
+        for (key, position) in self.positions {
+            let Some(entry) = self.entries.get_mut(position) else {
+                continue;
+            };
+            let encoding = entry.encoding.take().and_then(|range| self.encoded.get(range));
+            let encoding = encoding.unwrap_or_else(|| {
+                unfinished.clear();
+                append(&entry.row, &mut unfinished);
+                &unfinished
+            });
+            visit(key, entry.row.take(), encoding);
+        }
     }
 
     fn set(&mut self, key: Key, row: Option<Row>) {
-        let entry = OverlayEntry {
-            row,
-            bytes: Vec::new(),
-        };
-        self.current_batch.insert(key, entry);
+        let position = *self.positions.entry(key).or_insert(self.entries.len());
+        let changed = OverlayEntry { row, encoding: None };
+        match self.entries.get_mut(position) {
+            Some(entry) => *entry = changed,
+            None => self.entries.push(changed),
+        }
     }
 
-    /// Iterates over the changes in a key range. If a key occurs twice, its newest change comes
-    /// last.
+    /// Iterates over the changes in a key range.
     fn changes_in(&self, from: &Key, until: &Key) -> impl Iterator<Item = (&Key, &OverlayEntry)> {
-        let newest = self.current_batch.range(from..until);
-        self.finished_batches.range(from..until).chain(newest)
-    }
-
-    /// Finishes the current batch: encodes its changes, passes each one to `visit`, and merges them
-    /// into those of the earlier batches.
-    fn finish_batch(&mut self, mut visit: impl FnMut(&Key, &OverlayEntry)) {
-        for (key, entry) in &mut self.current_batch {
-            entry.bytes = entry.row.as_ref().map(bytes).unwrap_or_default();
-            visit(key, entry);
-        }
-        let current_batch = std::mem::take(&mut self.current_batch);
-        if self.finished_batches.is_empty() {
-            self.finished_batches = current_batch;
-        } else {
-            self.finished_batches.extend(current_batch);
-        }
+        let positions = self.positions.range(from..until);
+        positions.filter_map(|(key, position)| Some((key, self.entries.get(*position)?)))
     }
 }
 
@@ -178,18 +184,23 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
         self.set(key, None);
     }
 
-    fn append_changes(&mut self, buffer: &mut Vec<u8>) {
+    fn finish_batch(&mut self) -> &[u8] {
         /// The CBOR header of a two-element array.
         const PAIR: u8 = 0x82;
-        const NULL: &[u8] = &[0xf6];
-        self.finish_batch(|key, entry| {
-            // The chain row is excluded, because it stores the digest of these changes.
-            if *key != Key::Chain {
-                buffer.push(PAIR);
-                append(key, buffer);
-                buffer.extend_from_slice(if entry.row.is_some() { &entry.bytes } else { NULL });
+        let start = self.encoded.len();
+        for (key, position) in &self.positions {
+            if let Some(entry) = self.entries.get_mut(*position)
+                && entry.encoding.is_none()
+                && !matches!(key, Key::Chain)
+            {
+                self.encoded.push(PAIR);
+                append(key, &mut self.encoded);
+                let row_start = self.encoded.len();
+                append(&entry.row, &mut self.encoded);
+                entry.encoding = Some(row_start..self.encoded.len());
             }
-        });
+        }
+        self.encoded.get(start..).unwrap_or_default()
     }
 }
 

@@ -12,7 +12,7 @@ use decision::{AgentId, OrganizationId, SessionId, SessionKey};
 decision::stored! {
     /// The scope of a halt. Its text form is `global`, `org/acme`, `org/acme/agent/bot-1`,
     /// `session/ses_…`, `org/acme/guard/research` or `org/acme/agent/bot-1/run/job-7`.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum Scope {
         /// All sessions.
         0 Global,
@@ -29,7 +29,7 @@ decision::stored! {
     }
 
     /// Identifies a run. Its text form is `org/acme/agent/bot-1/run/job-7`.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub struct RunId {
         /// The agent's organization.
         0 organization: OrganizationId,
@@ -40,7 +40,7 @@ decision::stored! {
     }
 
     /// The owner of a budget account. Its text form is that of a [`Scope`] other than `global`.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum AccountId {
         /// An organization.
         0 Organization(OrganizationId),
@@ -54,7 +54,7 @@ decision::stored! {
 
     /// The scope under which a guard is stored. Its text form is `ceiling`, `default`, `org/acme`,
     /// `org/acme/agent/bot-1` or `org/acme/guard/research`.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum GuardScope {
         /// The guard for agents that have neither their own nor an organization's guard.
         0 Default,

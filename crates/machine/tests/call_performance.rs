@@ -69,7 +69,7 @@ impl CountingRows {
     fn store_changes(&mut self, changes: Vec<Change>) {
         for change in changes {
             match change {
-                Change::Put(key, row, _) => drop(self.rows.insert(key, row)),
+                Change::Put(key, row) => drop(self.rows.insert(key, row)),
                 Change::Delete(key) => drop(self.rows.remove(&key)),
             }
         }
@@ -84,7 +84,7 @@ impl CountingRows {
         let (mut replies, changes) = self.compute_changes(at, &batch);
         let encoded = changes
             .iter()
-            .filter(|change| matches!(change, Change::Put(_, row, _) if *row != Row::Empty))
+            .filter(|change| matches!(change, Change::Put(_, row) if *row != Row::Empty))
             .count();
         self.store_changes(changes);
         (replies.pop().unwrap(), self.reads.get(), encoded)
@@ -300,7 +300,7 @@ fn measure_decide_apply_encode() {
         let apply_time = started.elapsed();
         assert!(replies.iter().all(is_allowed), "{replies:?}");
         let written = changes.iter().filter_map(|change| match change {
-            Change::Put(_, row, _) => Some(row),
+            Change::Put(_, row) => Some(row),
             Change::Delete(_) => None,
         });
         let written: Vec<&Row> = written.collect();

@@ -576,7 +576,7 @@ impl Script {
         let applied = machine::apply(&mut overlay, context, &batch)?;
         for change in overlay.into_changes() {
             match change {
-                Change::Put(key, row, _) => self.rows.insert(key, row),
+                Change::Put(key, row) => self.rows.insert(key, row),
                 Change::Delete(key) => self.rows.remove(&key),
             };
         }

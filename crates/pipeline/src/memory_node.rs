@@ -182,7 +182,7 @@ impl MemoryNode {
         let mut applied = applied.map_err(RpcError::internal)?;
         for change in overlay.into_changes() {
             match change {
-                Change::Put(key, row, _) => self.rows.insert(key, row),
+                Change::Put(key, row) => self.rows.insert(key, row),
                 Change::Delete(key) => self.rows.remove(&key),
             };
         }

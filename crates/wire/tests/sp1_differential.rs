@@ -542,7 +542,7 @@ fn cluster() -> Rows {
     });
     let (_, changes) = run(&Rows::new(), init);
     let put = |change| match change {
-        Change::Put(key, row, _) => Some((key, row)),
+        Change::Put(key, row) => Some((key, row)),
         Change::Delete(_) => None,
     };
     changes.into_iter().filter_map(put).collect()

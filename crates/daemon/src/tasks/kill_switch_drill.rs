@@ -328,7 +328,7 @@ mod tests {
         let mut overlay = Overlay::over(&rows);
         machine::apply(&mut overlay, Position { term: 1, index: 1 }, &batch).unwrap();
         for change in overlay.into_changes() {
-            if let Change::Put(key, row, _) = change {
+            if let Change::Put(key, row) = change {
                 rows.insert(key, row);
             }
         }

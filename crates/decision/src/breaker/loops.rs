@@ -152,11 +152,11 @@ pub struct CurrentCall {
 impl CurrentCall {
     /// Describes a call from its tool and the digest of its arguments.
     pub fn new(tool: &ToolName, digest: Option<Digest>, polling: bool, same_tool: bool) -> CurrentCall {
-        let mut bytes = tool.as_str().as_bytes().to_vec();
-        bytes.push(0);
-        bytes.extend(digest.iter().flat_map(|digest| digest.as_bytes()));
+        let digest = digest.as_ref().map_or(&[][..], |digest| digest.as_bytes());
+        // The zero byte separates the name from the digest.
+        let parts = [tool.as_str().as_bytes(), &[0], digest];
         CurrentCall {
-            call: fingerprint(&Digest::sha256(&bytes)),
+            call: fingerprint(&Digest::sha256_parts(&parts)),
             polling,
             same_tool,
         }

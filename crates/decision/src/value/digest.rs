@@ -21,6 +21,12 @@ impl Digest {
         Digest(Sha256::digest(bytes).into())
     }
 
+    /// Computes the digest of the concatenation of `parts`.
+    pub fn sha256_parts(parts: &[&[u8]]) -> Self {
+        let hasher = parts.iter().fold(Sha256::new(), Sha256::chain_update);
+        Digest(hasher.finalize().into())
+    }
+
     /// Computes the digest of the concatenation of `digests`.
     pub fn sha256_all(digests: impl Iterator<Item = Digest>) -> Self {
         let hasher = digests.fold(Sha256::new(), |hasher, digest| hasher.chain_update(digest.0));
@@ -58,7 +64,10 @@ impl fmt::Debug for Digest {
 
 /// Encodes bytes as lowercase hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0x0f]);
+    let mut text = String::with_capacity(bytes.len().saturating_mul(2));
+    text.extend(nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)));
+    text
 }
 
 /// Decodes lowercase hexadecimal. Returns `None` for any other input.

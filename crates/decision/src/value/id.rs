@@ -62,6 +62,11 @@ macro_rules! id {
                 &self.0
             }
 
+            /// Returns the identifier's text without copying it.
+            pub fn to_shared(&self) -> Arc<str> {
+                Arc::clone(&self.0)
+            }
+
             /// Returns a lower bound for range scans. It sorts before every valid identifier.
             pub fn below_all() -> Self {
                 $name(Arc::default())

@@ -19,6 +19,7 @@ use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeat
 use crate::guard::run_limits;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::session::SharedBy;
+use crate::row::shared_guard::{Combination, CombinationVariant};
 use crate::row::{Account, BudgetScope, Fault, Guard, Key, Read, Record, Rows, Session, SharedGuard, Window};
 use crate::scope::{AccountId, GuardScope};
 use crate::session_tree;
@@ -31,13 +32,7 @@ pub const GUARD_DEPTH_MAX: usize = 16;
 #[derive(Debug, Clone)]
 pub struct GuardPath {
     guards: Vec<(GuardScope, SharedGuard)>,
-    effective: SharedGuard,
-    /// The combination of all guards. It is `None` unless some guard is in observe mode.
-    observed: Option<SharedGuard>,
-    digest: Digest,
-    is_shared: bool,
-    /// Whether a guard above the one that permits a shared session latches the agent on a trip.
-    is_latch_retained: bool,
+    combined: Combination,
     /// The ancestors of a delegated session, from its parent to the root.
     ancestors: Vec<Record<Session>>,
 }
@@ -45,13 +40,11 @@ pub struct GuardPath {
 impl GuardPath {
     /// Loads the current guard path of a session.
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
-        let mut path = Self::without_run_limits(rows, session)?;
-        if session.limit_layers.is_none() && session.delegation.is_none() {
-            return Ok(path);
-        }
-        path.ancestors = session_tree::ancestors(rows, session)?;
-        let root = path.root().map_or(session, |root| &root.row);
-        let mut layers = match root.limit_layers.zip(root.run_id()) {
+        let scope = GuardScope::Agent(session.organization.clone(), session.agent.clone());
+        let mut guards = load_guards(rows, &scope, session.guard.as_ref())?;
+        let ancestors = session_tree::ancestors(rows, session)?;
+        let root = ancestors.last().map_or(session, |root| &root.row);
+        let mut layers = match root.limit_layers.and_then(|count| Some((count, root.run_id()?))) {
             Some((count, run)) => run_limits::layers(rows, &run, count)?,
             None => Vec::new(),
         };
@@ -67,48 +60,15 @@ impl GuardPath {
                 layers.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
             }
         }
-        path.effective = run_limits::tightened(&path.effective, &layers).into();
-        path.observed = path
-            .observed
-            .map(|guard| run_limits::tightened(&guard, &layers).into());
-        path.guards.extend(layers);
-        path.digest = combined_digest(&path.guards);
-        Ok(path)
-    }
-
-    fn without_run_limits(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
-        let named = session.guard.as_ref();
-        let path = Self::for_agent(rows, &session.organization, &session.agent, named)?;
-        // If many runs of the agent share the session, switch off the limits that assume a single
-        // run. A guard can withdraw that permission while the session is open.
-        let is_shared = session
-            .shared_by
-            .is_some_and(|by| path.effective.shared_session.unwrap_or(by == SharedBy::ApiKey));
-        if !is_shared {
-            return Ok(path);
-        }
-        let retained = path.settings_above_shared_grant(session.shared_by == Some(SharedBy::ApiKey));
+        let variant = CombinationVariant {
+            is_shared_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
+            limit_layers: layers.len(),
+        };
+        guards.extend(layers);
         Ok(Self {
-            effective: path.effective.for_shared_session(retained).into(),
-            observed: path
-                .observed
-                .map(|guard| guard.for_shared_session(retained).into()),
-            is_shared,
-            is_latch_retained: retained.contains(&Setting::latch_scope)
-                && path.effective.latch_scope == LatchScope::Agent,
-            ..path
-        })
-    }
-
-    /// Returns the settings that still apply to a shared session. These are the settings of the
-    /// guards that rank above the guard or API key that permitted the session. An API key ranks
-    /// below the ceiling and the default guard, and above the guards of its organization.
-    fn settings_above_shared_grant(&self, is_granted_by_key: bool) -> SettingSet {
-        let higher = self.enforced().take_while(|(scope, guard)| {
-            guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
-        });
-        higher.fold(SettingSet::EMPTY, |settings, (_, guard)| {
-            settings.union(guard.explicit_settings())
+            combined: cached_combination(&guards, variant),
+            guards,
+            ancestors,
         })
     }
 
@@ -133,50 +93,11 @@ impl GuardPath {
         scope: &GuardScope,
         named: Option<&GuardId>,
     ) -> Result<Self, Fault> {
-        let default = rows.guard(&GuardScope::Default)?;
-        let default = default.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))?;
-        let mut guards = Vec::new();
-        if let Some(organization) = scope.organization() {
-            let mut add = |more: Vec<(GuardScope, SharedGuard)>| {
-                for (scope, guard) in more {
-                    if guards.iter().all(|(known, _)| *known != scope) {
-                        guards.push((scope, guard));
-                    }
-                }
-            };
-            for scope in [GuardScope::Organization(organization.clone()), scope.clone()] {
-                if let Some(guard) = rows.guard(&scope)? {
-                    add(ancestry(rows, organization, guard.parent.as_ref())?);
-                    add(vec![(scope, guard)]);
-                }
-            }
-            add(ancestry(rows, organization, named)?);
-        }
-        // A default guard that sets nothing is left out if the organization or the agent has a
-        // guard. Most paths then have a single guard, which needs no combining.
-        let sets_nothing =
-            default.deleted || default.explicit_settings() == SettingSet::of(&[Setting::version]);
-        if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
-            guards.insert(0, (GuardScope::Default, default));
-        }
-        guards.extend(
-            rows.guard(&GuardScope::Ceiling)?
-                .map(|ceiling| (GuardScope::Ceiling, ceiling)),
-        );
-        let effective = match guards.as_slice() {
-            // A single guard needs no combining, so reuse it instead of copying it.
-            [(_, only)] if only.mode == Mode::Enforce => only.clone(),
-            guards => combine(enforced(guards)).into(),
-        };
-        let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
+        let guards = load_guards(rows, scope, named)?;
         Ok(Self {
-            effective,
-            observed: is_observed.then(|| combine(highest_first(&guards)).into()),
-            digest: combined_digest(&guards),
-            is_shared: false,
-            is_latch_retained: false,
-            ancestors: Vec::new(),
+            combined: cached_combination(&guards, CombinationVariant::default()),
             guards,
+            ancestors: Vec::new(),
         })
     }
 
@@ -193,13 +114,13 @@ impl GuardPath {
 
     /// Returns whether the path belongs to a session that many runs share.
     pub fn is_shared(&self) -> bool {
-        self.is_shared
+        self.combined.is_shared
     }
 
     /// Returns whether this is a shared session in which only policy rules trip the circuit
     /// breaker.
     pub(crate) fn trips_only_on_rules(&self) -> bool {
-        self.is_shared && !self.is_latch_retained
+        self.combined.is_shared && !self.combined.is_latch_retained
     }
 
     /// Returns whether an enforced guard sets a repeat limit.
@@ -224,13 +145,13 @@ impl GuardPath {
     /// Returns the combination of the guards that are enforced. Only its merged settings are
     /// meaningful; the others must be read from the individual guards.
     pub fn effective(&self) -> &Guard {
-        &self.effective
+        &self.combined.effective
     }
 
     /// Returns the combination that would apply if every guard were enforced, or `None` if no guard
     /// is in observe mode. It must be used only to record what those guards would do.
     pub fn observed(&self) -> Option<&Guard> {
-        self.observed.as_deref()
+        self.combined.observed.as_deref()
     }
 
     /// Iterates over the guards that are not in observe mode, from the ceiling down.
@@ -276,7 +197,7 @@ impl GuardPath {
 
     /// Returns whether repeats and loops are counted for all subagents together.
     pub fn ignores_subagents(&self) -> bool {
-        self.effective.breakers.ignore_subagents || self.guard_limiting_subagents().is_some()
+        self.combined.effective.breakers.ignore_subagents || self.guard_limiting_subagents().is_some()
     }
 
     /// Returns the highest guard whose repeat limit or loop detector implies `ignore_subagents`.
@@ -322,20 +243,20 @@ impl GuardPath {
         );
         match listed {
             Some(listed) => listed.max(estimate.unwrap_or_default()),
-            None => self.estimate_or_default(estimate, self.effective.default_cost),
+            None => self.estimate_or_default(estimate, self.combined.effective.default_cost),
         }
     }
 
     /// Returns the number of tokens that a call is expected to use.
     pub(crate) fn expected_tokens(&self, estimate: Option<u64>) -> u64 {
-        self.estimate_or_default(estimate, self.effective.default_tokens.unwrap_or(0))
+        self.estimate_or_default(estimate, self.combined.effective.default_tokens.unwrap_or(0))
     }
 
     /// Chooses between the caller's estimate and the guard's default. `settle_at_least_hold` is for
     /// agents that are not trusted, and would have no effect if they could choose a hold of zero.
     fn estimate_or_default<T: Ord>(&self, estimate: Option<T>, default: T) -> T {
         match estimate {
-            Some(estimate) if self.effective.settle_at_least_hold => estimate.max(default),
+            Some(estimate) if self.combined.effective.settle_at_least_hold => estimate.max(default),
             Some(estimate) => estimate,
             None => default,
         }
@@ -417,8 +338,102 @@ impl GuardPath {
     /// Returns the digest of all guards on the path. Rule results and tickets are valid only for
     /// the digest that they were created with.
     pub fn digest(&self) -> Digest {
-        self.digest
+        self.combined.digest
     }
+}
+
+/// Loads the guards of [`GuardPath::for_scope`], outermost first and followed by the ceiling.
+fn load_guards(
+    rows: &(impl Rows + ?Sized),
+    scope: &GuardScope,
+    named: Option<&GuardId>,
+) -> Result<Vec<(GuardScope, SharedGuard)>, Fault> {
+    let default = rows.guard(&GuardScope::Default)?;
+    let default = default.ok_or(Fault::Missing(Key::Guard(GuardScope::Default)))?;
+    let mut guards = Vec::new();
+    if let Some(organization) = scope.organization() {
+        let mut add = |(scope, guard)| {
+            if guards.iter().all(|(known, _)| *known != scope) {
+                guards.push((scope, guard));
+            }
+        };
+        for scope in [GuardScope::Organization(organization.clone()), scope.clone()] {
+            if let Some(guard) = rows.guard(&scope)? {
+                ancestry(rows, organization, guard.parent.as_ref())?
+                    .into_iter()
+                    .for_each(&mut add);
+                add((scope, guard));
+            }
+        }
+        ancestry(rows, organization, named)?.into_iter().for_each(add);
+    }
+    // A default guard that sets nothing is left out if the organization or the agent has a
+    // guard. Most paths then have a single guard, which needs no combining.
+    let sets_nothing = default.deleted || default.explicit_settings() == SettingSet::of(&[Setting::version]);
+    if !sets_nothing || guards.iter().all(|(scope, _)| scope.named().is_some()) {
+        guards.insert(0, (GuardScope::Default, default));
+    }
+    guards.extend(
+        rows.guard(&GuardScope::Ceiling)?
+            .map(|ceiling| (GuardScope::Ceiling, ceiling)),
+    );
+    Ok(guards)
+}
+
+/// Returns the combination of a path's guards, which the innermost one caches.
+fn cached_combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
+    let innermost = guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling);
+    match innermost {
+        Some((_, guard)) => guard.cached_combination(guards, variant, || combination(guards, variant)),
+        None => combination(guards, variant),
+    }
+}
+
+/// Combines the guards of a path.
+fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
+    let (guards, layers) = all.split_at(all.len().saturating_sub(variant.limit_layers));
+    let effective = match guards {
+        // A single guard needs no combining, so reuse it instead of copying it.
+        [(_, only)] if only.mode == Mode::Enforce => only.clone(),
+        guards => combine(enforced(guards)).into(),
+    };
+    let is_observed = guards.iter().any(|(_, guard)| guard.mode == Mode::Observe);
+    let observed = is_observed.then(|| combine(highest_first(guards)).into());
+    // If many runs of the agent share the session, switch off the limits that assume a single run. A
+    // guard can withdraw that permission while the session is open.
+    let retained = variant
+        .is_shared_by_key
+        .filter(|by_key| effective.shared_session.unwrap_or(*by_key))
+        .map(|by_key| settings_above_shared_grant(guards, by_key));
+    let for_session = |mut guard: SharedGuard| {
+        if let Some(retained) = retained {
+            guard = guard.for_shared_session(retained).into();
+        }
+        if !layers.is_empty() {
+            guard = run_limits::tightened(&guard, layers).into();
+        }
+        guard
+    };
+    Combination {
+        is_shared: retained.is_some(),
+        is_latch_retained: retained.is_some_and(|retained| retained.contains(&Setting::latch_scope))
+            && effective.latch_scope == LatchScope::Agent,
+        effective: for_session(effective),
+        observed: observed.map(for_session),
+        digest: combined_digest(all),
+    }
+}
+
+/// Returns the settings that still apply to a shared session. These are the settings of the guards
+/// that rank above the guard or API key that permitted the session. An API key ranks below the
+/// ceiling and the default guard, and above the guards of its organization.
+fn settings_above_shared_grant(guards: &[(GuardScope, SharedGuard)], is_granted_by_key: bool) -> SettingSet {
+    let higher = enforced(guards).take_while(|(scope, guard)| {
+        guard.shared_session != Some(true) && (!is_granted_by_key || scope.organization().is_none())
+    });
+    higher.fold(SettingSet::EMPTY, |settings, (_, guard)| {
+        settings.union(guard.explicit_settings())
+    })
 }
 
 fn combined_digest(guards: &[(GuardScope, SharedGuard)]) -> Digest {

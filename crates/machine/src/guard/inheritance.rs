@@ -17,10 +17,9 @@
 use decision::policy::Effect;
 use decision::{HitlRule, NanoUsd, Rule, RuleSet};
 
-use crate::row::guard::{
-    BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, SharedGuard, Unsettled,
-};
+use crate::row::guard::{BudgetScope, Guard, LatchScope, RecordArguments, Setting, SettingSet, Unsettled};
 use crate::row::outcome::UnresolvedPolicy;
+use crate::row::shared_guard::SharedGuard;
 use crate::scope::GuardScope;
 
 /// The settings that select and open the session's own account.

@@ -18,8 +18,8 @@ use decision::facts::Mode;
 use decision::session_labels::LABELS_MAX;
 
 use crate::refusal::{InvalidError, PreconditionError, Refusal};
-use crate::row::guard::{BudgetScope, Guard, Setting, SettingSet, SharedGuard, Unsettled};
-use crate::row::{Fault, Read as _, Rows, Run};
+use crate::row::guard::{BudgetScope, Guard, Setting, SettingSet, Unsettled};
+use crate::row::{Fault, Read as _, Rows, Run, SharedGuard};
 use crate::scope::{GuardScope, RunId};
 
 /// The maximum number of layers of one run. Every call of the run evaluates all of them.

@@ -192,7 +192,7 @@ fn look_up(
     session: &mut Record<Session>,
     call: &PreExec,
 ) -> ApplyResult<CallLookup> {
-    let found = look_up_call(ctx, call)?;
+    let found = look_up_call(ctx, session, call)?;
     if let CallLookup::New(_) = &found {
         check_call_number(session, call.call_number)?;
     }
@@ -211,7 +211,7 @@ fn look_up(
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;
-    look_up_call(ctx, call)
+    look_up_call(ctx, session, call)
 }
 
 /// Returns whether the call is pending and an approver has decided on it.

@@ -8,7 +8,8 @@ use decision::Facts;
 use decision::policy::{Rule, StateCondition};
 use decision::tool_catalog::ToolFact;
 
-use crate::row::guard::{Setting, SettingSet, SharedGuard};
+use crate::row::SharedGuard;
+use crate::row::guard::{Setting, SettingSet};
 
 macro_rules! settings {
     ($($name:ident)*) => { SettingSet::of(&[$(Setting::$name),*]) };

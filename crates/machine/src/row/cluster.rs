@@ -101,16 +101,14 @@ impl Chain {
     /// The digest detects accidental divergence rather than forgery, so the changes are hashed with
     /// the fast 128-bit SipHash-1-3 under a zero key. The results are chained with SHA-256.
     pub(crate) fn add_changes(&mut self, changes: &[u8]) {
-        let mut folded = self.state.as_bytes().to_vec();
-        folded.extend(u128::from(SipHasher13::new().hash(changes)).to_be_bytes());
-        self.state = Digest::sha256(&folded);
+        let changes = u128::from(SipHasher13::new().hash(changes)).to_be_bytes();
+        self.state = Digest::sha256_parts(&[self.state.as_bytes(), &changes]);
     }
 
     /// Returns the value that nodes compare at a log position to detect divergence. It covers the
     /// audit chain and the state digest.
     pub fn fingerprint(&self) -> [u8; 32] {
-        let both = [self.head.hash, *self.state.as_bytes()].concat();
-        *Digest::sha256(&both).as_bytes()
+        *Digest::sha256_parts(&[&self.head.hash, self.state.as_bytes()]).as_bytes()
     }
 
     /// Creates a chain without entries.

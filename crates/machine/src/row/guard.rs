@@ -14,9 +14,6 @@
 //! which the leader writes into each Raft log entry. SP/1.0 is the published protocol that Haltgate
 //! implements and extends.
 
-use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
-
 use decision::RuleSet;
 use decision::breaker::session_limits::Rate;
 use decision::breaker::settings_and_detectors::{Cycle, ErrorRate, Storm};
@@ -459,61 +456,6 @@ impl<C> Encode<C> for Guard {
 impl<'b, C> Decode<'b, C> for Guard {
     fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
         Self::from_body(d.bytes()?).ok_or_else(|| decode::Error::message("invalid guard"))
-    }
-}
-
-/// A reference-counted guard that caches its digest and which settings it sets. Guards are stored
-/// in this form.
-#[derive(Debug, Clone)]
-pub struct SharedGuard(Arc<(Guard, OnceLock<Digest>, OnceLock<SettingSet>)>);
-
-impl SharedGuard {
-    /// Returns the guard's digest, which is computed on first use.
-    pub fn digest(&self) -> Digest {
-        *self.0.1.get_or_init(|| self.0.0.digest())
-    }
-
-    /// Returns the settings that the guard's author set, which are determined on first use.
-    pub fn explicit_settings(&self) -> SettingSet {
-        *self.0.2.get_or_init(|| self.0.0.explicit_settings())
-    }
-}
-
-impl From<Guard> for SharedGuard {
-    fn from(guard: Guard) -> Self {
-        Self(Arc::new((guard, OnceLock::new(), OnceLock::new())))
-    }
-}
-
-impl Deref for SharedGuard {
-    type Target = Guard;
-
-    fn deref(&self) -> &Guard {
-        &self.0.0
-    }
-}
-
-impl PartialEq for SharedGuard {
-    fn eq(&self, other: &Self) -> bool {
-        **self == **other
-    }
-}
-
-impl Eq for SharedGuard {}
-
-impl<C> Encode<C> for SharedGuard {
-    fn encode<W: encode::Write>(
-        &self,
-        e: &mut Encoder<W>,
-        ctx: &mut C,
-    ) -> Result<(), encode::Error<W::Error>> {
-        (**self).encode(e, ctx)
-    }
-}
-
-impl<'b, C> Decode<'b, C> for SharedGuard {
-    fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
-        Guard::decode(d, ctx).map(Self::from)
     }
 }
 

@@ -20,7 +20,7 @@ decision::stored! {
     /// The derived ordering equals the byte ordering of the keys on disk (`store::db_keys`), so a
     /// scan returns the same rows from an in-memory map and from RocksDB. The CBOR encoding is used
     /// only for the digest of state changes, and is not stored.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum Key {
         /// The cluster-wide settings and counters.
         0 Cluster,
@@ -97,7 +97,7 @@ decision::stored! {
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum Requester {
         /// The calls and reports of one session.
         0 Session(SessionId),
@@ -106,7 +106,7 @@ decision::stored! {
     }
 
     /// Work that becomes due at a log time.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum Timer {
         /// Settles the hold of a call that was not reported in time.
         0 HoldExpiry(SessionId, u64),

@@ -10,7 +10,7 @@ use crate::scope::Scope;
 
 decision::stored! {
     /// Something that a user has done and that can still take effect later.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub enum PendingAction {
         /// The approval of a call that has not run yet.
         0 Approval(ApprovalId),

@@ -22,8 +22,9 @@ use crate::principal::Principal;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::delegation::Delegation;
-use crate::row::guard::{BudgetScope, SharedGuard};
+use crate::row::guard::BudgetScope;
 use crate::row::outcome::AbortedCall;
+use crate::row::shared_guard::SharedGuard;
 use crate::scope::AccountId;
 
 /// The time without activity after which a session is stale: three heartbeats of 30 seconds (SP/1.0

@@ -39,7 +39,7 @@ decision::string_enum! {
 
 decision::stored! {
     /// The agent that usage is counted for.
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Hash)]
     pub struct UsageOwner {
         /// The agent's organization.
         0 organization: OrganizationId,
@@ -48,7 +48,7 @@ decision::stored! {
     }
 
     /// The model or tool that usage is counted for. Both are empty for an adjustment.
-    #[derive(PartialOrd, Ord, Default)]
+    #[derive(PartialOrd, Ord, Hash, Default)]
     pub struct UsageName {
         /// The model. It is empty for a tool call that names none.
         0 model: Label,
@@ -98,7 +98,7 @@ decision::stored! {
 }
 
 /// The name of an agent, a model or a tool in a usage row. It may be empty, and is cheap to clone.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Label(Arc<str>);
 
 impl Interval {
@@ -162,12 +162,12 @@ impl UsageName {
     /// reports a more specific one.
     pub fn for_call(tool: &ToolName, model: Option<&str>) -> Self {
         let (model, tool) = match tool.as_str().strip_prefix(ToolName::MODEL_CALL_PREFIX) {
-            Some(requested) => (requested, ""),
-            None => (model.unwrap_or_default(), tool.as_str()),
+            Some(requested) => (requested, Label::default()),
+            None => (model.unwrap_or_default(), Label::from_shared(tool.to_shared())),
         };
         Self {
             model: Label::new(model),
-            tool: Label::new(tool),
+            tool,
         }
     }
 
@@ -244,6 +244,14 @@ impl Label {
         }
         let end = (0..=LABEL_BYTES_MAX.min(text.len())).rfind(|end| text.is_char_boundary(*end));
         Self(text.get(..end.unwrap_or(0)).unwrap_or_default().into())
+    }
+
+    /// Creates a label like [`new`](Self::new), but does not copy a text that is short enough.
+    pub fn from_shared(text: Arc<str>) -> Self {
+        match text.len() <= LABEL_BYTES_MAX {
+            true => Self(text),
+            false => Self::new(&text),
+        }
     }
 
     /// Returns the text.

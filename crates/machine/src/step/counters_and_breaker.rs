@@ -160,14 +160,16 @@ fn is_open(
 
 /// Appends a call to the recent calls, and retains only the last `needed`.
 fn remember_recent(history: &mut CallHistory, call: &PreExec, needed: usize) {
-    history.recent.push(RecentCall {
-        tool: call.tool.clone(),
-        digest: call.digest,
-        outcome: Outcome::Pending,
-        result: None,
-        numbers: call.numbers.clone(),
-    });
-    history.recent_numbers.push(call.call_number);
+    if needed > 0 {
+        history.recent.push(RecentCall {
+            tool: call.tool.clone(),
+            digest: call.digest,
+            outcome: Outcome::Pending,
+            result: None,
+            numbers: call.numbers.clone(),
+        });
+        history.recent_numbers.push(call.call_number);
+    }
     let excess = history.recent.len().saturating_sub(needed);
     history.recent.drain(..excess);
     history.recent_numbers.drain(..excess);

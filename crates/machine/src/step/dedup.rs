@@ -30,7 +30,11 @@ pub(crate) enum CallLookup {
 
 /// Looks up a call by its request ID, or else by its number. Fails with a conflict if the request
 /// ID or the number belongs to a different call.
-pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResult<CallLookup> {
+pub(crate) fn look_up_call(
+    ctx: &ApplyContext<'_>,
+    session: &Session,
+    call: &PreExec,
+) -> ApplyResult<CallLookup> {
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
         if let Some(recorded) = ctx.find::<IdempotencyRecord>(&id)? {
@@ -47,6 +51,11 @@ pub(crate) fn look_up_call(ctx: &ApplyContext<'_>, call: &PreExec) -> ApplyResul
             };
             return Ok(classify_retry(ctx.require(&(call.session.clone(), number))?));
         }
+    }
+    // INVARIANT: no stored call has a number above the session's highest one. Most calls are
+    // therefore known to be new without a read.
+    if call.call_number > session.highest_call {
+        return Ok(CallLookup::New(None));
     }
     // The request ID is unknown or absent. `earlier` is the stored call with the same number, and
     // `digest` is the digest of a call's parameters.

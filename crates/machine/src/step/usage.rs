@@ -40,7 +40,7 @@ pub(crate) fn count(
 ) -> Result<(), Fault> {
     let owner = UsageOwner {
         organization: session.organization.clone(),
-        agent: Label::new(session.agent.as_str()),
+        agent: Label::from_shared(session.agent.to_shared()),
     };
     add(ctx, (owner, name), totals)
 }

@@ -64,7 +64,7 @@ impl World {
         let applied = apply(&mut overlay, context, &batch)?;
         for change in overlay.into_changes() {
             match change {
-                Change::Put(key, row, _) => drop(self.rows.insert(key, row)),
+                Change::Put(key, row) => drop(self.rows.insert(key, row)),
                 Change::Delete(key) => drop(self.rows.remove(&key)),
             }
         }

@@ -33,7 +33,7 @@ pub fn run(rows: &mut BTreeMap<Key, Row>, chain: &[Entry], index: usize, batch: 
     let applied = apply(&mut overlay, context, batch).unwrap();
     for change in overlay.into_changes() {
         match change {
-            Change::Put(key, row, _) => rows.insert(key, row),
+            Change::Put(key, row) => rows.insert(key, row),
             Change::Delete(key) => rows.remove(&key),
         };
     }

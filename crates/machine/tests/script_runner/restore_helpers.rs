@@ -32,7 +32,7 @@ pub fn restore(rows: &mut BTreeMap<Key, Row>, now: Timestamp, seed: u8) -> Resul
         let step = step.unwrap()?;
         for change in overlay.into_changes() {
             match change {
-                Change::Put(key, row, _) => rows.insert(key, row),
+                Change::Put(key, row) => rows.insert(key, row),
                 Change::Delete(key) => rows.remove(&key),
             };
         }
