@@ -23,13 +23,15 @@ use wire::proto::haltgate::admin::v1 as admin;
 
 /// The failpoints to trigger in order on a single node. Each start also tests recovery from the
 /// previous crash. A suffix such as `:60` delays the crash, so that some calls complete first.
-const SINGLE_NODE_FAILPOINTS: [&str; 11] = [
+const SINGLE_NODE_FAILPOINTS: [&str; 13] = [
     "EntriesReadable:60",
     "BeforeVote",
     "EntriesSynced:60",
     "VoteSynced",
     "BeforeBatch:150",
     "BatchWritten:150",
+    "BeforeBufferWrite:2",
+    "BufferWritten:2",
     "SnapshotHalfBuilt",
     "SnapshotBuilt",
     "SnapshotRenamed",

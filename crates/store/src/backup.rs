@@ -20,13 +20,13 @@ use crate::data_dir::{DataDir as _, FsDataDir};
 use crate::db_keys;
 use crate::error::{BackupError, SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
+use crate::kv::write_buffer::Batch;
 use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::raft::codec;
 use crate::raft::type_config::{Member, Membership, StoredMembership, Vote};
 use crate::snapshot::{self, MAGIC, SnapshotData};
 use crate::state::active_database::{CurrentState, Progress};
 use crate::state::row_cache::StateDb;
-use crate::state::rows::DbRows;
 use crate::store::Options;
 
 /// The Raft log position of a restored state. The new cluster starts as if a single log entry had
@@ -205,7 +205,9 @@ impl RestoreTarget {
             Ok(())
         })?;
         fail_point!(BackupLoaded);
-        convert_rows(state.as_ref(), restore)?;
+        // The row cache has a capacity of 0, because each row is read only once.
+        let state = StateDb::new(state, 0);
+        convert_rows(&state, restore)?;
 
         // Write the Raft metadata of a single-node cluster whose only log entry has been applied
         // and purged.
@@ -217,15 +219,16 @@ impl RestoreTarget {
         );
         let membership = membership.map_err(|error| StoreError::Restore(error.to_string()))?;
         let membership = StoredMembership::new(Some(log_id), membership);
-        let meta = [codec::put_applied(&log_id), codec::put_membership(&membership)];
-        state.write(&meta, Durability::Synced)?;
+        let mut meta = Batch::default();
+        codec::add_meta(&mut meta, Some(&log_id), Some(&membership));
+        state.db.push(meta);
+        state.db.flush()?;
         let vote = Vote::new(RESTORE_POSITION.term, raft_id);
         let log = [codec::put_vote(&vote), codec::put_purged(&log_id)];
         data_dir.open_log()?.write(&log, Durability::Synced)?;
         data_dir.set_cluster_id(&restore.chain_id)?;
         // The log cannot reproduce this state, so joining nodes need a snapshot.
-        // The row cache has a capacity of 0, because building a snapshot does not use it.
-        let current = CurrentState::new(StateDb::new(state, 0), Some(log_id), Progress::default());
+        let current = CurrentState::new(state, Some(log_id), Progress::default());
         snapshot::build(&current, &data_dir)?;
         fail_point!(RestoreDone);
         data_dir.finish_restore()
@@ -234,22 +237,22 @@ impl RestoreTarget {
 
 /// Converts the old cluster's rows for the new cluster, and starts a new audit log. The conversion
 /// runs in steps, each of which returns the position at which the next one continues.
-fn convert_rows(state: &dyn KvStore, restore: &Restore) -> Result<(), StoreError> {
+fn convert_rows(state: &StateDb, restore: &Restore) -> Result<(), StoreError> {
     let (first, last) = (db_keys::number(0), db_keys::number(u64::MAX));
     let delete_old_audit_log = Op::DeleteRange(Keyspace::Audit, first.to_vec(), last.to_vec());
-    state.write(&[delete_old_audit_log], Durability::Unsynced)?;
-    let rows = DbRows(state);
+    state.db.write(&[delete_old_audit_log], Durability::Unsynced)?;
     let mut next = Some(Restore::FIRST);
     while let Some(from) = next {
-        let mut overlay = Overlay::over(&rows);
+        let mut overlay = Overlay::over(state);
         let step = restore.step(&mut overlay, RESTORE_POSITION, &from);
         // The outer error is a failure to read the state, and the inner one is a rejection by the
         // state machine.
         let step = step.map_err(|fault| StoreError::Restore(fault.to_string()))?;
         let step = step.map_err(|refusal| StoreError::Restore(refusal.to_string()))?;
-        let mut ops = StateDb::ops(&mut overlay.into_changes());
-        ops.extend(step.entries.iter().map(codec::put_audit_entry));
-        state.write(&ops, Durability::Unsynced)?;
+        let mut batch = Batch::default();
+        codec::add_audit_entries(&mut batch, &step.entries);
+        state.write(overlay, batch);
+        state.db.write_if_full()?;
         fail_point!(RestoreHalfDone);
         next = step.next;
     }

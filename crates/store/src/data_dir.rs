@@ -9,6 +9,7 @@ mod fs;
 pub(crate) mod memory;
 pub(crate) mod metadata;
 mod volatile;
+mod watermark;
 
 use std::fmt;
 use std::io;
@@ -30,6 +31,12 @@ pub(crate) trait DataDir: fmt::Debug + Send + Sync {
     fn identity(&self) -> Identity;
     /// Durably records the cluster that this node belongs to.
     fn set_cluster_id(&self, cluster_id: &str) -> Result<(), StoreError>;
+
+    /// Returns a lower bound for the number of log entries that this node has both synced and
+    /// applied (see the `watermark` module).
+    fn watermark(&self) -> Result<u64, StoreError>;
+    /// Raises the watermark without syncing it.
+    fn set_watermark(&self, count: u64);
 
     /// Creates an empty state database next to the active one, replacing any unfinished one.
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError>;

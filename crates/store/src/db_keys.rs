@@ -62,16 +62,11 @@ pub(crate) mod table {
 
 // The keys in `Keyspace::LogMeta`.
 pub(crate) const VOTE: &[u8] = &[1];
-pub(crate) const COMMITTED: &[u8] = &[2];
 pub(crate) const PURGED: &[u8] = &[3];
 
 // The keys in `Keyspace::StateMeta`.
 pub(crate) const APPLIED: &[u8] = &[1];
 pub(crate) const MEMBERSHIP: &[u8] = &[2];
-/// The ahead-of-log marker, which `raft::state_machine` explains. It exists only if the last write
-/// to the state applied log entries that this node had not synced yet. Its value is the index of
-/// the first unsynced entry.
-pub(crate) const AHEAD_OF_LOG: &[u8] = &[3];
 /// In the history, the list of ranges of missing audit entries.
 pub(crate) const MISSING: &[u8] = &[4];
 /// In the history, the total size of the blocks and seals.
@@ -79,9 +74,9 @@ pub(crate) const HISTORY_BYTES: &[u8] = &[5];
 
 /// Returns the lower bound for the keys of timers that expire at `time`.
 pub(crate) fn timer_bound(time: Timestamp) -> Vec<u8> {
-    let mut key = Writer(Vec::new());
-    key.byte(table::TIMER).number(time.nanos());
-    key.0
+    let mut key = Vec::new();
+    Writer(&mut key).byte(table::TIMER).number(time.nanos());
+    key
 }
 
 /// Returns the expiry time in a timer's key, or in a scan bound for the timer table.
@@ -114,7 +109,15 @@ pub(crate) enum KeyError {
 
 /// Encodes a row's key.
 pub(crate) fn encode(key: &Key) -> Vec<u8> {
-    let mut writer = Writer(Vec::with_capacity(KEY_BYTES_TYPICAL));
+    let mut encoded = Vec::with_capacity(KEY_BYTES_TYPICAL);
+    encode_into(key, &mut encoded);
+    encoded
+}
+
+/// Replaces the contents of `buffer` with the encoding of a row's key.
+pub(crate) fn encode_into(key: &Key, buffer: &mut Vec<u8>) {
+    buffer.clear();
+    let mut writer = Writer(buffer);
     match key {
         Key::Cluster => writer.byte(table::CLUSTER),
         Key::Chain => writer.byte(table::CHAIN),
@@ -183,7 +186,6 @@ pub(crate) fn encode(key: &Key) -> Vec<u8> {
             .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
     };
-    writer.0
 }
 
 /// Decodes a row's key, which must occupy all of `bytes`.
@@ -243,9 +245,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
 const KEY_BYTES_TYPICAL: usize = 64;
 
 /// Appends the parts of a key to a buffer.
-struct Writer(Vec<u8>);
+struct Writer<'b>(&'b mut Vec<u8>);
 
-impl Writer {
+impl Writer<'_> {
     fn byte(&mut self, byte: u8) -> &mut Self {
         self.0.push(byte);
         self

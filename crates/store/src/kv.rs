@@ -6,6 +6,7 @@
 #[cfg(feature = "testing")]
 pub(crate) mod memory;
 pub(crate) mod rocks;
+pub(crate) mod write_buffer;
 
 use std::fmt;
 use std::io;
@@ -15,7 +16,7 @@ use machine::row::Fault;
 /// A separate namespace for keys. In RocksDB, each keyspace is a column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyspace {
-    /// The vote, and the committed and purged log IDs.
+    /// The vote and the last purged log ID.
     LogMeta,
     /// Log entries by index.
     LogEntries,
@@ -28,6 +29,8 @@ pub enum Keyspace {
 }
 
 impl Keyspace {
+    /// The keyspace that sorts before all others.
+    pub const FIRST: Self = Self::LogMeta;
     /// The keyspaces of the log database.
     pub const LOG: &[Self] = &[Self::LogMeta, Self::LogEntries];
     /// The keyspaces of the state database and of the history.
@@ -82,6 +85,9 @@ pub struct Backlog {
 /// A key and its value.
 pub type Record = (Vec<u8>, Vec<u8>);
 
+/// A borrowed key and its new value, which is `None` for a deletion.
+pub type RecordRef<'r> = (Keyspace, &'r [u8], Option<&'r [u8]>);
+
 /// A callback that receives a key and its value, and returns `true` to continue the scan.
 pub type Visitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]) -> bool;
 
@@ -97,8 +103,6 @@ pub trait Read {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError>;
-    /// Returns the greatest key and its value.
-    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError>;
 }
 
 /// Decodes up to `limit` records whose keys are in `from..until`, and stops at the first error.
@@ -127,6 +131,16 @@ pub(crate) fn read_range<T, E: From<DiskError>>(
 pub trait KvStore: Read + fmt::Debug + Send + Sync {
     /// Writes a batch atomically.
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError>;
+    /// Writes borrowed records atomically and without syncing.
+    fn write_records(&self, records: &[RecordRef<'_>]) -> Result<(), DiskError> {
+        let ops = records.iter().map(|(keyspace, key, value)| match value {
+            Some(value) => Op::put(*keyspace, key, value.to_vec()),
+            None => Op::Delete(*keyspace, key.to_vec()),
+        });
+        self.write(&Vec::from_iter(ops), Durability::Unsynced)
+    }
+    /// Returns the greatest key and its value.
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError>;
     /// Makes all earlier writes durable.
     fn flush(&self) -> Result<(), DiskError>;
     /// Returns the estimated uncompressed size of all records, in bytes.

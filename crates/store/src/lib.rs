@@ -18,8 +18,8 @@
 //! 1. An appended log entry is readable immediately, but it is reported to openraft as stored only
 //!    after it has been synced.
 //! 2. Committed entries are applied in groups. The rows, audit entries and applied log ID of a group
-//!    are written as one atomic batch. That batch is not synced, because the log is its durable
-//!    copy: after a crash the state may be older, and openraft applies the missing entries again.
+//!    form one atomic batch. That batch stays in memory at first, because the log is its durable
+//!    copy: after a crash the state is older, and openraft applies the missing entries again.
 //! 3. The state is synced before the log is purged, so every committed entry is always durable in
 //!    at least one of the two.
 //!

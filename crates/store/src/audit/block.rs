@@ -10,9 +10,9 @@ use audit::{ChainHead, Entry};
 use decision::Timestamp;
 use minicbor::{Decode, Encode};
 
-/// The default level of Zstandard. Most of the compressed bytes are hashes and random IDs, which a
-/// higher level cannot shrink.
-const COMPRESSION_LEVEL: i32 = 3;
+/// The fastest regular level of Zstandard. Most of the compressed bytes are hashes and random IDs,
+/// which a higher level cannot shrink.
+const COMPRESSION_LEVEL: i32 = 1;
 /// The size limit of decompressed data. It allows for a seal in which every entry contains a guard,
 /// at twice the maximum size of a guard.
 pub const DECODED_BYTES_MAX: usize = 4_096 * 2 * machine::row::guard::GUARD_BYTES_MAX;
@@ -82,7 +82,8 @@ impl Block {
                 ..entry.clone()
             };
             minicbor::encode(&reduced, &mut encoded).map_err(SegmentFormatError::encoding)?;
-            (head, nanos, log_index) = (ChainHead::at(entry), entry.timestamp.nanos(), entry.log_index);
+            (head.sequence, head.hash) = (entry.sequence, audit::canonical_encoding::hash(entry));
+            (nanos, log_index) = (entry.timestamp.nanos(), entry.log_index);
         }
         Ok(Self {
             previous,
@@ -112,9 +113,8 @@ impl Block {
             nanos = nanos.wrapping_add(entry.timestamp.nanos());
             log_index = log_index.wrapping_add(entry.log_index);
             (entry.timestamp, entry.log_index) = (Timestamp::from_nanos(nanos), log_index);
-            let linked = audit::link(&head, entry);
-            head = linked.head;
-            entries.push(linked.entry);
+            head.append(&mut entry);
+            entries.push(entry);
         }
         if entries.is_empty() || head.hash != self.last_hash {
             return Err(SegmentFormatError::BrokenChain);

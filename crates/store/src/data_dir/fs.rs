@@ -14,11 +14,12 @@ use tempfile::TempPath;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
+use crate::data_dir::watermark::Watermark;
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
 use crate::kv::rocks::{Kind, Missing, RocksStore};
-use crate::kv::{Keyspace, KvStore, Read};
+use crate::kv::{Keyspace, KvStore};
 use crate::pending_call_params::PendingParams;
 use crate::snapshot::{Chunk, SnapshotData, SnapshotInfo};
 
@@ -31,6 +32,7 @@ pub(crate) struct FsDataDir {
     identity: Mutex<Identity>,
     /// The number N of the active state database, which is in the directory `state-N`.
     state: Mutex<u64>,
+    watermark: Watermark,
     /// The current snapshot.
     snapshot: Mutex<Option<SnapshotData>>,
     pending_params: PendingParams,
@@ -121,6 +123,7 @@ impl FsDataDir {
             cache_bytes,
             identity: Mutex::new(identity),
             state: Mutex::new(state),
+            watermark: Watermark::open(dir).map_err(StoreError::io("opening the APPLIED file"))?,
             snapshot: Mutex::new(None),
             pending_params: PendingParams::in_directory(dir.join(PENDING_PARAMS))?,
             disk_monitor,
@@ -206,6 +209,19 @@ impl DataDir for FsDataDir {
             *identity = joined;
         }
         Ok(())
+    }
+
+    fn watermark(&self) -> Result<u64, StoreError> {
+        self.watermark
+            .read()
+            .map_err(StoreError::io("reading the APPLIED file"))
+    }
+
+    fn set_watermark(&self, count: u64) {
+        // A full disk must not stop the node, and an older watermark is still correct.
+        if let Err(error) = self.watermark.write(count) {
+            tracing::warn!(%error, "could not update the APPLIED file");
+        }
     }
 
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {

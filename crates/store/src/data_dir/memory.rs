@@ -26,6 +26,7 @@ struct Disks {
     /// The state that a snapshot is being loaded into, until it is activated.
     new_state: Option<MemoryDisk>,
     history: MemoryDisk,
+    watermark: u64,
     snapshot: Option<SnapshotData>,
     pending_params: PendingParams,
 }
@@ -43,6 +44,7 @@ impl MemoryNode {
             state: MemoryDisk::default(),
             new_state: None,
             history: MemoryDisk::default(),
+            watermark: 0,
             snapshot: None,
             pending_params: PendingParams::in_memory(),
         })))
@@ -60,6 +62,11 @@ impl MemoryNode {
         };
         disks.state.crash(vary(32));
         disks.history.crash(vary(16));
+        disks.watermark = match vary(48) {
+            CrashSurvival::Nothing => 0,
+            CrashSurvival::Prefix(seed) => seed % disks.watermark.saturating_add(1),
+            CrashSurvival::Everything => disks.watermark,
+        };
         disks.new_state = None;
         if survival == CrashSurvival::Nothing {
             disks.pending_params = PendingParams::in_memory();
@@ -76,6 +83,7 @@ impl MemoryNode {
             state: disks.state.copy(),
             new_state: None,
             history: disks.history.copy(),
+            watermark: disks.watermark,
             snapshot: disks.snapshot.clone(),
             pending_params: PendingParams::in_memory(),
         })))
@@ -109,6 +117,14 @@ impl DataDir for MemoryNode {
         let mut disks = self.0.lock();
         disks.identity = disks.identity.with_cluster_id(cluster_id)?;
         Ok(())
+    }
+
+    fn watermark(&self) -> Result<u64, StoreError> {
+        Ok(self.0.lock().watermark)
+    }
+
+    fn set_watermark(&self, count: u64) {
+        self.0.lock().watermark = count;
     }
 
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {

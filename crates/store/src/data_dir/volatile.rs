@@ -63,6 +63,13 @@ impl DataDir for VolatileDataDir {
         Ok(())
     }
 
+    fn watermark(&self) -> Result<u64, StoreError> {
+        Ok(0)
+    }
+
+    /// The watermark is needed only after a restart, which this directory does not survive.
+    fn set_watermark(&self, _count: u64) {}
+
     fn new_state(&self) -> Result<Arc<dyn KvStore>, StoreError> {
         Err(cannot_install())
     }

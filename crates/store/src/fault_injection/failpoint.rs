@@ -32,14 +32,18 @@ pub(crate) enum Failpoint {
     BeforePurge,
     /// The purge is durable.
     PurgeSynced,
-    /// A group of applied entries is about to be written. Its verdicts may already have been sent.
+    /// A group of applied entries is about to be added to the write buffer.
     BeforeBatch,
-    /// A group of applied entries has been written, but its other replies have not been sent.
+    /// A group is in the write buffer and below the watermark, but its replies have not been sent.
     BatchWritten,
-    /// A group of applied entries that changes the membership is about to be written.
+    /// A group that changes the membership is about to be added to the write buffer.
     BeforeMembership,
-    /// A group of applied entries that changes the membership has been written.
+    /// A group that changes the membership is in the write buffer.
     MembershipWritten,
+    /// The write buffer is about to be written to the state database.
+    BeforeBufferWrite,
+    /// The write buffer has been written to the state database, which has not been synced.
+    BufferWritten,
     /// The snapshot file lacks its last chunk and its footer.
     SnapshotHalfBuilt,
     /// The snapshot file is complete under a temporary name, and the state has not been synced.

@@ -12,6 +12,7 @@
 use machine::row::Row;
 
 use crate::db_keys::table;
+use crate::kv::write_buffer::{Batch, WriteBuffer};
 use crate::kv::{DiskError, Durability, Keyspace, KvStore, Op};
 
 /// A deliberate bug. The environment variable `HALTGATE_BUG` enables one by name.
@@ -67,6 +68,17 @@ pub(crate) fn drop_table(db: &dyn KvStore) -> Result<(), DiskError> {
             let delete = Op::DeleteRange(Keyspace::Rows, vec![table], vec![table + 1]);
             db.write(&[delete], Durability::Synced)?;
         }
+    }
+    Ok(())
+}
+
+/// Writes the buffered rows before it buffers their audit entries, for [`Bug::AuditOutsideBatch`].
+pub(crate) fn write_separately(db: &WriteBuffer, entries: &[audit::Entry]) -> Result<(), DiskError> {
+    if !entries.is_empty() {
+        db.write(&[], Durability::Unsynced)?;
+        let mut batch = Batch::default();
+        crate::raft::codec::add_audit_entries(&mut batch, entries);
+        db.push(batch);
     }
     Ok(())
 }

@@ -89,6 +89,12 @@ impl MemoryDisk {
         entries.map(|(_, entry)| entry.len()).max().unwrap_or(0)
     }
 
+    /// Returns the number of puts and deletions since the last sync.
+    #[cfg(test)]
+    pub(crate) fn unsynced_operations(&self) -> usize {
+        self.0.lock().unsynced.iter().map(Vec::len).sum()
+    }
+
     /// Returns an independent disk with the current contents of this one.
     pub(crate) fn copy(&self) -> Self {
         let visible = Arc::clone(&self.0.lock().visible);
@@ -197,10 +203,6 @@ impl Read for MemoryStore {
     ) -> Result<(), DiskError> {
         self.contents().visit(keyspace, from, until, visit)
     }
-
-    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        self.contents().last(keyspace)
-    }
 }
 
 impl KvStore for MemoryStore {
@@ -213,6 +215,12 @@ impl KvStore for MemoryStore {
             Durability::Synced => image.sync(),
             Durability::Unsynced => Ok(()),
         }
+    }
+
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        let contents = self.contents();
+        let last = contents.records(keyspace)?.last_key_value();
+        Ok(last.map(|(key, value)| (key.clone(), value.to_vec())))
     }
 
     fn flush(&self) -> Result<(), DiskError> {
@@ -302,11 +310,6 @@ impl Read for MemoryView {
             }
         }
         Ok(())
-    }
-
-    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        let last = self.records(keyspace)?.last_key_value();
-        Ok(last.map(|(key, value)| (key.clone(), value.to_vec())))
     }
 }
 

@@ -3,6 +3,9 @@
 //! The log, the state and the history are separate RocksDB databases, so that a sync of the log
 //! does not wait for writes to the other two.
 //!
+//! The state has no write-ahead log (WAL), because the Raft log serves that purpose. Its writes
+//! become durable when RocksDB flushes its write buffers to tables.
+//!
 //! Haltgate can link either the bundled RocksDB, whose only compression codec is LZ4, or a prebuilt
 //! library that has more codecs. Use only LZ4 here, so that each build can read the files of the
 //! other.
@@ -21,7 +24,9 @@ use rocksdb::{
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::error::StoreError;
-use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, Visitor, size};
+use crate::kv::{
+    Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Record, RecordRef, Visitor, size,
+};
 
 /// One RocksDB database.
 #[derive(Debug)]
@@ -30,6 +35,7 @@ pub(crate) struct RocksStore {
     db: DB,
     directory: Directory,
     disk_monitor: DiskMonitor,
+    has_wal: bool,
 }
 
 /// The role of a database, which determines its memory share and how much recovery may discard.
@@ -71,13 +77,18 @@ pub(crate) enum Missing {
     Refuse,
 }
 
-/// Limits the write-ahead log (WAL), and thereby the time to replay it at startup.
+/// Limits the WAL, and thereby the time to replay it at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
+/// Limits a write buffer. After a crash, the node applies the log entries whose changes were in the
+/// state's buffers again, which takes a few seconds at this size.
+const WRITE_BUFFER_BYTES_MAX: u64 = 64 << 20;
 /// The size of a write buffer is limited to the disk size divided by this number, because RocksDB
 /// preallocates that much space for each new WAL file.
 const WRITE_BUFFER_DISK_DIVISOR: u64 = 128;
 /// The size of the WAL is also limited to the disk size divided by this number.
 const WAL_DISK_DIVISOR: u64 = 16;
+/// An upper estimate of the space that a record needs in a write batch besides its key and value.
+const RECORD_HEADER_BYTES: usize = 16;
 /// The column family that RocksDB always creates. It stays empty, but its write buffer must be
 /// small: after the disk has filled up, RocksDB resumes only when the largest write buffer would
 /// fit.
@@ -108,6 +119,7 @@ impl RocksStore {
         wal_check::check(path, kind.durability())?;
         let (cache_divisor, buffer_divisor) = kind.memory_divisors();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
+        let buffer_bytes = buffer_bytes.min(WRITE_BUFFER_BYTES_MAX);
         let buffer_bytes =
             usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
                 .unwrap_or(usize::MAX);
@@ -167,7 +179,32 @@ impl RocksStore {
                 retired: AtomicBool::new(false),
             },
             disk_monitor: disk_monitor.clone(),
+            has_wal: kind != Kind::State && !disk_monitor.is_memory(),
         })
+    }
+
+    /// Writes the batch that `encode` returns.
+    fn write_batch(
+        &self,
+        encode: impl Fn() -> Result<WriteBatch, DiskError>,
+        durability: Durability,
+    ) -> Result<(), DiskError> {
+        let must_sync = durability == Durability::Synced && !crate::injected_bug!(RocksNotSynced);
+        let mut options = WriteOptions::default();
+        options.disable_wal(!self.has_wal);
+        // RocksDB does not sync by default.
+        options.set_sync(must_sync && self.has_wal);
+        self.retry_while_full(|| Ok(self.db.write_opt(encode()?, &options)))?;
+        if must_sync && !self.has_wal {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the write buffers of all keyspaces to tables, and waits until they are durable.
+    fn flush_write_buffers(&self) -> Result<(), DiskError> {
+        let all: Vec<_> = self.families().collect();
+        self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))
     }
 
     /// Runs a write, and retries it for as long as the disk is full and the node is running.
@@ -242,30 +279,54 @@ impl Read for RocksStore {
         let family = self.family(keyspace)?;
         scan(self.db.raw_iterator_cf_opt(family, bounded(until)), from, visit)
     }
-
-    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        last_record(self.db.raw_iterator_cf(self.family(keyspace)?))
-    }
 }
 
 impl KvStore for RocksStore {
     fn write(&self, batch: &[Op], durability: Durability) -> Result<(), DiskError> {
-        let mut options = WriteOptions::default();
-        if self.disk_monitor.is_memory() {
-            options.disable_wal(true);
-        } else {
-            // RocksDB does not sync by default.
-            options.set_sync(durability == Durability::Synced && !crate::injected_bug!(RocksNotSynced));
-        }
-        self.retry_while_full(|| Ok(self.db.write_opt(self.encode(batch)?, &options)))
+        self.write_batch(|| self.encode(batch), durability)
+    }
+
+    fn write_records(&self, records: &[RecordRef<'_>]) -> Result<(), DiskError> {
+        let sizes = records
+            .iter()
+            .map(|(_, key, value)| RECORD_HEADER_BYTES + key.len() + value.map_or(0, <[u8]>::len));
+        let bytes = sizes.sum();
+        let encode = || {
+            let mut encoded = WriteBatch::with_capacity_bytes(bytes);
+            // The records are usually sorted, so each column family is looked up only once.
+            for run in records.chunk_by(|(first, ..), (second, ..)| first == second) {
+                let Some((keyspace, ..)) = run.first() else {
+                    continue;
+                };
+                let family = self.family(*keyspace)?;
+                for (_, key, value) in run {
+                    match value {
+                        Some(value) => encoded.put_cf(family, key, value),
+                        None => encoded.delete_cf(family, key),
+                    }
+                }
+            }
+            Ok(encoded)
+        };
+        self.write_batch(encode, Durability::Unsynced)
+    }
+
+    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
+        let mut iterator = self.db.raw_iterator_cf(self.family(keyspace)?);
+        iterator.seek_to_last();
+        let last = iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()));
+        iterator.status().map_err(failed)?;
+        Ok(last)
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        // A database in memory has no WAL, and its file system does not support syncing one.
-        if self.disk_monitor.is_memory() {
-            return Ok(());
+        if self.has_wal {
+            self.retry_while_full(|| Ok(self.db.flush_wal(true)))
+        } else if self.disk_monitor.is_memory() {
+            Ok(())
+        } else {
+            self.flush_write_buffers()
         }
-        self.retry_while_full(|| Ok(self.db.flush_wal(true)))
     }
 
     fn size(&self) -> u64 {
@@ -290,8 +351,7 @@ impl KvStore for RocksStore {
         let family = self.family(keyspace)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        let all: Vec<_> = self.families().collect();
-        self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))?;
+        self.flush_write_buffers()?;
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, Some(until), &options);
         Ok(())
@@ -344,10 +404,6 @@ impl Read for RocksView<'_> {
         let family = self.store.family(keyspace)?;
         scan(self.snapshot.raw_iterator_cf_opt(family, options), from, visit)
     }
-
-    fn last(&self, keyspace: Keyspace) -> Result<Option<Record>, DiskError> {
-        last_record(self.snapshot.raw_iterator_cf(self.store.family(keyspace)?))
-    }
 }
 
 /// Checks that every table file in the manifest exists and has the recorded size.
@@ -391,13 +447,6 @@ fn scan(mut iterator: DBRawIterator<'_>, from: &[u8], visit: Visitor<'_>) -> Res
         iterator.next();
     }
     iterator.status().map_err(failed)
-}
-
-fn last_record(mut iterator: DBRawIterator<'_>) -> Result<Option<Record>, DiskError> {
-    iterator.seek_to_last();
-    let last = iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()));
-    iterator.status().map_err(failed)?;
-    Ok(last)
 }
 
 /// Returns the name of a keyspace's column family. Names are part of the storage format and must

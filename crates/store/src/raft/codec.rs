@@ -8,11 +8,12 @@ use std::fmt::Display;
 
 use minicbor::{Decode, Encode};
 use openraft::EntryPayload;
-use openraft::errors::MembershipError;
+use openraft::errors::NodeNotFound;
 use openraft::impls::leader_id_adv::LeaderId;
 
 use crate::db_keys;
 use crate::error::StoreError;
+use crate::kv::write_buffer::Batch;
 use crate::kv::{Keyspace, Op, Read};
 use crate::raft::type_config::{Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
 
@@ -27,7 +28,7 @@ pub enum DecodeError {
     TrailingBytes,
     /// The record contains an invalid membership.
     #[error(transparent)]
-    Membership(#[from] MembershipError<u64>),
+    Membership(#[from] NodeNotFound<u64>),
 }
 
 /// Encodes a log entry without an intermediate copy of its payload.
@@ -60,13 +61,24 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     })
 }
 
+/// The most commands for which memory is reserved before they are decoded.
+const RESERVED_COMMANDS_MAX: usize = 256;
+
 impl Payload {
     /// Decodes the batch.
     ///
     /// # Errors
-    /// Fails if the payload is not exactly one encoded batch.
+    /// Fails unless the payload consists of one batch and any number of commands.
     pub fn decode(&self) -> Result<machine::Batch, DecodeError> {
-        decode_exact(self.bytes())
+        let mut decoder = minicbor::Decoder::new(self.bytes());
+        let mut batch: machine::Batch = decoder.decode()?;
+        batch
+            .commands
+            .reserve(batch.authenticated_by_node.len().min(RESERVED_COMMANDS_MAX));
+        while decoder.position() < self.bytes().len() {
+            batch.commands.push(decoder.decode()?);
+        }
+        Ok(batch)
     }
 }
 
@@ -91,21 +103,26 @@ pub(crate) fn put_purged(log_id: &LogId) -> Op {
     Op::put(Keyspace::LogMeta, db_keys::PURGED, encode_log_id(log_id))
 }
 
-pub(crate) fn put_applied(log_id: &LogId) -> Op {
-    Op::put(Keyspace::StateMeta, db_keys::APPLIED, encode_log_id(log_id))
+/// Adds the applied log ID and the membership to a batch, unless they are `None`.
+pub(crate) fn add_meta(batch: &mut Batch, applied: Option<&LogId>, membership: Option<&StoredMembership>) {
+    let records = [
+        (db_keys::APPLIED, applied.map(encode_log_id)),
+        (db_keys::MEMBERSHIP, membership.map(encode_membership)),
+    ];
+    for (key, value) in &records {
+        if let Some(value) = value {
+            batch.add((Keyspace::StateMeta, key, Some(value)));
+        }
+    }
 }
 
-pub(crate) fn put_membership(stored: &StoredMembership) -> Op {
-    Op::put(
-        Keyspace::StateMeta,
-        db_keys::MEMBERSHIP,
-        encode_membership(stored),
-    )
-}
-
-pub(crate) fn put_audit_entry(entry: &audit::Entry) -> Op {
-    let key = db_keys::number(entry.sequence);
-    Op::put(Keyspace::Audit, &key, machine::row::bytes(entry))
+pub(crate) fn add_audit_entries(batch: &mut Batch, entries: &[audit::Entry]) {
+    let mut encoded = Vec::new();
+    for entry in entries {
+        encoded.clear();
+        machine::row::append(entry, &mut encoded);
+        batch.add((Keyspace::Audit, &db_keys::number(entry.sequence), Some(&encoded)));
+    }
 }
 
 /// Returns the ID of the log entry at `index` that the leader `node_id` created in `term`.

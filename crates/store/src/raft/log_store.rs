@@ -1,4 +1,4 @@
-//! Stores the Raft log entries, the vote, and the committed and purged log IDs.
+//! Stores the Raft log entries, the vote and the last purged log ID.
 //!
 //! Entries, votes, truncations and purges are acknowledged only after they have been synced. A
 //! truncation removes conflicting entries from the end of the log, and a purge removes entries that
@@ -37,10 +37,6 @@ pub struct LogStore(Arc<Log>);
 /// The read side of the Raft log, which openraft uses to replicate and apply entries.
 #[derive(Debug, Clone)]
 pub struct LogReader(Arc<Log>);
-
-/// The committed index is saved once it has advanced this far. After a restart, the node learns the
-/// rest from the leader.
-const COMMITTED_SAVE_INTERVAL: u64 = 64;
 
 /// The size limit of one read, which is also the limit of one replication message. A read always
 /// returns at least one entry.
@@ -105,9 +101,8 @@ struct Log {
     db: Arc<dyn KvStore>,
     cache: Arc<Mutex<LogCache>>,
     vote: Mutex<Option<Vote>>,
+    /// The last entry that is known to be committed. At startup, it is derived from the watermark.
     committed: Mutex<Option<LogId>>,
-    /// The committed index that was last written to disk.
-    committed_saved: AtomicU64,
     growth: LogGrowth,
     ctx: StoreContext,
 }
@@ -123,30 +118,22 @@ impl LogStore {
         let (current, data_dir) = (&ctx.current, &ctx.data_dir);
         let vote = codec::read(&*db, Keyspace::LogMeta, db_keys::VOTE, "vote", codec::decode_vote)?;
         let purged = read_log_id(&*db, db_keys::PURGED, "purged log ID")?;
-        let committed = read_log_id(&*db, db_keys::COMMITTED, "committed log ID")?;
+        let last_applied = data_dir.watermark()?.checked_sub(1);
         let last = match db.last(Keyspace::LogEntries)? {
             Some((key, value)) => Some(decode_stored(&key, &value)?.log_id),
             None => None,
         };
         let begin = first_index(&*db, purged.map(|id| id.index))?;
-        // Detect lost writes on a cluster member. The log or the snapshot must contain every
-        // applied entry, and a log with entries must have a vote.
+        // Detect lost writes on a cluster member. The log or the snapshot must contain every entry
+        // below the watermark, and a log with entries must have a vote. The state is no evidence,
+        // because a node can apply an entry that other nodes committed before it has synced it.
         if !data_dir.identity().cluster_id.is_empty() {
             let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
             let log_ends = [last, purged, snapshot_applied];
             let last_durable = log_ends.iter().flatten().map(|id| id.index).max();
-            let applied = current.progress.borrow().applied_index;
-            // The state may legitimately be ahead: a node can apply an entry that other nodes
-            // committed before its own log write finishes. The state then has a marker with the
-            // index of the first entry that was not synced, and the log must contain every entry
-            // before that one. The `state_machine` module has an example.
-            let log_end = last_durable.map_or(0, |last| last.saturating_add(1));
-            let is_legitimately_ahead = current
-                .ahead_of_log_marker()?
-                .is_some_and(|first_unsynced| first_unsynced <= log_end);
-            if applied > last_durable.unwrap_or(0) && !is_legitimately_ahead {
+            if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last_durable) {
                 return Err(StoreError::Corrupt(format!(
-                    "the state has applied entry {applied}, but the log ends at {last_durable:?}: synced entries are missing"
+                    "this node has applied entry {applied}, but the log ends at {last_durable:?}: synced entries are missing"
                 )));
             }
             if vote.is_none() && last.is_some() {
@@ -155,6 +142,14 @@ impl LogStore {
                 ));
             }
         }
+        // If this entry has been purged, the state already contains its effects.
+        let committed = match last_applied.map(db_keys::number) {
+            Some(key) => db
+                .get(Keyspace::LogEntries, &key)?
+                .map(|value| decode_stored(&key, &value)),
+            None => None,
+        };
+        let committed = committed.transpose()?.map(|entry| entry.log_id);
         let cache = LogCache::new(purged, begin, last, cache_bytes);
         current.set_first_unwritten(cache.first_unwritten());
         Ok(Self(Arc::new(Log {
@@ -162,7 +157,6 @@ impl LogStore {
             cache: Arc::new(Mutex::new(cache)),
             vote: Mutex::new(vote),
             committed: Mutex::new(committed),
-            committed_saved: AtomicU64::new(committed.map_or(0, |id| id.index)),
             growth: LogGrowth::new(Arc::clone(&db)),
             db,
             ctx,
@@ -233,24 +227,9 @@ impl RaftLogStorage<Raft> for LogStore {
         Ok(())
     }
 
-    /// Saves the committed log ID occasionally and without a sync. After a crash, the stored ID may
-    /// be older, but it always refers to a committed entry.
+    /// Keeps the committed log ID only in memory. The watermark replaces it after a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         *self.0.committed.lock() = committed;
-        let index = committed.map_or(0, |id| id.index);
-        let saved = self.0.committed_saved.load(Ordering::Relaxed);
-        if (saved..saved.saturating_add(COMMITTED_SAVE_INTERVAL)).contains(&index) {
-            return Ok(());
-        }
-        self.0.committed_saved.store(index, Ordering::Relaxed);
-        let op = match &committed {
-            Some(id) => Op::put(Keyspace::LogMeta, db_keys::COMMITTED, codec::encode_log_id(id)),
-            None => Op::Delete(Keyspace::LogMeta, db_keys::COMMITTED.to_vec()),
-        };
-        // The result can be ignored, because after a failure the writer fails all later writes.
-        self.0
-            .writer
-            .submit(vec![op], Durability::Unsynced, Box::new(|_| {}));
         Ok(())
     }
 
@@ -366,9 +345,8 @@ impl RaftLogReader<Raft> for LogReader {
 }
 
 impl Log {
-    /// Modifies the cache, and tells the state machine which entries are on disk. The state machine
-    /// records whether it has applied entries that are not, and `LogStore::open` checks that
-    /// record.
+    /// Modifies the cache, and tells the state machine which entries are on disk, so that it can
+    /// compute the watermark.
     fn update_cache(&self, update: impl FnOnce(&mut LogCache)) {
         let mut cache = self.cache.lock();
         update(&mut cache);

@@ -1,26 +1,12 @@
 //! Applies committed log entries to the state.
 //!
 //! Consecutive entries are applied together as an apply group. The `machine` crate computes the
-//! group's changes in memory, and this module writes the rows, the audit entries and the applied
-//! log ID as one atomic batch.
+//! group's changes in memory, and this module adds the rows, the audit entries and the applied log
+//! ID to the state's write buffer as one atomic batch. It then publishes the progress and the
+//! events, and sends the replies. In this order, a caller that has a reply also sees its effects on
+//! this node.
 //!
 //! A *row* is one record of the state, and an *overlay* collects changes to rows in memory.
-//!
-//! Normally, the batch is written first, then progress and events are published, and then the
-//! replies are sent. If a group only decides calls and records their costs, its replies are sent
-//! before the write to reduce latency.
-//!
-//! # The ahead-of-log marker
-//!
-//! An entry is committed once a quorum has synced it, and that quorum need not include this node.
-//! This node can therefore apply an entry that is missing from its own log after a crash. A disk
-//! that has lost synced log entries produces the same symptom, but the node must then refuse to
-//! start, because it has acknowledged entries that it no longer has.
-//!
-//! The marker distinguishes the two cases. If a batch applies entries that this node has not synced
-//! yet, it also stores the index of the first unsynced entry. For example, if the log is synced
-//! through entry 10 and the batch applies entry 12, the marker is 11. At startup, `LogStore::open`
-//! then accepts a log that ends at entry 10, but not one that ends at entry 9.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,7 +15,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use machine::row::{Fault, Read as _};
-use machine::{ApplyInput, Entries, Event, Overlay, Position, Reply};
+use machine::{ApplyInput, Entries, Event, Overlay, Position};
 use openraft::EntryPayload;
 use openraft::base::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -39,7 +25,8 @@ use crate::context::StoreContext;
 use crate::db_keys;
 use crate::error::StoreError;
 use crate::fault_injection::fail_point;
-use crate::kv::{Durability, Keyspace, Op, read_range};
+use crate::kv::write_buffer::Batch;
+use crate::kv::{Keyspace, KvStore as _, read_range};
 use crate::raft::codec;
 use crate::raft::log_cache;
 use crate::raft::type_config::{ApplyResponse, Entry, LogId, Payload, Raft, SnapshotMeta, StoredMembership};
@@ -64,8 +51,6 @@ pub struct StateMachine {
     /// purged part of the log at startup. It is marked as corrupt, so it is never sent to a
     /// follower, and the snapshot scheduler builds a real one.
     placeholder: Option<SnapshotData>,
-    /// Whether the database may contain the ahead-of-log marker (see the module documentation).
-    may_have_marker: bool,
     history: History,
     /// The stage at which tests abort a snapshot installation.
     #[cfg(feature = "testing")]
@@ -111,8 +96,6 @@ impl StateMachine {
             history,
             #[cfg(feature = "testing")]
             stop_install_at: None,
-            // The marker may exist, so the next write must update or delete it.
-            may_have_marker: true,
         })
     }
 
@@ -133,7 +116,6 @@ impl StateMachine {
         let mut members = member_ids(&self.membership);
         let mut applied = self.applied;
         let mut membership = None;
-        let mut audit_ops = Vec::new();
         let mut events: Vec<Event> = Vec::new();
         let mut responses: Vec<(ApplyResponder<Raft>, ApplyResponse)> = Vec::new();
         // The hash of the state after each log entry. Nodes compare these to detect divergence.
@@ -160,7 +142,6 @@ impl StateMachine {
                     let output = apply_payload(&mut overlay, input, &payload)?;
                     response.replies = output.replies;
                     events.extend(output.events);
-                    audit_ops.extend(output.entries.iter().map(codec::put_audit_entry));
                     audit_entries.created.extend(output.entries);
                 }
                 EntryPayload::Membership(changed) => {
@@ -178,78 +159,44 @@ impl StateMachine {
             ));
             responses.extend(responder.map(|responder| (responder, response)));
         }
-        let send = |(responder, response): (ApplyResponder<Raft>, ApplyResponse)| {
-            let applied_in = elapsed();
-            responder.send(ApplyResponse {
-                applied_in,
-                ..response
-            });
+        // Step 2: Buffer all changes as one atomic batch. If a crash loses it, the node applies the
+        // entries again from its own log or from the leader's. It does not purge them from its log
+        // until the state is durable.
+        let mut batch = Batch::default();
+        #[cfg(feature = "fault-injection")]
+        let delayed_entries = match crate::injected_bug!(AuditOutsideBatch) {
+            true => std::mem::take(&mut audit_entries.created),
+            false => Vec::new(),
         };
-        // Replies to agent calls can be sent before the write, because the entries are committed:
-        // they are durable in the logs of a quorum, even if this node crashes now. An agent may
-        // read from a lagging follower anyway, so it cannot rely on seeing the write.
-        //
-        // The replies must wait if the group also contains an admin command, or an event that
-        // streaming RPCs watch for, such as a tripped circuit breaker or a change to an approval.
-        // Those must be visible on this node before the caller continues.
-        let mut replies = responses.iter().map(|(_, response)| response.replies.as_slice());
-        if replies.all(are_call_replies) && !events.iter().any(Event::is_watched) {
-            responses.drain(..).for_each(send);
-        }
-        // Step 2: Write all changes as one atomic batch.
-        let mut changes = overlay.into_changes();
-        // The row operations must come first, because `record_writes` pairs them with `changes` by
-        // position.
-        let mut ops = StateDb::ops(&mut changes);
-        if !crate::injected_bug!(AuditOutsideBatch) {
-            ops.append(&mut audit_ops);
-        }
-        ops.extend(
-            applied
-                .iter()
-                .flat_map(|applied| self.applied_log_id_ops(applied)),
-        );
-        if let Some(membership) = &membership {
-            ops.push(codec::put_membership(membership));
+        codec::add_audit_entries(&mut batch, &audit_entries.created);
+        codec::add_meta(&mut batch, applied.as_ref(), membership.as_ref());
+        if membership.is_some() {
             fail_point!(BeforeMembership);
         }
         fail_point!(BeforeBatch);
-        // No sync is needed. If a crash loses this write, the node applies the entries again from
-        // its own log or from the leader's. It does not purge them from its log until the state is
-        // synced.
-        self.rows.db.write(&ops, Durability::Unsynced)?;
+        self.rows.write(overlay, batch);
         #[cfg(feature = "fault-injection")]
-        if crate::injected_bug!(AuditOutsideBatch) {
-            self.rows.db.write(&audit_ops, Durability::Unsynced)?;
-        }
+        crate::fault_injection::injected_bugs::write_separately(&self.rows.db, &delayed_entries)?;
+        let applied_count = applied.map_or(0, |applied| applied.index.saturating_add(1));
+        let synced_count = self.ctx.current.first_unwritten();
+        self.ctx.data_dir.set_watermark(applied_count.min(synced_count));
         fail_point!(BatchWritten);
-        self.rows.record_writes(changes, ops);
         self.applied = applied;
         if let Some(membership) = membership {
             fail_point!(MembershipWritten);
             self.membership = membership;
         }
-        // Step 3: Publish the progress and the events, and then send the remaining replies. In this
-        // order, a caller that has a reply also sees its effects on this node.
+        // Step 3: Publish the progress and the events, and then send the replies.
         let progress = Progress::load(&*self.rows, applied).map_err(io::Error::other)?;
         self.ctx.current.publish(applied, progress, fingerprints, events);
-        responses.into_iter().for_each(send);
-        Ok(())
-    }
-
-    /// Returns the operations that store the applied log ID, and that set or delete the
-    /// ahead-of-log marker.
-    fn applied_log_id_ops(&mut self, applied: &LogId) -> impl Iterator<Item = Op> + use<> {
-        let first_unwritten = self.ctx.current.first_unwritten();
-        let may_have_had_marker =
-            std::mem::replace(&mut self.may_have_marker, applied.index >= first_unwritten);
-        let marker_op = if self.may_have_marker {
-            let index = db_keys::number(first_unwritten).to_vec();
-            Some(Op::put(Keyspace::StateMeta, db_keys::AHEAD_OF_LOG, index))
-        } else {
-            may_have_had_marker.then(|| Op::Delete(Keyspace::StateMeta, db_keys::AHEAD_OF_LOG.to_vec()))
-        };
-        [codec::put_applied(applied)].into_iter().chain(marker_op)
+        for (responder, response) in responses {
+            let applied_in = elapsed();
+            responder.send(ApplyResponse {
+                applied_in,
+                ..response
+            });
+        }
+        Ok(self.rows.db.write_if_full()?)
     }
 
     /// Replaces the state with the contents of a snapshot.
@@ -356,15 +303,6 @@ impl RaftStateMachine<Raft> for StateMachine {
     }
 }
 
-/// Returns whether there are replies and all of them are verdicts on calls or acknowledgments of
-/// their reported costs.
-fn are_call_replies(replies: &[Reply]) -> bool {
-    !replies.is_empty()
-        && replies
-            .iter()
-            .all(|reply| matches!(reply, Reply::Verdict(_) | Reply::Settled(_)))
-}
-
 fn position(log_id: &LogId) -> Position {
     Position {
         term: log_id.leader_id.term,
@@ -377,12 +315,12 @@ fn apply_payload(
     input: ApplyInput<'_>,
     payload: &Payload,
 ) -> Result<machine::Applied, io::Error> {
-    let prefix = format!("log entry {}: ", input.at.index);
+    let prefix = || format!("log entry {}: ", input.at.index);
     let batch = payload
         .decode()
-        .map_err(|error| io::Error::other(StoreError::Corrupt(format!("{prefix}{error}"))))?;
+        .map_err(|error| io::Error::other(StoreError::Corrupt(format!("{}{error}", prefix()))))?;
     machine::apply(rows, input, &batch)
-        .map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix)))
+        .map_err(|fault| io::Error::other(StoreError::from_fault(fault, &prefix())))
 }
 
 /// Fails if this binary does not support the active state machine version.

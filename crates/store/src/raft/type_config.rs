@@ -35,14 +35,27 @@ pub type StoredMembership = alias::StoredMembershipOf<Raft>;
 /// The last log ID and the membership of a snapshot.
 pub type SnapshotMeta = alias::SnapshotMetaOf<Raft>;
 
-/// A batch of commands. The proposer encodes it once, and it stays encoded until it is applied.
+/// A batch of commands, which stays encoded until it is applied.
+///
+/// The bytes are a CBOR sequence: a batch, followed by any further commands of that batch. The leader
+/// can therefore assemble a payload from commands that are already encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(Arc<[u8]>);
 
 impl Payload {
     /// Encodes a batch.
     pub fn encode(batch: &Batch) -> Self {
-        Self(machine::row::bytes(batch).into())
+        Self::with_commands(batch, &[])
+    }
+
+    /// Encodes a batch and appends further commands, each of which must be one encoded command.
+    pub fn with_commands(batch: &Batch, commands: &[&[u8]]) -> Self {
+        let mut bytes = machine::row::bytes(batch);
+        bytes.reserve_exact(commands.iter().map(|command| command.len()).sum());
+        commands
+            .iter()
+            .for_each(|command| bytes.extend_from_slice(command));
+        Self(bytes.into())
     }
 
     /// Wraps an encoded batch without validating it.

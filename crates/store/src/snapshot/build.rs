@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::StoreError;
 use crate::fault_injection::fail_point;
-use crate::kv::{Keyspace, Read};
+use crate::kv::{Keyspace, KvStore as _, Read};
 use crate::raft::type_config::Raft;
 use crate::snapshot::{CHUNK_BYTES, Chunk, Snapshot, SnapshotData, SnapshotInfo};
 use crate::state::active_database::{CurrentState, read_meta};

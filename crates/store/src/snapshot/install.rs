@@ -11,6 +11,7 @@ use crate::audit::history::History;
 use crate::data_dir::DataDir;
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
+use crate::kv::write_buffer::Batch;
 use crate::kv::{Durability, KvStore, Op};
 use crate::raft::codec;
 use crate::snapshot::build::keyspace_for_tag;
@@ -107,9 +108,9 @@ pub(crate) fn load(
     if <[u8; 32]>::from(hasher.finalize()) != info.sha256 {
         return Err(SnapshotError::Checksum.into());
     }
-    let mut meta = vec![codec::put_membership(&info.membership)];
-    meta.extend(info.applied.as_ref().map(codec::put_applied));
-    Ok(db.write(&meta, Durability::Unsynced)?)
+    let mut meta = Batch::default();
+    codec::add_meta(&mut meta, info.applied.as_ref(), Some(&info.membership));
+    Ok(db.write_records(&Vec::from_iter(meta.records()))?)
 }
 
 /// Parses the complete records at the start of `bytes`. Returns them and the number of bytes

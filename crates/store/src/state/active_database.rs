@@ -16,7 +16,7 @@ use tokio::sync::{broadcast, watch};
 
 use crate::db_keys;
 use crate::error::StoreError;
-use crate::kv::{DiskError, Keyspace, Read};
+use crate::kv::{DiskError, Keyspace, KvStore as _, Read};
 use crate::raft::codec;
 use crate::raft::type_config::{LogId, StoredMembership};
 use crate::state::row_cache::StateDb;
@@ -98,15 +98,6 @@ impl CurrentState {
     /// nodes may have committed it already.
     pub fn first_unwritten(&self) -> u64 {
         self.first_unwritten.load(Ordering::Acquire)
-    }
-
-    /// Returns the index of the first log entry that this node had not synced when it last wrote
-    /// the state, or `None` if it had synced all applied entries. At startup, this marker shows
-    /// whether the state may legitimately be ahead of the log (see `raft::state_machine`).
-    pub fn ahead_of_log_marker(&self) -> Result<Option<u64>, StoreError> {
-        let (state, key) = (self.state(), db_keys::AHEAD_OF_LOG);
-        let name = "marker for a state that is ahead of the log";
-        codec::read(&*state.db, Keyspace::StateMeta, key, name, db_keys::read_number)
     }
 
     /// Records that the log entries below `until` are durable.

@@ -8,26 +8,27 @@
 //! `TimerCache` for scheduled work, and `KeyFilter` for guards (policies) and halts (kill
 //! switches).
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use machine::Change;
+use foldhash::HashMap;
+use machine::Overlay;
 use machine::row::{Fault, Key, Row, Rows};
 use parking_lot::Mutex;
 
 use crate::db_keys;
-use crate::kv::{Keyspace, KvStore, Op};
+use crate::kv::write_buffer::{Batch, WriteBuffer};
+use crate::kv::{Keyspace, KvStore, Read as _};
 use crate::state::negative_cache::KeyFilter;
 use crate::state::rows::{DbRows, decode_row, read_row, scan_rows};
 use crate::state::timer_cache::TimerCache;
 
 /// A state database and its caches.
 ///
-/// INVARIANT: The caches are updated only after a write, so they never contain anything that is not
-/// in the database. A scan can therefore bypass them.
+/// INVARIANT: Whenever the state machine reads, the caches contain nothing that is not in `db`. A
+/// scan can therefore bypass them.
 pub(crate) struct StateDb {
-    pub db: Arc<dyn KvStore>,
+    pub db: Arc<WriteBuffer>,
     /// Answers scans for the timers that expire next. Timers are not stored in the row cache.
     pub timers: Mutex<TimerCache>,
     /// Answers lookups of guard and halt rows that do not exist.
@@ -71,7 +72,7 @@ impl StateDb {
         };
         let transient = rows_max / TRANSIENT_DIVISOR;
         Arc::new(Self {
-            db,
+            db: Arc::new(WriteBuffer::new(db)),
             timers: Mutex::default(),
             key_filter: Mutex::default(),
             long_lived: partition(rows_max.saturating_sub(transient)),
@@ -87,43 +88,28 @@ impl StateDb {
         }
     }
 
-    /// Converts changes to database operations in the same order, moving the encoded rows out of
-    /// `changes`.
-    pub fn ops(changes: &mut [Change]) -> Vec<Op> {
-        changes
-            .iter_mut()
-            .map(|change| match change {
-                Change::Put(key, _, bytes) => {
-                    Op::Put(Keyspace::Rows, db_keys::encode(key), std::mem::take(bytes))
-                }
-                Change::Delete(key) => Op::Delete(Keyspace::Rows, db_keys::encode(key)),
-            })
-            .collect()
-    }
-
-    /// Updates the caches after a write. `written` must start with the operations that `ops`
-    /// returned for `changes`.
-    pub fn record_writes(&self, changes: Vec<Change>, written: Vec<Op>) {
+    /// Adds the changes in `overlay` to `batch` and to the caches, and buffers that batch.
+    pub fn write(&self, overlay: Overlay<'_, Self>, mut batch: Batch) {
+        // Without this lock, another thread could load more timers from the database after the
+        // cache has ignored a new timer, but before the database has that timer.
         let mut timers = self.timers.lock();
-        for (change, op) in changes.into_iter().zip(written) {
-            let (encoded_key, size) = match op {
-                Op::Put(_, encoded_key, value) => (encoded_key, value.len()),
-                Op::Delete(_, encoded_key) | Op::DeleteRange(_, encoded_key, _) => (encoded_key, 0),
-            };
-            let (key, row) = match change {
-                Change::Put(key, row, _) => (key, Some(row)),
-                Change::Delete(key) => (key, None),
-            };
+        let mut encoded_key = Vec::new();
+        overlay.for_each_change(|key, row, encoded_row| {
+            db_keys::encode_into(&key, &mut encoded_key);
+            batch.add((Keyspace::Rows, &encoded_key, row.is_some().then_some(encoded_row)));
             if row.is_some() && KeyFilter::covers(&key) {
                 self.key_filter.lock().put(key.clone());
             }
             if let Key::Timer(..) = key {
-                timers.put(encoded_key, row);
+                timers.put(&encoded_key, row);
             } else {
                 let partition = self.partition(&key);
-                partition.lock().insert(encoded_key, CachedRow::new(row, size));
+                partition
+                    .lock()
+                    .insert(key, CachedRow::new(row, encoded_row.len()));
             }
-        }
+        });
+        self.db.push(batch);
     }
 }
 
@@ -144,17 +130,18 @@ impl Rows for StateDb {
         // Only the applying task modifies the cache, so it can release the lock while it reads the
         // database. A `CachedReader` then never waits for that read.
         let (rows, transient) = (self.partition(key), is_transient(key));
-        let key = db_keys::encode(key);
-        if let Some(row) = rows.lock().get(&key) {
+        if let Some(row) = rows.lock().get(key) {
             return Ok(row);
         }
-        let found = db.get(Keyspace::Rows, &key)?;
+        let encoded_key = db_keys::encode(key);
+        let found = db.get(Keyspace::Rows, &encoded_key)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
-        let row = found.map(|found| decode_row(&key, &found)).transpose()?;
+        let row = found.map(|found| decode_row(&encoded_key, &found)).transpose()?;
         // Do not cache the absence of a transient row, because a new call writes it right after
         // this lookup.
         if row.is_some() || !transient {
-            rows.lock().insert(key, CachedRow::new(row.clone(), bytes));
+            rows.lock()
+                .insert(key.clone(), CachedRow::new(row.clone(), bytes));
         }
         Ok(row)
     }
@@ -184,9 +171,8 @@ impl Rows for CachedReader {
         if KeyFilter::covers(key) && self.0.key_filter.lock().is_known_absent(key) {
             return Ok(None);
         }
-        let (partition, key) = (self.0.partition(key), db_keys::encode(key));
-        let cached = partition.lock().peek(&key);
-        cached.map_or_else(|| read_row(self.0.db.as_ref(), &key), Ok)
+        let cached = self.0.partition(key).lock().peek(key);
+        cached.map_or_else(|| read_row(self.0.db.as_ref(), &db_keys::encode(key)), Ok)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
@@ -199,8 +185,8 @@ impl Rows for CachedReader {
 /// the young generation.
 #[derive(Debug, Default)]
 struct Generations {
-    young: HashMap<Vec<u8>, CachedRow>,
-    old: HashMap<Vec<u8>, CachedRow>,
+    young: HashMap<Key, CachedRow>,
+    old: HashMap<Key, CachedRow>,
     /// The total weight of the young generation.
     weight: usize,
     /// The capacity of both generations together, in the same unit as `weight`.
@@ -219,9 +205,15 @@ struct CachedRow {
 /// The typical size of an encoded row, in bytes.
 pub(crate) const ROW_BYTES: usize = 1 << 10;
 
+const GUARD_WEIGHT_FACTOR: usize = 4;
+
 impl CachedRow {
     fn new(row: Option<Row>, bytes: usize) -> Self {
-        let weight = bytes.div_ceil(ROW_BYTES).max(1);
+        let mut weight = bytes.div_ceil(ROW_BYTES).max(1);
+        // A guard is larger in memory than on disk, and it also caches its effective guard.
+        if matches!(row, Some(Row::SharedGuard(_))) {
+            weight = weight.saturating_mul(GUARD_WEIGHT_FACTOR);
+        }
         Self { row, weight }
     }
 }
@@ -229,13 +221,13 @@ impl CachedRow {
 impl Generations {
     /// Looks up a row without marking it as recently used. Returns `None` on a cache miss, and
     /// `Some(None)` if the row is known not to exist.
-    fn peek(&self, key: &[u8]) -> Option<Option<Row>> {
+    fn peek(&self, key: &Key) -> Option<Option<Row>> {
         let cached = self.young.get(key).or_else(|| self.old.get(key))?;
         Some(cached.row.clone())
     }
 
     /// Looks up a row like `peek`, and moves it to the young generation.
-    fn get(&mut self, key: &[u8]) -> Option<Option<Row>> {
+    fn get(&mut self, key: &Key) -> Option<Option<Row>> {
         if let Some(cached) = self.young.get(key) {
             return Some(cached.row.clone());
         }
@@ -245,7 +237,7 @@ impl Generations {
         Some(row)
     }
 
-    fn insert(&mut self, key: Vec<u8>, cached: CachedRow) {
+    fn insert(&mut self, key: Key, cached: CachedRow) {
         if self.weight >= self.rows_max / 2 {
             // Reuse the allocation of the old generation.
             std::mem::swap(&mut self.young, &mut self.old);

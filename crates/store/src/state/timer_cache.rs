@@ -43,11 +43,11 @@ impl Default for TimerCache {
 impl TimerCache {
     /// Records that a timer row has been written, or deleted if `row` is `None`. A timer beyond the
     /// horizon is ignored, because it is read from the database when the horizon reaches it.
-    pub fn put(&mut self, key: Vec<u8>, row: Option<Row>) {
-        if key < self.horizon {
+    pub fn put(&mut self, key: &[u8], row: Option<Row>) {
+        if key < self.horizon.as_slice() {
             match row {
-                Some(row) => self.rows.insert(key, row),
-                None => self.rows.remove(&key),
+                Some(row) => self.rows.insert(key.to_vec(), row),
+                None => self.rows.remove(key),
             };
         }
     }

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
-use store::{Options, StateHash, Store, StoreError, Vote};
+use store::{EntryRange, Options, Store, StoreError, Vote};
 use tempfile::TempDir;
 
-use crate::fixture::{append, apply, entries, read, reference_hash};
+use crate::fixture::{append, apply, entries, read};
+use crate::history::seal_all;
 
 /// RocksDB's manifests and write-ahead logs consist of blocks of this size.
 const BLOCK_BYTES: usize = 32 << 10;
@@ -132,18 +133,35 @@ async fn truncated_table_file_is_rejected_at_startup() {
     }
 }
 
-async fn state_hash_in(dir: &TempDir) -> StateHash {
-    open(dir).unwrap().reader.state_hash().await.unwrap()
+/// Creates a data directory whose history was written in five steps, each of which is one record in
+/// its write-ahead log. Returns the directory and the range of the history after each step.
+async fn dir_with_history() -> (TempDir, Vec<Option<EntryRange>>) {
+    let dir = TempDir::new().unwrap();
+    let options = Options {
+        recent_entries: 1,
+        ..Options::default()
+    };
+    let mut store = Store::open(dir.path(), options).unwrap();
+    let (mut next, mut ranges) = (0, Vec::new());
+    for _ in 0..5 {
+        apply(&mut store, entries(next..next + 10)).await;
+        next = seal_all(&mut store, next + 10, 2).await;
+        store.history.move_sealed().await.unwrap();
+        ranges.push(store.history.stored_range().unwrap());
+    }
+    (dir, ranges)
+}
+
+fn history_range_in(dir: &TempDir) -> Option<EntryRange> {
+    open(dir).unwrap().history.stored_range().unwrap()
 }
 
 #[tokio::test]
-async fn state_recovers_the_prefix_before_a_corrupt_record() {
-    let dir = populated_dir(ENTRIES).await;
-    let file = file(&dir, "state-1", ".log");
-    // Each record is one applied entry. `damaged` is the offset of the fourth record from the end,
-    // so the last entry before it has the index `ENTRIES - 5`. `later` is the offset of an intact
-    // record after it.
-    let &[.., damaged, _, later, _] = records(&file).as_slice() else {
+async fn history_recovers_the_prefix_before_a_corrupt_record() {
+    let (dir, ranges) = dir_with_history().await;
+    let file = file(&dir, "history", ".log");
+    // `damaged` is the offset of the second record, and `later` is that of an intact one after it.
+    let &[_, damaged, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
     for (description, damage) in DAMAGE {
@@ -155,11 +173,7 @@ async fn state_recovers_the_prefix_before_a_corrupt_record() {
             bytes.resize(later.next_multiple_of(BLOCK_BYTES), 0);
             bytes.extend(next_block);
         });
-        assert_eq!(
-            state_hash_in(&copy).await,
-            reference_hash(ENTRIES - 5).await,
-            "{description}"
-        );
+        assert_eq!(history_range_in(&copy), ranges[0], "{description}");
     }
 }
 
@@ -167,26 +181,21 @@ async fn state_recovers_the_prefix_before_a_corrupt_record() {
 /// reaches the disk before the end of the first one does.
 #[tokio::test]
 async fn second_wal_is_replayed_only_after_a_complete_first_one() {
-    let dir = populated_dir(ENTRIES).await;
-    let file = file(&dir, "state-1", ".log");
+    let (dir, ranges) = dir_with_history().await;
+    let file = file(&dir, "history", ".log");
     // The second WAL gets the last two records, which start at the offset `later`. The first WAL is
     // complete if it extends to `later`, and it has lost two records if it ends at `start`.
-    let &[.., start, _, later, _] = records(&file).as_slice() else {
+    let &[_, start, _, later, _] = records(&file).as_slice() else {
         panic!()
     };
-    let (complete_state, prefix_state, empty_state) = (
-        reference_hash(ENTRIES - 1).await,
-        reference_hash(ENTRIES - 5).await,
-        state_hash_in(&TempDir::new().unwrap()).await,
-    );
     // Each case gives the remaining length of the first WAL, the number of zeros after it, and the
-    // expected state.
+    // expected range of the history.
     let remaining = [
-        (later, 0, &complete_state),
-        (later, 6, &complete_state),
-        (start, 0, &prefix_state),
-        (start, 4_096, &prefix_state),
-        (0, 0, &empty_state),
+        (later, 0, ranges[4]),
+        (later, 6, ranges[4]),
+        (start, 0, ranges[0]),
+        (start, 4_096, ranges[0]),
+        (0, 0, None),
     ];
     for (remaining, zeros, expected) in remaining {
         let copy = modified_copy(&dir, &file, |bytes| {
@@ -195,13 +204,13 @@ async fn second_wal_is_replayed_only_after_a_complete_first_one() {
         });
         // The high file number makes this the newer WAL.
         fs::write(
-            copy.path().join("state-1/000099.log"),
+            copy.path().join("history/000099.log"),
             &fs::read(&file).unwrap()[later..],
         )
         .unwrap();
         for restart in 1..=2 {
             assert_eq!(
-                &state_hash_in(&copy).await,
+                history_range_in(&copy),
                 expected,
                 "{remaining}, {zeros}: start {restart}"
             );

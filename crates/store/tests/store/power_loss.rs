@@ -27,7 +27,6 @@ async fn power_loss_discards_only_unsynced_writes() {
     let mut store = open(&node);
     append(&mut store, 0..5).await;
     store.log.save_vote(&Vote::new(3, 1)).await.unwrap();
-    store.log.save_committed(Some(log_id(4))).await.unwrap();
     apply(&mut store, entries(0..5)).await;
     node.log().stall();
     let (done, _flushed) = Raft::oneshot();
@@ -48,22 +47,22 @@ async fn power_loss_discards_only_unsynced_writes() {
     assert_eq!(store.state.applied_state().await.unwrap().0, None);
 }
 
+/// The state on disk is behind the log, so only the watermark shows that entries are missing.
 #[tokio::test]
-async fn process_crash_keeps_unsynced_writes() {
+async fn lost_log_entries_are_detected_although_the_state_was_not_written() {
     let node = MemoryNode::new(1);
     let mut store = open(&node);
-    append(&mut store, 0..5).await;
-    store.log.save_committed(Some(log_id(4))).await.unwrap();
-    apply(&mut store, entries(0..5)).await;
+    store.identity.set_cluster_id("cluster-a").unwrap();
+    store.log.save_vote(&Vote::new(1, 1)).await.unwrap();
+    append(&mut store, 0..20).await;
+    apply(&mut store, entries(0..20)).await;
+    store.log.truncate_after(Some(log_id(18))).await.unwrap();
     node.crash(CrashSurvival::Everything);
-    let mut store = open(&node);
-    assert_eq!(read(&mut store, 0..99).await, entries(0..5));
-    assert_eq!(store.state.applied_state().await.unwrap().0, Some(log_id(4)));
-    // The committed index is saved only after it has advanced by 64.
-    store.log.save_committed(Some(log_id(64))).await.unwrap();
-    node.crash(CrashSurvival::Everything);
-    let mut store = open(&node);
-    assert_eq!(store.log.read_committed().await.unwrap(), Some(log_id(64)));
+    let error = Store::in_memory(&node, Options::default()).unwrap_err();
+    assert!(
+        error.to_string().contains("synced entries are missing"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -115,7 +114,6 @@ async fn run_with_power_losses(seed: u64, expected: &[store::StateHash]) {
             4..=6 => {
                 let until = (applied + 1 + rng.below(9)).min(appended);
                 if until > applied {
-                    store.log.save_committed(Some(log_id(until - 1))).await.unwrap();
                     let group = read(&mut store, applied..until).await;
                     assert_eq!(group, entries(applied..until), "seed {seed}");
                     apply(&mut store, group).await;

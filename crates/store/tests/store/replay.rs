@@ -1,10 +1,9 @@
 //! Checks that replaying a fixed log gives the same state on every node (invariant I8 in
 //! docs/internals/specification.md).
 
-use openraft::storage::RaftLogStorage;
-use store::Options;
+use store::{CrashSurvival, MemoryNode, Options, Store};
 
-use crate::fixture::{Backend, Rng, append, apply, entries, log_id, recover, reference_hash};
+use crate::fixture::{Backend, Rng, append, apply, entries, recover, reference_hash};
 
 #[tokio::test]
 async fn replay_is_independent_of_backend_and_group_size() {
@@ -28,16 +27,21 @@ async fn replay_is_independent_of_backend_and_group_size() {
 }
 
 #[tokio::test]
-async fn recovery_replays_from_the_applied_index() {
-    for backend in Backend::both() {
-        let mut store = backend.open();
-        append(&mut store, 0..100).await;
-        apply(&mut store, entries(0..40)).await;
-        store.log.save_committed(Some(log_id(79))).await.unwrap();
-        drop(store);
-        let mut store = backend.open();
-        assert_eq!(store.reader.progress().borrow().applied_index, 39);
-        recover(&mut store).await;
-        assert_eq!(store.reader.state_hash().await.unwrap(), reference_hash(79).await);
-    }
+async fn recovery_reproduces_the_rows_and_audit_entries_that_were_only_in_memory() {
+    let node = MemoryNode::new(1);
+    let open = || Store::in_memory(&node, Options::default()).unwrap();
+    let mut store = open();
+    append(&mut store, 0..100).await;
+    apply(&mut store, entries(0..40)).await;
+    store.reader.flush().await.unwrap();
+    apply(&mut store, entries(40..80)).await;
+    let audit_log = store.reader.entries(1, usize::MAX).unwrap();
+
+    node.crash(CrashSurvival::Everything);
+    let mut store = open();
+    assert_eq!(store.reader.progress().borrow().applied_index, 39);
+    // The entries from 80 on are in the log, but they are not known to be committed.
+    recover(&mut store).await;
+    assert_eq!(store.reader.state_hash().await.unwrap(), reference_hash(79).await);
+    assert_eq!(store.reader.entries(1, usize::MAX).unwrap(), audit_log);
 }

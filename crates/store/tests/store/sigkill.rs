@@ -93,7 +93,8 @@ async fn verify(dir: &TempDir, acknowledged: &BTreeMap<String, u64>, kill: u64) 
         vote.map_or(0, |vote| vote.leader_id.term) >= acknowledged("vote"),
         "kill {kill}"
     );
-    // Only the process died, so the unsynced state survives too.
+    // Only the process died, so the watermark survives and recovery reaches it.
+    recover(&mut store).await;
     let applied = store
         .state
         .applied_state()
@@ -115,7 +116,6 @@ async fn verify(dir: &TempDir, acknowledged: &BTreeMap<String, u64>, kill: u64) 
             "kill {kill}"
         );
     }
-    recover(&mut store).await;
 }
 
 /// The entry point of the child process.
@@ -178,7 +178,6 @@ async fn write_forever(mut store: Store) {
             }
             8..=11 if next > applied => {
                 let until = applied + 1 + rng.below(next - applied);
-                store.log.save_committed(Some(log_id(until - 1))).await.unwrap();
                 let group = read(&mut store, applied..until).await;
                 apply(&mut store, group).await;
                 applied = until;

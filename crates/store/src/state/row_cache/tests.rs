@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use decision::{SessionId, Timestamp};
 use machine::row::{Key, Nonces, Row, Rows, Timer};
-use machine::{Change, GuardScope, Scope};
+use machine::{GuardScope, Overlay, RowsMut as _, Scope};
 use proptest::prelude::*;
 
 use super::{CachedReader, StateDb};
 use crate::kv::memory::MemoryDisk;
-use crate::kv::{Durability, KvStore};
+use crate::kv::write_buffer::Batch;
+use crate::kv::{Durability, Keyspace, KvStore, Op};
 use crate::state::rows::DbRows;
 
 fn session(number: u8) -> SessionId {
@@ -76,29 +77,20 @@ proptest! {
     /// With any capacity, reads through the cache return the same rows as a map.
     #[test]
     fn cache_behaves_like_a_map(steps in proptest::collection::vec(step(), 1..60), rows_max in 0..64_usize) {
-        let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
-        let cache = StateDb::new(Arc::clone(&db), rows_max);
+        let cache = StateDb::new(Arc::new(MemoryDisk::default().attach()), rows_max);
         let mut model: BTreeMap<Key, Row> = BTreeMap::new();
         for step in steps {
             match step {
                 Step::Write(writes) => {
-                    let changes: BTreeMap<Key, Option<u64>> = writes.into_iter().collect();
-                    let mut changes: Vec<Change> = changes
-                        .into_iter()
-                        .map(|(key, bits)| match bits {
-                            Some(bits) => put(key, Row::Nonces(Nonces { bits: [bits, 0, 0, 0] })),
-                            None => Change::Delete(key),
-                        })
-                        .collect();
-                    let ops = StateDb::ops(&mut changes);
-                    db.write(&ops, Durability::Unsynced).unwrap();
-                    for change in &changes {
-                        match change {
-                            Change::Put(key, row, _) => drop(model.insert(key.clone(), row.clone())),
-                            Change::Delete(key) => drop(model.remove(key)),
-                        }
+                    let row = |bits| Row::Nonces(Nonces { bits: [bits, 0, 0, 0] });
+                    let changes = Vec::from_iter(writes.into_iter().map(|(key, bits)| (key, bits.map(row))));
+                    for (key, row) in changes.clone() {
+                        match row {
+                            Some(row) => model.insert(key, row),
+                            None => model.remove(&key),
+                        };
                     }
-                    cache.record_writes(changes, ops);
+                    write(&cache, changes);
                 }
                 Step::Read(key) => {
                     let expected = Ok(model.get(&key).cloned());
@@ -107,25 +99,31 @@ proptest! {
                 }
                 Step::ScanTimers { from, until, limit } => {
                     let key_for = |time| Key::Timer(time_of_step(time), Timer::HoldExpiry(session(0), 0));
-                    assert_scans_match(&cache, db.as_ref(), &model, [key_for(from), key_for(until)], limit)?;
+                    assert_scans_match(&cache, &model, [key_for(from), key_for(until)], limit)?;
                 }
                 Step::ScanNonces { from, until, limit } => {
                     let key_for = |block| Key::Nonces(session(1), block);
-                    assert_scans_match(&cache, db.as_ref(), &model, [key_for(from), key_for(until)], limit)?;
+                    assert_scans_match(&cache, &model, [key_for(from), key_for(until)], limit)?;
                 }
             }
         }
     }
 }
 
-fn put(key: Key, row: Row) -> Change {
-    let bytes = machine::row::bytes(&row);
-    Change::Put(key, row, bytes)
+/// Stores each row, or deletes its key for `None`.
+fn write(cache: &StateDb, changes: impl IntoIterator<Item = (Key, Option<Row>)>) {
+    let mut overlay = Overlay::over(cache);
+    for (key, row) in changes {
+        match row {
+            Some(row) => overlay.put(key, row),
+            None => overlay.delete(key),
+        }
+    }
+    cache.write(overlay, Batch::default());
 }
 
 fn assert_scans_match(
     cache: &StateDb,
-    db: &dyn KvStore,
     model: &BTreeMap<Key, Row>,
     [from, until]: [Key; 2],
     limit: usize,
@@ -135,7 +133,7 @@ fn assert_scans_match(
     } else {
         Ok(Vec::new())
     };
-    let view = db.view();
+    let view = cache.db.view();
     prop_assert_eq!(DbRows(view.as_ref()).scan(&from, &until, limit), expected.clone());
     prop_assert_eq!(cache.scan(&from, &until, limit), expected);
     Ok(())
@@ -147,21 +145,15 @@ fn timer_scan_spans_multiple_reads() {
     let db: Arc<dyn KvStore> = Arc::new(MemoryDisk::default().attach());
     let key_for = |number: u64| Key::Timer(Timestamp::from_nanos(5), Timer::HoldExpiry(session(0), number));
     let row = Row::Nonces(Nonces::default());
-    let mut changes: Vec<Change> = (0..10_000)
-        .map(|number| put(key_for(number), row.clone()))
-        .collect();
-    db.write(&StateDb::ops(&mut changes), Durability::Unsynced)
-        .unwrap();
+    let rows = (0..10_000).map(|number| (key_for(number), Some(row.clone())));
+    write(&StateDb::new(Arc::clone(&db), 16), rows);
     let cache = StateDb::new(Arc::clone(&db), 16);
     for (limit, expected) in [(1, 1), (4_096, 4_096), (5_000, 5_000), (20_000, 10_000)] {
         let found = cache.scan(&key_for(0), &key_for(u64::MAX), limit).unwrap();
         let keys: Vec<Key> = found.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, (0..expected).map(key_for).collect::<Vec<_>>());
     }
-    let mut deletes: Vec<Change> = (0..9_999).map(|number| Change::Delete(key_for(number))).collect();
-    let ops = StateDb::ops(&mut deletes);
-    db.write(&ops, Durability::Unsynced).unwrap();
-    cache.record_writes(deletes, ops);
+    write(&cache, (0..9_999).map(|number| (key_for(number), None)));
     assert_eq!(
         cache.scan(&key_for(0), &key_for(u64::MAX), 9),
         Ok(vec![(key_for(9_999), row)])
@@ -176,10 +168,11 @@ fn halts_are_found_after_the_key_filter_overflows() {
     let halt = |number| Key::Halt(Scope::Session(SessionId::parse(&format!("s{number}")).unwrap()));
     let running = open();
     assert_eq!(running.read(&halt(0)), Ok(None));
-    let mut changes: Vec<Change> = (0..20_000).map(|number| put(halt(number), Row::Empty)).collect();
-    let ops = StateDb::ops(&mut changes);
-    db.write(&ops, Durability::Unsynced).unwrap();
-    running.record_writes(changes, ops);
+    write(
+        &running,
+        (0..20_000).map(|number| (halt(number), Some(Row::Empty))),
+    );
+    running.db.flush().unwrap();
     for cache in [running, open()] {
         assert!((0..20_000).all(|number| cache.read(&halt(number)) == Ok(Some(Row::Empty))));
     }
@@ -191,10 +184,10 @@ fn transient_rows_and_cached_reads_do_not_evict_sessions() {
     let cache = StateDb::new(Arc::clone(&db), 64);
     let holds = (0..1_000).map(|number| Key::Hold(session(0), number));
     let keys = [Key::Session(session(0))].into_iter().chain(holds);
-    let mut changes: Vec<Change> = keys.map(|key| put(key, Row::Empty)).collect();
-    let ops = StateDb::ops(&mut changes);
-    // These rows were not written to the database, so a successful read must come from the cache.
-    cache.record_writes(changes, ops);
+    write(&cache, keys.map(|key| (key, Some(Row::Empty))));
+    // Empty the database, so that a successful read must come from the cache.
+    let delete_all = Op::DeleteRange(Keyspace::Rows, vec![0], vec![u8::MAX]);
+    cache.db.write(&[delete_all], Durability::Unsynced).unwrap();
     let reader = CachedReader(Arc::clone(&cache));
     assert!((1..200).all(|unknown| reader.read(&Key::Session(session(unknown))) == Ok(None)));
     assert_eq!(reader.read(&Key::Session(session(0))), Ok(Some(Row::Empty)));
@@ -212,8 +205,8 @@ fn cache_size_is_bounded_in_bytes() {
     let row = || Some(Row::Nonces(Nonces { bits: [1, 0, 0, 0] }));
     // Each case is a row size in bytes and the maximum number of such rows in the cache.
     for (bytes, max) in [(100, 64), (10 << 10, 8)] {
-        for number in 0..1_000_u32 {
-            let key = number.to_be_bytes().to_vec();
+        for number in 0..1_000 {
+            let key = Key::Seal(number);
             rows.insert(key, super::CachedRow::new(row(), bytes));
         }
         let cached = rows.young.len() + rows.old.len();
