@@ -5,6 +5,7 @@
 //! combines it with other commands into one log entry.
 
 pub(crate) mod batcher;
+pub(crate) mod encoded_command;
 pub(crate) mod forward_queue;
 pub(crate) mod forward_stream;
 pub(crate) mod queue;

@@ -10,10 +10,10 @@
 //! Fixed limits would be too low for a large fleet of agents that shares one identity, even while
 //! most of the pool is unused.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -61,7 +61,7 @@ impl QuotaKey {
     /// Creates the key for an identity, which may belong to an organization.
     pub fn new(organization: Option<&str>, identity: &str) -> Self {
         Self {
-            organization: organization.map(|organization| format!("org/{organization}").into()),
+            organization: organization.map(|organization| ["org/", organization].concat().into()),
             identity: identity.into(),
         }
     }

@@ -17,12 +17,13 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
-use machine::{Batch, Command, Reply};
+use machine::{Batch, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
 use store::{Payload, injected_bug};
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::Unavailable;
+use crate::proposal::encoded_command::EncodedCommand;
 use crate::proposal::queue::{
     BatchBuilder, Queue, QueueReceiver, QueuedCommand, Responder, batcher_exited, queue,
 };
@@ -95,22 +96,21 @@ impl Queues {
         }
     }
 
-    /// Queues a command whose encoded size is `bytes`. The returned future completes when the
-    /// command has been applied. `authenticated_by` is the name of the node that authenticated the
-    /// command's sender.
+    /// Queues a command. The returned future completes when the command has been applied.
+    /// `authenticated_by` is the name of the node that authenticated the command's sender.
     pub fn push(
         &self,
         authenticated_by: String,
-        command: Command,
-        bytes: usize,
+        command: EncodedCommand,
         priority: Priority,
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>>, Unavailable> {
+        let bytes = command.bytes.len();
         self.check_size(bytes)?;
         let queue = match priority {
             Priority::Urgent if bytes <= MAX_URGENT_BYTES => &self.urgent,
             Priority::Urgent | Priority::Call | Priority::RetryIfFull => &self.calls,
         };
-        let reply = queue.push(authenticated_by, command, bytes)?;
+        let reply = queue.push(authenticated_by, command)?;
         Ok(async move { reply.await.unwrap_or_else(|_closed| Err(batcher_exited())) })
     }
 }
@@ -204,22 +204,27 @@ impl Batcher {
     /// Returns `None` if no caller is still waiting, or if log time is unknown, in which case the
     /// commands fail.
     fn propose_batch(&mut self) -> Option<impl Future<Output = Option<Instant>> + use<>> {
-        let (mut commands, mut authenticated_by, mut responders) = (Vec::new(), Vec::new(), Vec::new());
-        let mut spans = EntrySpans::default();
-        for queued in self.take_commands() {
-            commands.push(queued.command);
-            authenticated_by.push(Some(queued.authenticated_by));
+        let mut taken = self.take_commands();
+        if taken.is_empty() {
+            return None;
+        }
+        let authenticated_by = taken
+            .iter_mut()
+            .map(|queued| Some(std::mem::take(&mut queued.authenticated_by)));
+        let payload = self.build_batch(authenticated_by.collect()).map(|batch| {
+            let commands = taken.iter().map(|queued| &*queued.command.bytes);
+            Payload::with_commands(&batch, &Vec::from_iter(commands))
+        });
+        let (mut spans, mut responders) = (EntrySpans::default(), Vec::with_capacity(taken.len()));
+        for queued in taken {
             responders.push(queued.responder);
             spans.begin(queued.trace);
         }
-        if commands.is_empty() {
-            return None;
-        }
-        let Some(batch) = self.build_batch(commands, authenticated_by) else {
+        let Some(payload) = payload else {
             fail_all(responders, &Unavailable::NoClock);
             return None;
         };
-        let (raft, payload) = (self.replica.raft.clone(), Payload::encode(&batch));
+        let raft = self.replica.raft.clone();
         Some(async move {
             match raft.client_write(payload).await {
                 Ok(response) => {
@@ -248,9 +253,9 @@ impl Batcher {
         batch.commands
     }
 
-    /// Adds log time (the cluster's clock), a random seed and the state machine version to the
-    /// commands. Returns `None` if log time is not known yet.
-    fn build_batch(&self, commands: Vec<Command>, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
+    /// Returns a batch that has log time (the cluster's clock), a random seed and the state machine
+    /// version, but no commands. Returns `None` if log time is not known yet.
+    fn build_batch(&self, authenticated_by: Vec<Option<String>>) -> Option<Batch> {
         let progress = self.replica.progress();
         let voters = Voters::current(&self.replica.raft);
         // `proposed` is the log time for this entry, and `clock_time` is the time on the voters'
@@ -267,7 +272,7 @@ impl Batcher {
                 active => active,
             },
             authenticated_by_node: authenticated_by,
-            commands,
+            commands: Vec::new(),
             // The time on the voters' clocks is recorded only if log time is ahead of it.
             clock: (clock_time < proposed).then_some(clock_time),
         })

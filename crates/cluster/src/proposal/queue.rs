@@ -6,11 +6,12 @@
 use std::sync::Arc;
 
 use decision::OrganizationId;
-use machine::{Command, Reply};
+use machine::Reply;
 use opentelemetry::Context;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::Unavailable;
+use crate::proposal::encoded_command::EncodedCommand;
 use crate::proposal::round_robin::RoundRobinQueue;
 use crate::proposal::trace;
 use crate::quota::{Permit, QuotaKey, QuotaPool};
@@ -20,14 +21,12 @@ pub(crate) type Responder = oneshot::Sender<Result<Reply, Unavailable>>;
 
 /// A command that is waiting for a log entry.
 pub(crate) struct QueuedCommand {
-    pub command: Command,
+    pub command: EncodedCommand,
     /// The node that authenticated the command's principal, which is the identity that sent it.
     pub authenticated_by: String,
     pub responder: Responder,
     /// The tracing context, if the command is traced.
     pub trace: Option<Context>,
-    /// The encoded size of the command.
-    bytes: usize,
     /// The command's share of the queue's capacity, which is released when this is dropped.
     _permit: Permit,
 }
@@ -61,27 +60,26 @@ pub(crate) fn queue(max_bytes: usize, max_commands: usize) -> (Queue, QueueRecei
 }
 
 impl Queue {
-    /// Queues a command whose encoded size is `bytes`. Fails immediately if the sender's share is
-    /// full.
+    /// Queues a command. Fails immediately if the sender's share is full.
     pub fn push(
         &self,
         authenticated_by: String,
-        command: Command,
-        bytes: usize,
+        command: EncodedCommand,
     ) -> Result<oneshot::Receiver<Result<Reply, Unavailable>>, Unavailable> {
-        // The cluster's own commands have no principal, so they are charged to the node.
-        let key = match command.by() {
-            Some(by) => QuotaKey::new(by.organization.as_ref().map(OrganizationId::as_str), &by.name),
-            None => QuotaKey::new(None, &authenticated_by),
+        let charge = command.bytes.len().max(self.min_charge);
+        let permit = match &command.sender {
+            Some(sender) => self.capacity.try_acquire(sender, charge),
+            // The cluster's own commands have no principal, so they are charged to the node.
+            None => self
+                .capacity
+                .try_acquire(&QuotaKey::new(None, &authenticated_by), charge),
         };
-        let permit = self.capacity.try_acquire(&key, bytes.max(self.min_charge));
         let (responder, reply) = oneshot::channel();
         let sent = self.commands.send(QueuedCommand {
             command,
             authenticated_by,
             responder,
             trace: trace::current(),
-            bytes,
             _permit: permit.ok_or(Unavailable::Overloaded)?,
         });
         sent.map_err(|_closed| batcher_exited())?;
@@ -116,8 +114,7 @@ impl QueueReceiver {
     }
 
     fn insert(&mut self, queued: QueuedCommand) {
-        let organization = queued.command.by().and_then(|by| by.organization.clone());
-        self.ready.push(organization, queued);
+        self.ready.push(queued.command.organization.clone(), queued);
     }
 }
 
@@ -152,7 +149,7 @@ impl BatchBuilder {
         for _round in 0..per_organization {
             for _owner in 0..queue.ready.active_owners() {
                 let Some(next) = queue.ready.peek() else { return };
-                let bytes = self.bytes.saturating_add(next.bytes);
+                let bytes = self.bytes.saturating_add(next.command.bytes.len());
                 let fits = self.commands.len() < self.max_commands && bytes <= self.max_bytes;
                 let is_awaited = !next.responder.is_closed();
                 if is_awaited && !fits && !self.commands.is_empty() {
@@ -181,6 +178,7 @@ mod tests {
 
     use super::{BatchBuilder, Queue, QueueReceiver, queue};
     use crate::error::Unavailable;
+    use crate::proposal::encoded_command::EncodedCommand;
 
     const MIN_CHARGE: usize = 8 << 10;
 
@@ -202,9 +200,17 @@ mod tests {
         })
     }
 
+    /// Encodes a command, and replaces the result with `bytes` zeros.
+    fn with_size(command: &Command, bytes: usize) -> EncodedCommand {
+        EncodedCommand {
+            bytes: vec![0; bytes].into(),
+            ..EncodedCommand::new(command)
+        }
+    }
+
     /// Queues copies of a command until one is rejected, and returns their reply channels.
     fn fill(queue: &Queue, command: &Command, bytes: usize) -> Vec<impl Sized + use<>> {
-        let push = || queue.push("node/1".to_owned(), command.clone(), bytes);
+        let push = || queue.push("node/1".to_owned(), with_size(command, bytes));
         std::iter::from_fn(|| match push() {
             Ok(reply) => Some(reply),
             Err(Unavailable::Overloaded) => None,
@@ -220,11 +226,10 @@ mod tests {
         per_organization: usize,
     ) -> Vec<String> {
         batch.fill(receiver, per_organization);
-        let organization_of = |command: &Command| command.by().unwrap().organization.clone().unwrap();
         batch
             .commands
             .iter()
-            .map(|waiting| organization_of(&waiting.command).to_string())
+            .map(|waiting| waiting.command.organization.as_ref().unwrap().to_string())
             .collect()
     }
 
@@ -263,7 +268,7 @@ mod tests {
         let (queue, mut receiver) = queue(1_024 * MIN_CHARGE, 1_024);
         let waiting = [("acme", 5), ("globex", 1), ("initech", 3)].map(|(organization, count)| {
             let command = end_session(organization, 1);
-            let push = |_| queue.push("node/1".to_owned(), command.clone(), 10);
+            let push = |_| queue.push("node/1".to_owned(), with_size(&command, 10));
             (0..count).map(push).collect::<Vec<_>>()
         });
         let mut batch = BatchBuilder::new(6, 1_000);

@@ -14,7 +14,7 @@ use std::time::Duration;
 use machine::refusal::InvalidError;
 use machine::{Command, Refusal, Reply};
 use prost::bytes::Bytes;
-use store::{Member, injected_bug};
+use store::Member;
 use tokio::time::Instant;
 use tonic::Response;
 use wire::proto::haltgate::peer::v1 as peer;
@@ -23,6 +23,7 @@ use wire::proto::haltgate::peer::v1::forward_response::Outcome;
 use crate::error::Unavailable;
 use crate::health::disk_space::{DiskAdmission, WriteClass};
 use crate::proposal::batcher::{Priority, Queues};
+use crate::proposal::encoded_command::EncodedCommand;
 use crate::proposal::forward_queue::{ForwardQueue, millis_until};
 use crate::proposal::trace;
 use crate::replica::Replica;
@@ -55,20 +56,29 @@ impl Submitter {
 
     /// Has the leader commit and apply a command, and returns the reply. After a transient failure,
     /// this retries until `timeout` if it is safe to send the command again.
-    pub async fn propose(
+    pub fn propose(
         &self,
         command: Command,
+        priority: Priority,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Reply, Unavailable>> {
+        // The command is encoded here, so that the future does not contain it.
+        self.propose_encoded(EncodedCommand::new(&command), priority, timeout)
+    }
+
+    async fn propose_encoded(
+        &self,
+        command: EncodedCommand,
         priority: Priority,
         timeout: Duration,
     ) -> Result<Reply, Unavailable> {
         let deadline = Instant::now() + timeout;
         self.replica.health.check_in_service()?;
-        let encoded = Bytes::from(machine::row::bytes(&command));
-        self.queues.check_size(encoded.len())?;
+        self.queues.check_size(command.bytes.len())?;
         self.check_disk_space(&command, priority)?;
         let mut updates = self.replica.watch_status();
         loop {
-            let error = match self.try_once(&command, &encoded, priority, deadline).await {
+            let error = match self.try_once(&command, priority, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -76,7 +86,7 @@ impl Submitter {
                 // Wait for an election, unless there has been no leader for a long time.
                 Unavailable::NoLeader => !self.replica.leadership.is_leaderless(),
                 // The old leader may have committed the command already.
-                Unavailable::LeaderChanged => is_idempotent(&command),
+                Unavailable::LeaderChanged => command.is_idempotent,
                 // A new leader soon learns the other voters' clocks.
                 Unavailable::NoClock => true,
                 // The command was never queued, so a retry is safe.
@@ -100,27 +110,25 @@ impl Submitter {
         }
     }
 
-    /// Sends the command to the current leader, without retrying. `encoded` is the same command in
-    /// its wire format.
+    /// Sends the command to the current leader, without retrying.
     async fn try_once(
         &self,
-        command: &Command,
-        encoded: &Bytes,
+        command: &EncodedCommand,
         priority: Priority,
         deadline: Instant,
     ) -> Result<Reply, Unavailable> {
         match self.replica.leadership.leader() {
             Leader::Local => {
                 let node = self.replica.member().name.clone();
-                let reply = self.enqueue(node, command.clone(), encoded.len(), priority);
+                let reply = self.enqueue(node, command.clone(), priority);
                 tokio::time::timeout_at(deadline, trace::in_span("propose", reply))
                     .await
                     .unwrap_or(Err(Unavailable::Deadline))
             }
             Leader::Isolated => Err(Unavailable::NoQuorum),
             Leader::Remote(raft_id, member) => {
-                let reply = self.forward(raft_id, &member, encoded, priority, deadline);
-                trace::in_span("forward", reply).await
+                let reply = self.forward(raft_id, &member, &command.bytes, priority, deadline);
+                Box::pin(trace::in_span("forward", reply)).await
             }
             Leader::Unknown => Err(Unavailable::NoLeader),
         }
@@ -130,8 +138,8 @@ impl Submitter {
     /// is neither forwarded nor retried.
     pub async fn propose_as_leader(&self, command: Command) -> Result<Reply, Unavailable> {
         let node = self.replica.member().name.clone();
-        let bytes = machine::row::bytes(&command).len();
-        self.enqueue(node, command, bytes, Priority::Urgent).await
+        self.enqueue(node, EncodedCommand::new(&command), Priority::Urgent)
+            .await
     }
 
     /// Proposes a command that another node has forwarded. `node` must be the name in that node's
@@ -143,12 +151,16 @@ impl Submitter {
         priority: Priority,
         deadline_ms: u32,
     ) -> Result<peer::ForwardResponse, minicbor::decode::Error> {
-        let command = minicbor::decode(encoded)?;
-        let result = match check_forwardable(&command, &node) {
+        // The peer's bytes are encoded again, so that a log entry contains only valid commands.
+        let checked = {
+            let command = minicbor::decode(encoded)?;
+            check_forwardable(&command, &node).map(|()| EncodedCommand::new(&command))
+        };
+        let result = match checked {
             Err(refusal) => Ok(Reply::Refused(refusal)),
-            Ok(()) => {
+            Ok(command) => {
                 let timeout = Duration::from_millis(u64::from(deadline_ms));
-                let reply = self.enqueue(node, command, encoded.len(), priority);
+                let reply = self.enqueue(node, command, priority);
                 let result = tokio::time::timeout(timeout, reply).await;
                 result.unwrap_or(Err(Unavailable::Deadline))
             }
@@ -163,13 +175,11 @@ impl Submitter {
     /// Queues a command on this node, which must be the leader, and waits for the reply. The wait
     /// ends early if this node loses its leadership or its quorum.
     ///
-    /// `authenticated_by` is the node that authenticated the command's principal, and `bytes` is
-    /// the encoded size of the command.
+    /// `authenticated_by` is the node that authenticated the command's principal.
     async fn enqueue(
         &self,
         authenticated_by: String,
-        command: Command,
-        bytes: usize,
+        command: EncodedCommand,
         priority: Priority,
     ) -> Result<Reply, Unavailable> {
         // The reply is computed from this node's state, so a node with suspect data must not act as
@@ -186,7 +196,7 @@ impl Submitter {
             Leader::Remote(..) | Leader::Unknown => return Err(Unavailable::NoLeader),
         }
         self.check_disk_space(&command, priority)?;
-        let reply = self.queues.push(authenticated_by, command, bytes, priority)?;
+        let reply = self.queues.push(authenticated_by, command, priority)?;
         tokio::select! {
             reply = reply => reply,
             leading = leadership.lost() => Err(match leading {
@@ -198,11 +208,11 @@ impl Submitter {
 
     /// Rejects a command if there is too little disk space for its class. Background work, such as
     /// signing the audit log (`Seal`), can be rejected even if it is urgent.
-    fn check_disk_space(&self, command: &Command, priority: Priority) -> Result<(), Unavailable> {
-        let class = match command {
-            Command::FireTimers | Command::Seal(_) | Command::RecordHeartbeats(_) => WriteClass::Maintenance,
-            _ if priority == Priority::Urgent => WriteClass::Admin,
-            _ => WriteClass::Call,
+    fn check_disk_space(&self, command: &EncodedCommand, priority: Priority) -> Result<(), Unavailable> {
+        let class = match priority {
+            _ if command.is_maintenance => WriteClass::Maintenance,
+            Priority::Urgent => WriteClass::Admin,
+            Priority::Call | Priority::RetryIfFull => WriteClass::Call,
         };
         self.disk.check(class).map_err(Unavailable::storage)
     }
@@ -294,23 +304,6 @@ impl Submitter {
         };
         let response = self.replica.peers.client(leader, class).forward(request).await;
         response.ok().map(Response::into_inner)
-    }
-}
-
-/// Returns whether a command can safely be sent again after its reply was lost. Two kinds of
-/// commands cannot:
-///
-/// - A call without a request ID. The first attempt may have consumed the call's nonce and reserved
-///   budget. The retry would then be denied as a duplicate, and the agent would never release that
-///   reservation.
-/// - A registration without a request ID or session key. The retry would open a second session and
-///   leave the first one orphaned.
-fn is_idempotent(command: &Command) -> bool {
-    match command {
-        // `injected_bug!` is false except in tests that deliberately allow an unsafe retry.
-        Command::PreExec(call) => call.request.is_some() || injected_bug!(DecidedTwice),
-        Command::Register(register) => register.request.is_some() || register.session_key.is_some(),
-        _ => true,
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
 
+use futures::future::Either;
 use opentelemetry::trace::{FutureExt as _, Span as _, TraceContextExt as _, Tracer as _};
 use opentelemetry::{Context, global};
 
@@ -26,10 +27,11 @@ fn child_span(parent: &Context, name: &'static str) -> Context {
 }
 
 /// Runs a future in a child span of the current span.
-pub(crate) async fn in_span<T>(name: &'static str, future: impl Future<Output = T>) -> T {
+pub(crate) fn in_span<T>(name: &'static str, future: impl Future<Output = T>) -> impl Future<Output = T> {
+    // An `async fn` would reserve space for `future` several times.
     match current() {
-        Some(parent) => future.with_context(child_span(&parent, name)).await,
-        None => future.await,
+        Some(parent) => Either::Left(future.with_context(child_span(&parent, name))),
+        None => Either::Right(future),
     }
 }
 
@@ -67,15 +69,21 @@ pub(crate) fn traceparent() -> String {
 }
 
 /// Runs a future in a child span of the remote span that `traceparent` identifies.
-pub(crate) async fn in_remote_span<T>(
+pub(crate) fn in_remote_span<T>(
     traceparent: String,
     name: &'static str,
     future: impl Future<Output = T>,
-) -> T {
+) -> impl Future<Output = T> {
     if traceparent.is_empty() {
-        return future.await;
+        return Either::Right(future);
     }
     let headers = HashMap::from([(TRACEPARENT.to_owned(), traceparent)]);
     let parent = global::get_text_map_propagator(|w3c| w3c.extract(&headers));
-    in_span(name, future).with_context(parent).await
+    let is_sampled = parent.span().span_context().is_sampled();
+    let context = if is_sampled {
+        child_span(&parent, name)
+    } else {
+        parent
+    };
+    Either::Left(future.with_context(context))
 }

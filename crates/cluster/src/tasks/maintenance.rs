@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use audit::Signer;
 use audit::seal::SEAL_ENTRIES_MAX;
+use audit::{ChainHead, Seal, Signer};
 use machine::command::RegisterKey;
 use machine::{Command, Refusal, Reply};
 use store::StateReader;
@@ -35,7 +35,7 @@ const TIMER_PAUSE_MAX: Duration = Duration::from_millis(25);
 const SEAL_INTERVAL: Duration = Duration::from_millis(50);
 /// The usual maximum number of entries in a seal. A node reads the whole range to sign a single
 /// entry on request, and a verifier may be able to locate tampering only to within a range.
-const SEAL_BATCH_SIZE: usize = 512;
+const SEAL_BATCH_SIZE: u64 = 512;
 /// How many times a leader with an untrusted key tries to transfer leadership before it signs with
 /// that key anyway.
 const MAX_ENDORSEMENT_TRANSFERS: u32 = 3;
@@ -113,14 +113,14 @@ pub(crate) async fn run_seal_loop(
 /// Signs and proposes the next seal, and returns the number of entries that it covers. Returns
 /// `None` if this node is not the leader, has nothing that it can sign, or fails to propose the
 /// seal.
-async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submitter) -> Option<usize> {
+async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submitter) -> Option<u64> {
     if !replica.leadership.is_leader() {
         return None;
     }
     let (reader, signer) = (replica.reader.clone(), key.signer());
     let signing = replica.reader.run(move || sign_next_range(&reader, &signer));
     let seal = signing.await.ok()??;
-    let entries = seal.entry_count();
+    let entries = u64::try_from(seal.entry_count()).ok()?;
     // A refusal means that another seal was committed first. The next attempt starts after it.
     submitter.propose_as_leader(Command::Seal(seal)).await.ok()?;
     Some(entries)
@@ -128,7 +128,7 @@ async fn seal_next_range(replica: &Replica, key: &SigningKey, submitter: &Submit
 
 /// Signs the oldest entries that have no seal. Returns `None` if there are none, if the key is
 /// unregistered or retired, or if reading or signing fails.
-fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal> {
+fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<Seal> {
     let chain = reader.chain().ok()??;
     // `sealed_to` is the last signed entry, and `head` is the last entry of the audit log.
     if chain.sealed_to >= chain.head.sequence {
@@ -139,11 +139,14 @@ fn sign_next_range(reader: &StateReader, signer: &Signer) -> Option<audit::Seal>
     // The first seal that a key signs must include the entry that registered the key. Enlarge the
     // batch if that is necessary to reach this entry.
     let until_registration = key.registered_at.saturating_sub(chain.sealed_to);
-    let max = usize::try_from(until_registration.min(SEAL_ENTRIES_MAX))
-        .ok()?
-        .max(SEAL_BATCH_SIZE);
-    let entries = reader.entries(chain.sealed_to.saturating_add(1), max).ok()?;
-    audit::seal(signer, &entries).ok()
+    let count = until_registration.clamp(SEAL_BATCH_SIZE, SEAL_ENTRIES_MAX);
+    let to = chain.sealed_to.saturating_add(count);
+    // The state machine computed the links, so only the hash of the last entry is needed.
+    let last = match to < chain.head.sequence {
+        true => ChainHead::at(&reader.entry(to).ok()??),
+        false => chain.head,
+    };
+    Some(Seal::sign(signer, chain.sealed_to.saturating_add(1), &last))
 }
 
 /// Registers this node's public key, and every key that replaces it.
