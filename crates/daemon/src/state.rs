@@ -176,7 +176,7 @@ impl ServerState {
         // A session that was just opened through another node may not be applied here yet.
         let session = match local.map_err(storage_error)? {
             Some(session) => Some(session),
-            None => self.cluster.read(ctx, |view| view.session(id)).await?,
+            None => Box::pin(self.cluster.read(ctx, |view| view.session(id))).await?,
         };
         let session = session.ok_or(Refusal::SessionNotFound)?;
         self.admission.check_may_act_on(ctx, id, &session)?;
@@ -208,14 +208,14 @@ impl ServerState {
         let allowance = self.audit_quota.check(ctx.rpc, &command)?;
         if allowance == Allowance::ProposeIfTighter
             && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())
-            && !tightening::only_tightens(&self.cluster, ctx, &command).await?
+            && !Box::pin(tightening::only_tightens(&self.cluster, ctx, &command)).await?
         {
             return Err(self.audit_quota.reject_user(organization));
         }
         if allowance == Allowance::ProposeIfRecorded {
             let simulate =
                 |view: &StateView<'_>| simulate(&mut Overlay::over(view), log_index(view), command.clone());
-            let simulated = self.cluster.read(ctx, simulate).await?;
+            let simulated = Box::pin(self.cluster.read(ctx, simulate)).await?;
             // A command without an audit entry changes nothing, so its reply is already known.
             if simulated.entries.is_empty() {
                 return parse_reply::<P>(simulated.replies.into_iter().next());

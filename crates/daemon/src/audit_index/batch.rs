@@ -1,11 +1,11 @@
 //! Adds entries to the index.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry as MapEntry;
 
 use audit::facts::{Map as _, Usage};
 use audit::{ChainHead, Detail, Entry, Kind};
 use decision::Verdict;
+use foldhash::HashMap;
 use rusqlite::{Connection, params};
 use wire::agent::nanoseconds;
 use wire::proto::haltgate::audit::v1::AuditSession;
@@ -14,9 +14,10 @@ use super::database::{Call, Database, SELECT_CALL, SELECT_SESSION, Session};
 use super::postings::{BLOCK_ENTRIES, Field, Term, encode_offset, entry_terms};
 use super::{IndexError, Log};
 
-/// The maximum number of entries in one transaction. They need about 1 MiB of memory, and a search
-/// waits a few milliseconds for them to be written.
-const BATCH_ENTRIES: u64 = 1024;
+/// The maximum number of entries in one transaction. Each transaction rewrites the pages of all
+/// active sessions, so larger ones save CPU time and disk writes. These entries need about 12 MiB of
+/// memory, and a search waits about 100 ms for them to be written.
+const BATCH_ENTRIES: u64 = 4 * BLOCK_ENTRIES;
 /// The number of entries that are read at once. It is small because an entry can contain a guard.
 const READ_ENTRIES: u64 = 64;
 
@@ -33,7 +34,7 @@ const SAVE_APPROVAL: &str = "REPLACE INTO approvals VALUES (?1, ?2, ?3, ?4)";
 /// The sessions of a batch, by ID and organization.
 type Sessions<'e> = HashMap<(&'e str, &'e str), Session>;
 
-/// Consecutive entries of one block.
+/// Consecutive entries that are indexed together.
 pub struct Batch {
     entries: Vec<Entry>,
     /// The last of the entries.
@@ -43,12 +44,15 @@ pub struct Batch {
 impl Batch {
     /// Reads the entries that start at `from`. Returns `None` if there are none.
     pub fn read(log: &impl Log, from: u64) -> Result<Option<Self>, IndexError> {
-        let block_end = (from / BLOCK_ENTRIES + 1) * BLOCK_ENTRIES;
-        let end = block_end.min(from + BATCH_ENTRIES);
+        let end = from / BLOCK_ENTRIES * BLOCK_ENTRIES + BATCH_ENTRIES;
         let (mut entries, mut head, mut next) = (Vec::new(), None, from);
         while next < end {
             let max = usize::try_from(READ_ENTRIES.min(end - next)).unwrap_or(1);
-            let read = log.entries(next, max)?;
+            let read = match log.entries(next, max) {
+                // The next batch reports the error, so that these entries are indexed first.
+                Err(_) if head.is_some() => break,
+                read => read?,
+            };
             let Some(last) = read.last() else { break };
             (next, head) = (last.sequence + 1, Some(ChainHead::at(last)));
             for mut entry in read {
@@ -67,7 +71,9 @@ impl Batch {
     pub fn write(&self, database: &mut Database) -> Result<(), IndexError> {
         let transaction = database.connection.transaction()?;
         let sessions = self.update_sessions(&transaction)?;
-        self.append_postings(&transaction, &sessions)?;
+        for block in self.entries.chunk_by(|a, b| block_of(a) == block_of(b)) {
+            append_postings(&transaction, block, &sessions)?;
+        }
         save_sessions(&transaction, sessions)?;
         transaction.execute(
             "UPDATE head SET chain_id = ?1, sequence = ?2, hash = ?3",
@@ -88,7 +94,7 @@ impl Batch {
         let mut select_call = connection.prepare(SELECT_CALL)?;
         let mut save_call = connection.prepare(SAVE_CALL)?;
         let mut save_approval = connection.prepare(SAVE_APPROVAL)?;
-        let mut sessions = Sessions::new();
+        let mut sessions = Sessions::default();
         for entry in self.entries.iter().filter(|entry| !entry.session_id.is_empty()) {
             let session = match sessions.entry(session_key(entry)) {
                 MapEntry::Occupied(known) => known.into_mut(),
@@ -136,33 +142,42 @@ impl Batch {
         }
         Ok(sessions)
     }
+}
 
-    fn append_postings(&self, connection: &Connection, sessions: &Sessions<'_>) -> Result<(), IndexError> {
-        let mut lists: HashMap<Term<'_>, Vec<u8>> = HashMap::new();
-        for entry in &self.entries {
-            let name = sessions
-                .get(&session_key(entry))
-                .map(|session| session.summary.name.as_str());
-            let name = name
-                .filter(|name| !name.is_empty())
-                .map(|name| (Field::SESSION_NAME, name));
-            for term in entry_terms(entry).chain(name) {
-                lists
-                    .entry(term)
-                    .or_default()
-                    .extend(encode_offset(entry.sequence));
-            }
+/// Adds entries, which must belong to one block, to the posting lists of their terms.
+fn append_postings(
+    connection: &Connection,
+    entries: &[Entry],
+    sessions: &Sessions<'_>,
+) -> Result<(), IndexError> {
+    let mut lists: HashMap<Term<'_>, Vec<u8>> = HashMap::default();
+    for entry in entries {
+        let name = sessions
+            .get(&session_key(entry))
+            .map(|session| session.summary.name.as_str());
+        let name = name
+            .filter(|name| !name.is_empty())
+            .map(|name| (Field::SESSION_NAME, name));
+        for term in entry_terms(entry).chain(name) {
+            lists
+                .entry(term)
+                .or_default()
+                .extend(encode_offset(entry.sequence));
         }
-        // Writing in key order keeps the lists of one field on adjacent pages.
-        let mut lists = Vec::from_iter(lists);
-        lists.sort_unstable_by_key(|(term, _)| *term);
-        let block = (self.head.sequence / BLOCK_ENTRIES).cast_signed();
-        let mut append = connection.prepare(APPEND_POSTINGS)?;
-        for ((field, value), offsets) in lists {
-            append.execute(params![block, field.0, value, offsets])?;
-        }
-        Ok(())
     }
+    // Writing in key order keeps the lists of one field on adjacent pages.
+    let mut lists = Vec::from_iter(lists);
+    lists.sort_unstable_by_key(|(term, _)| *term);
+    let block = entries.first().map_or(0, block_of).cast_signed();
+    let mut append = connection.prepare(APPEND_POSTINGS)?;
+    for ((field, value), offsets) in lists {
+        append.execute(params![block, field.0, value, offsets])?;
+    }
+    Ok(())
+}
+
+fn block_of(entry: &Entry) -> u64 {
+    entry.sequence / BLOCK_ENTRIES
 }
 
 fn session_key(entry: &Entry) -> (&str, &str) {

@@ -19,13 +19,13 @@ const FILE_NAME: &str = "index.db";
 
 /// In exclusive mode, SQLite needs no memory-mapped file, whose I/O errors would be fatal signals.
 /// With `synchronous = NORMAL`, a commit is not synced, so it does not compete with the Raft log,
-/// and a power failure loses only the latest commits. The page cache is limited to 1 MiB, and the
+/// and a power failure loses only the latest commits. The page cache is limited to 8 MiB, and the
 /// write-ahead log is truncated to 4 MiB.
 const SETTINGS: &str = "
     PRAGMA locking_mode = EXCLUSIVE;
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = NORMAL;
-    PRAGMA cache_size = -1024;
+    PRAGMA cache_size = -8192;
     PRAGMA journal_size_limit = 4194304;
 ";
 

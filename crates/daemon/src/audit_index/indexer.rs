@@ -103,23 +103,27 @@ impl Indexer {
     }
 
     fn follow(&self, node: &Node) {
-        let mut last_problem = None;
+        let newest = || node.progress().head_sequence;
+        // The thread pauses once it has reached the entry that was the newest when it woke up. If it
+        // followed the log continuously under load, its transactions would be small and expensive.
+        let (mut last_problem, mut goal) = (None, newest());
         while !self.is_stopping.load(Ordering::Relaxed) {
             let result = self.index.advance(node.reader(), has_space(node.disk_space()));
             let problem = self.index.status().problem;
             let is_new = std::mem::replace(&mut last_problem, problem) != problem;
             match result {
-                Ok(true) => continue,
+                Ok(true) if self.index.status().sequence < goal => continue,
                 // A rebuild starts at once, unless the previous attempt failed in the same way.
                 Err(error @ IndexError::Invalid(_)) if is_new => {
                     tracing::warn!(%error, "rebuilding the search index");
                     continue;
                 }
-                Ok(false) | Err(IndexError::Log(StoreError::NotBackfilled(_) | StoreError::Pruned(_))) => {}
+                Ok(_) | Err(IndexError::Log(StoreError::NotBackfilled(_) | StoreError::Pruned(_))) => {}
                 Err(error) if is_new => tracing::warn!(%error, "the search index is not being updated"),
                 Err(_) => {}
             }
             thread::park_timeout(POLL_INTERVAL);
+            goal = newest();
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use audit::facts::{DecisionInputs, Map as _, Usage};
+use audit::facts::{CallMetadata, Map as _, Usage};
 use audit::{Entry, Kind};
 use decision::{ToolName, Verdict};
 use rusqlite::{Connection, OptionalExtension as _, Statement, params};
@@ -110,7 +110,7 @@ pub fn filter_terms(filter: &Filter) -> Vec<Term<'_>> {
 /// Returns the model that an entry names, or an empty string.
 pub fn model(entry: &Entry) -> &str {
     let recorded = match entry.kind {
-        Kind::Verdict => DecisionInputs::from_entry(entry).and_then(|inputs| inputs.metadata.model),
+        Kind::Verdict => CallMetadata::from_verdict(entry).and_then(|metadata| metadata.model),
         Kind::Settlement | Kind::HoldExpired => Usage::from_entry(entry).map(|usage| usage.model),
         _ => None,
     };

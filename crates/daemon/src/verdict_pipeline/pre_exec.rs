@@ -8,6 +8,8 @@
 //! An agent sends a PreExec request to ask whether it may call a tool. The verdict is ALLOW, DENY
 //! or HITL (human approval is required). A halt is an engaged kill switch, and the emergency stop
 //! is a separate kill switch for this node alone.
+//!
+//! The futures of rare steps are boxed. Otherwise, every call would copy the space that they need.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,15 +65,16 @@ pub async fn pre_exec(
             let rules = evaluate_rules(state, view, &request)?;
             evaluate::dry_run(view, log_index(view), &request.call, rules)
         };
-        state.cluster.read(ctx, dry_run).await??
+        Box::pin(state.cluster.read(ctx, dry_run)).await??
     } else {
         let in_flight = shed(state, ctx)?;
         let reply = decide(state, ctx, &request).await?;
         in_flight.into_iter().for_each(InFlightGuard::mark_decided);
         let reply = recheck_halts(state, ctx, &request, reply).await?;
-        store_pending_params(state, ctx, &request.call, &reply, &message).await?;
-        // `store_pending_params` records the calls that need approval.
-        if reply.verdict != Verdict::Hitl {
+        if reply.verdict == Verdict::Hitl {
+            // This also records the arguments.
+            Box::pin(store_pending_params(state, ctx, &request.call, &reply, &message)).await?;
+        } else {
             record_arguments(state, ctx, &request.call, &reply, &message);
         }
         reply
@@ -124,13 +127,18 @@ async fn decide(
         None
     };
     for _ in 0..=MAX_REEVALUATIONS {
-        let call = PreExec {
-            rules,
-            ..request.call.clone()
-        };
         // The inner `Err` is the request to evaluate the call again. It contains the log position
         // that this node must apply in order to see the current rules.
-        let position = match state.propose(ctx, call).await? {
+        let position = match state
+            .propose(
+                ctx,
+                PreExec {
+                    rules,
+                    ..request.call.clone()
+                },
+            )
+            .await?
+        {
             Ok(reply) => return Ok(reply),
             Err(position) => position,
         };
@@ -193,7 +201,7 @@ async fn recheck_halts(
         if !may_retry {
             break;
         }
-        reply = decide(state, ctx, request).await?;
+        reply = Box::pin(decide(state, ctx, request)).await?;
     }
     Err(halted_in_flight())
 }
@@ -244,7 +252,7 @@ pub async fn halted_since(
 ) -> Result<bool, RpcError> {
     if ctx.arrived.elapsed() >= LOCAL_STATE_MAX_AGE {
         // An empty linearizable read returns once this node has caught up.
-        state.cluster.read(ctx, |_| Ok(())).await?;
+        Box::pin(state.cluster.read(ctx, |_| Ok(()))).await?;
     }
     if state.node.progress().halt_epoch <= epoch {
         return Ok(false);
@@ -275,12 +283,9 @@ async fn store_pending_params(
     reply: &VerdictReply,
     message: &proto::PreExecRequest,
 ) -> Result<(), RpcError> {
-    let (Verdict::Hitl, Some(id), Some(organization), Some(digest)) = (
-        reply.verdict,
-        &reply.approval_id,
-        ctx.identity.organization(),
-        call.digest,
-    ) else {
+    let (Some(id), Some(organization), Some(digest)) =
+        (&reply.approval_id, ctx.identity.organization(), call.digest)
+    else {
         return Ok(());
     };
     let params_json = match call.model_call {

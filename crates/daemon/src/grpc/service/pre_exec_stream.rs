@@ -10,6 +10,7 @@
 //! ready to receive it. Limits slow a stream down (backpressure) instead of failing its requests.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -86,25 +87,38 @@ async fn read(
     buffer: mpsc::UnboundedSender<Buffered>,
 ) {
     let mut draining = state.health.draining.clone();
+    let mut drained = pin!(draining.wait_for(|draining| *draining).map(drop));
+    let (mut closed, mut invalid) = (pin!(buffer.closed()), pin!(until_invalid(&state, &caller)));
     loop {
         let message = tokio::select! {
             message = incoming.message() => message.transpose(),
-            _ = draining.wait_for(|draining| *draining) => return,
-            () = buffer.closed() => return,
+            () = &mut drained => return,
+            () = &mut closed => return,
             // An idle stream must also end when its credential becomes invalid.
-            status = until_invalid(&state, &caller) => Some(Err(status)),
+            status = &mut invalid => Some(Err(status)),
         };
         let Some(message) = message else { return };
         let is_last = message.is_err();
         let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
         let bytes = bytes.saturating_add(REQUEST_OVERHEAD_BYTES);
-        let (resume, resumed) = oneshot::channel();
-        let pool = &state.admission.stream_buffer;
-        let permit = pool.try_acquire(&caller.quota_key, bytes).ok_or(resume);
-        let has_permit = permit.is_ok();
+        let mut resumed = None;
+        let permit = state
+            .admission
+            .stream_buffer
+            .try_acquire(&caller.quota_key, bytes);
+        let permit = permit.ok_or_else(|| {
+            let (sender, receiver) = oneshot::channel();
+            resumed = Some(receiver);
+            sender
+        });
         // Without a permit, the request is still buffered, but reading pauses until `admit` has
         // taken that request. A stream therefore exceeds its quota by at most one request.
-        if buffer.send((message, permit)).is_err() || is_last || (!has_permit && resumed.await.is_err()) {
+        if buffer.send((message, permit)).is_err() || is_last {
+            return;
+        }
+        if let Some(resumed) = resumed
+            && resumed.await.is_err()
+        {
             return;
         }
     }
