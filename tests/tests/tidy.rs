@@ -21,7 +21,7 @@ use source_file_helpers::{
 };
 
 /// The workspace crates that each crate may depend on. See docs/internals/architecture.md.
-const LAYERS: [(&str, &[&str]); 23] = [
+const LAYERS: [(&str, &[&str]); 22] = [
     // `decision` and `wire` use `conformance`, and `daemon` uses `client`, only in their tests.
     ("decision", &["conformance"]),
     ("conformance", &["decision"]),
@@ -38,7 +38,6 @@ const LAYERS: [(&str, &[&str]); 23] = [
     ("cluster", &["store", "wire", "machine", "audit", "decision"]),
     ("logging", &[]),
     ("outbound", &[]),
-    ("base2histogram", &[]),
     (
         "channels",
         &[

@@ -280,7 +280,7 @@ impl Node {
         // Writes that are waiting for free disk space would otherwise block the shutdown.
         self.0.disk.local.close();
         self.0.arguments.close().await;
-        if let Err(error) = self.0.replica.raft.shutdown().await {
+        if let Err(error) = self.0.replica.raft.try_shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.0.supervisor.abort_all().await;

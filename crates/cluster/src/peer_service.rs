@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use machine::Command;
-use openraft::raft::{AppendEntriesRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteResponse};
 use prost::Message as _;
 use prost::bytes::Bytes;
 use store::{Chunk, EntryRange, ParamsKind, Raft, SnapshotInfo};
@@ -412,7 +412,9 @@ impl PeerService {
             return Err(Status::resource_exhausted("this node's disk is full"));
         }
         let response = self.0.replica.raft.append_entries(rpc).await;
-        let response = response.map_err(raft_stopped)?;
+        // This serializable form omits the conflict hint, so the leader finds the last matching
+        // entry by binary search.
+        let response: StreamAppendResult<Raft> = response.map_err(raft_stopped)?.map_err(Into::into);
         // The message shows that the leader is alive.
         self.0.replica.leadership.record_contact();
         encode(&response).map_err(malformed)

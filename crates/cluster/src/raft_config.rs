@@ -81,9 +81,6 @@ impl Options {
             // These limit the entries in one write to the local log and in one replication message.
             max_append_entries: Some(4_096),
             max_payload_entries: 512,
-            // A follower that lags by more than this gets a snapshot, which always brings its lag
-            // below this threshold.
-            replication_lag_threshold: self.snapshot_every.saturating_add(self.retained_entries),
             // `snapshot_scheduler` builds the snapshots. openraft only purges the log behind them.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.retained_entries,

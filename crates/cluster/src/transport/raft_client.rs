@@ -11,7 +11,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
@@ -127,7 +127,7 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         &mut self,
         rpc: AppendEntriesRequest<Raft>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Raft>, RPCError<Raft>> {
+    ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
         let payload = encode(&rpc)?;
         let connection = self.connection();
         // The stream is put back only after a response, so a failure or a cancellation closes it.
@@ -142,7 +142,8 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         if response.is_ok() {
             self.entries = stream;
         }
-        decode(&response?)
+        let result: StreamAppendResult<Raft> = decode(&response?)?;
+        Ok(result.map_err(Into::into))
     }
 
     /// Sends one request at a time, like openraft's default implementation, so entries that arrive
@@ -152,7 +153,7 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Raft>, RPCError<Raft>>>, RPCError<Raft>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Raft>, RPCError<Raft>>>, RPCError<Raft>>>
     where
         S: Stream<Item = AppendEntriesRequest<Raft>> + Send + Unpin + 'static,
     {
@@ -162,12 +163,9 @@ impl RaftNetworkV2<Raft> for PeerRaftClient {
             async move {
                 let (target, mut requests) = state?;
                 let request = next_request(&mut requests).await?;
-                let prev = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(prev);
                 match target.append_entries(request, option).await {
-                    Ok(response) => {
-                        let is_success = response.is_success();
-                        let result = response.into_stream_result(prev, last);
+                    Ok(result) => {
+                        let is_success = result.is_ok();
                         Some((Ok(result), is_success.then_some((target, requests))))
                     }
                     Err(error) => Some((Err(error), None)),
@@ -376,7 +374,8 @@ impl PeerRaftClient {
     }
 
     /// Waits for a response until openraft's timeout, or up to `SLOW_PEER_TIMEOUT` while the
-    /// connection remains responsive.
+    /// connection remains responsive. openraft never cancels a vote or a heartbeat, and it sends no
+    /// further heartbeat to the peer until this function returns.
     async fn await_response<T>(
         &self,
         action: RPCTypes,
