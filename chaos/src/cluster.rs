@@ -185,6 +185,13 @@ impl Cluster {
         self.nodes.wait(node).expect("the node should exit")
     }
 
+    /// Stops all nodes gracefully, so that their state databases are complete.
+    pub fn terminate_all(&mut self) {
+        for node in 0..self.len() {
+            self.terminate(node);
+        }
+    }
+
     /// Kills a node and deletes its data directory.
     pub fn wipe(&mut self, node: usize) {
         self.kill(node);

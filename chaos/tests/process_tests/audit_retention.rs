@@ -31,7 +31,7 @@ async fn cluster_over_limit(nodes: usize, settings: &str) -> (Cluster, u64) {
     cluster.set_budget("org/acme", "1000.00");
     session_with_one_call(&cluster).await;
     cluster.wait_idle();
-    (0..nodes).for_each(|node| cluster.kill(node));
+    cluster.terminate_all();
     let length = extend_chain(&cluster, 120);
     if nodes > 1 {
         copy_database_to_others(&cluster, "state-1");

@@ -232,7 +232,7 @@ async fn archiving_loses_no_entries_after_any_crash() {
     let mut cluster = funded_cluster(1, "");
     crate::mass_expiry::session_with_one_call(&cluster).await;
     cluster.wait_idle();
-    cluster.kill(0);
+    cluster.terminate(0);
     // Add 66 signed ranges of audit entries, all in the state database. That is enough for the next
     // start to move half of them to the history.
     let entries = crate::large_audit_log::extend_chain(&cluster, 66);

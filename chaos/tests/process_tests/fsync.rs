@@ -37,25 +37,6 @@ impl Strace {
         Self::attach(cluster, node, &["-e", &delay])
     }
 
-    /// Delays each write to the node's state database by the given duration.
-    fn delay_state_writes(cluster: &Cluster, node: usize, duration: Duration) -> Self {
-        let state = cluster.dir().join(format!("data-{}/state-1", node + 1));
-        let files = state
-            .read_dir()
-            .expect("the state directory should be readable")
-            .flatten()
-            .map(|file| file.path());
-        let wal = files
-            .filter(|file| file.extension().is_some_and(|extension| extension == "log"))
-            .max();
-        let wal = wal
-            .expect("RocksDB should have a write-ahead log")
-            .display()
-            .to_string();
-        let delay = format!("inject=write:delay_enter={}", duration.as_micros());
-        Self::attach(cluster, node, &["-e", "trace=write", "-P", &wal, "-e", &delay])
-    }
-
     fn attach(cluster: &Cluster, node: usize, inject: &[&str]) -> Self {
         let output_file = cluster.dir().join(format!("strace-{}", node + 1));
         let child = Command::new("strace")
@@ -188,13 +169,11 @@ async fn every_log_and_vote_reply_waits_for_its_fsync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verdict_survives_crash_of_all_nodes_before_state_write() {
+async fn verdict_survives_crash_of_all_nodes_while_the_state_is_only_in_memory() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
     let session = register(&cluster, 0, "agent", "bot-1", None).await;
-    let before = cluster.wait_idle();
     let leader = cluster.wait_for_leader();
-    let tracers = [0, 1, 2].map(|node| Strace::delay_state_writes(&cluster, node, Duration::from_secs(20)));
     let call = sp::PreExecRequest {
         request_id: request_id(),
         ..search_call(&session, 1)
@@ -205,20 +184,7 @@ async fn verdict_survives_crash_of_all_nodes_before_state_write() {
     let first = agent
         .pre_exec(call.clone())
         .await
-        .expect("the verdict should arrive before the state is written");
-    let status_before_write = cluster
-        .status(leader, false)
-        .expect("the node should return its status");
-    // The stored audit log has not grown, so the verdict did arrive before the state write.
-    assert_eq!(
-        status_before_write.get("head_sequence"),
-        before.get("head_sequence")
-    );
-    // Kill the tracers too. A traced process cannot be reaped while its tracer is delaying it.
-    (0..3).for_each(|node| signal(cluster.pid(node), "KILL"));
-    tracers
-        .into_iter()
-        .for_each(|mut strace| strace.child.kill().expect("strace should exit"));
+        .expect("the call should receive a verdict");
     (0..3).for_each(|node| cluster.kill(node));
     start_all(&mut cluster);
     let retry = agent
@@ -233,15 +199,15 @@ async fn verdict_survives_crash_of_all_nodes_before_state_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heartbeat_ahead_of_state_write_is_not_drift() {
+async fn heartbeat_on_a_lagging_follower_is_not_drift() {
     let cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "1000.00");
-    let leader = cluster.wait_for_leader();
-    let session = register(&cluster, leader, "agent", "bot-1", None).await;
+    let follower = (cluster.wait_for_leader() + 1) % 3;
+    let session = register(&cluster, follower, "agent", "bot-1", None).await;
     let agent = cluster
-        .client_on(leader, "agent")
+        .client_on(follower, "agent")
         .deadline(Duration::from_secs(10));
-    let _tracer = Strace::delay_state_writes(&cluster, leader, Duration::from_millis(15));
+    let _tracer = Strace::delay_syncs(&cluster, follower, Duration::from_millis(15));
     let mut without_drift = 0;
     for number in 1..=20 {
         let call = sp::PreExecRequest {
@@ -269,7 +235,7 @@ async fn heartbeat_ahead_of_state_write_is_not_drift() {
         );
     }
     // A heartbeat reports drift if the client's view of the session differs from the stored state.
-    // It waits briefly for pending state writes, which is sometimes too short on a busy machine.
+    // It waits briefly for the node to catch up, which is sometimes too short on a busy machine.
     // Without that wait, every heartbeat would report drift.
     assert!(
         without_drift >= 5,

@@ -38,7 +38,7 @@ async fn measure_ten_million_audit_entries() {
     cluster.set_budget("org/acme", "1000.00");
     session_with_one_call(&cluster).await;
     cluster.wait_idle();
-    (0..3).for_each(|node| cluster.kill(node));
+    cluster.terminate_all();
     extend_chain(&cluster, entries / ENTRIES_PER_SEAL);
     copy_database_to_others(&cluster, "state-1");
     println!(

@@ -269,9 +269,7 @@ struct SessionCopies {
 /// Stops all nodes and inserts copies of a session into their state databases.
 fn insert_sessions(cluster: &mut Cluster, session: &str, copies: SessionCopies) {
     cluster.wait_idle();
-    for node in 0..3 {
-        cluster.kill(node);
-    }
+    cluster.terminate_all();
     let started = Instant::now();
     copy_session(&database(cluster, "state-1"), session, &copies);
     copy_database_to_others(cluster, "state-1");

@@ -23,7 +23,8 @@ async fn diverged_node_stops_serving_and_others_continue() {
     cluster.set_budget("org/acme", "1000.00");
     cluster.wait_idle();
     let diverged = (cluster.wait_for_leader() + 1) % 3;
-    cluster.kill(diverged);
+    // A node that is stopped gracefully writes its state to disk.
+    cluster.terminate(diverged);
     // Without its accounts, this node reaches a different verdict for the next call.
     delete_accounts(&cluster, diverged);
     cluster.start(diverged);
