@@ -27,6 +27,7 @@ mod kill_switch;
 mod kill_switch_drill;
 mod large_audit_log;
 mod large_commands;
+mod leader_preference;
 mod mass_expiry;
 mod membership;
 mod meters;

@@ -1,4 +1,4 @@
-//! The unary agent RPCs. Each RPC has one timeout that covers all of its attempts.
+//! The agent RPCs that have one response. Each has one timeout that covers all of its attempts.
 //!
 //! An agent registers a session, which represents one run. Before each tool call it requests a
 //! verdict (ALLOW, DENY or approval required) with `pre_exec`, and afterward it reports the outcome
@@ -11,9 +11,9 @@ use std::time::Duration;
 use decision::NanoUsd;
 use session::{Registration, attempt_token, request_id};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Status, Streaming};
+use tonic::{Response, Status, Streaming};
 use wire::proto::shackle::v1 as sp;
-use wire::rpc::{ServerStreaming, Unary};
+use wire::rpc::{Rpc, ServerStreaming, Unary};
 
 use crate::connection_pool::Pool;
 use crate::tls::{Credentials, OpenError};
@@ -40,6 +40,8 @@ pub struct Client {
     deadline: Duration,
     /// The timeout of all other RPCs.
     pub(crate) rpc_timeout: Duration,
+    /// Whether verdict requests and reports share streams.
+    is_multiplexed: bool,
 }
 
 /// The cluster's response to the report of a call's outcome.
@@ -78,6 +80,7 @@ impl Client {
             authorization: None,
             deadline: VERDICT_TIMEOUT,
             rpc_timeout: VERDICT_TIMEOUT * RPC_TIMEOUT_FACTOR,
+            is_multiplexed: false,
         }
     }
 
@@ -135,6 +138,17 @@ impl Client {
         }
     }
 
+    /// Makes all PreExec and PostExec requests with the same credential share one stream, which
+    /// saves CPU time in a long-lived client that sends many requests. Results, timeouts and
+    /// retries stay the same. A request that no stream can carry is sent as a unary RPC.
+    #[must_use]
+    pub fn multiplexed(self) -> Self {
+        Self {
+            is_multiplexed: true,
+            ..self
+        }
+    }
+
     /// Opens or resumes a session.
     pub async fn register(&self, registration: &Registration) -> Result<sp::RegisterResponse, Status> {
         self.register_request(registration.to_request("haltgate-client"))
@@ -176,12 +190,20 @@ impl Client {
     /// Fails if the report was not accepted. The amount that was reserved for the call is then
     /// charged when the reservation expires.
     pub async fn post_exec(&self, report: &sp::PostExecNotification) -> Result<Settlement, Status> {
-        let authorization = self.authorization.as_ref();
-        let response = self.pool.call_as(authorization, report, self.rpc_timeout).await?;
+        let response = self.send(report, self.rpc_timeout).await?;
         Ok(Settlement {
             charged: wire::agent::report::charged(response.metadata()),
             warnings: wire::agent::report::warnings(response.metadata()),
         })
+    }
+
+    /// Sends a request with retries, and returns the response with its metadata.
+    async fn send<M: Unary>(&self, message: &M, timeout: Duration) -> Result<Response<M::Reply>, Status> {
+        let authorization = self.authorization.as_ref();
+        match self.is_multiplexed && matches!(M::RPC, Rpc::PreExec | Rpc::PostExec) {
+            true => self.pool.call_multiplexed(authorization, message, timeout).await,
+            false => self.pool.call_as(authorization, message, timeout).await,
+        }
     }
 
     /// Keeps a session alive. The response indicates whether the session is halted.
@@ -235,11 +257,7 @@ impl Client {
 
     /// Sends any unary request with this client's credentials, and retries it until `timeout`.
     pub async fn call<M: Unary>(&self, message: &M, timeout: Duration) -> Result<M::Reply, Status> {
-        let response = self
-            .pool
-            .call_as(self.authorization.as_ref(), message, timeout)
-            .await;
-        response.map(tonic::Response::into_inner)
+        self.send(message, timeout).await.map(Response::into_inner)
     }
 
     /// Opens any server stream with this client's credentials.

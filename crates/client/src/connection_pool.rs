@@ -1,7 +1,8 @@
 //! Connections to the nodes of a cluster, with retries and failover.
 //!
 //! The pool sends each request to the node that last responded. If that node fails, the pool
-//! switches to the leader that the error names, or otherwise to the next node.
+//! switches to the leader that the error names, or otherwise to the next node. If a follower serves
+//! an agent's requests, the pool looks for the leader in the background and switches to it.
 //!
 //! Stop commands, such as engaging the kill switch, are hedged: if one node has not responded after
 //! a short delay, the command is also sent to the next, and the first success is returned. An
@@ -30,8 +31,10 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 use wire::proto::haltgate::admin::v1::IdentitiesGetAuthoritiesRequest;
 use wire::proto::haltgate::error::v1::Error;
-use wire::rpc::{Rpc, ServerStreaming, Unary};
+use wire::rpc::{NOT_LEADER_HEADER, Rpc, ServerStreaming, Unary};
 
+use crate::leader_search::{SearchSchedule, find_leader};
+use crate::multiplex::Streams;
 use crate::tls::{Credentials, FileVersions, HANDSHAKE_DROPPED, OpenError};
 use crate::transport::Transport;
 
@@ -68,15 +71,16 @@ pub struct Pool {
     endpoints: Vec<String>,
     transport: Arc<Transport>,
     /// The index of the preferred node, to which requests are sent first.
-    preferred: AtomicUsize,
+    preferred: Arc<AtomicUsize>,
+    leader_search: Mutex<SearchSchedule>,
     connections: Mutex<Connections>,
 }
 
 /// The connections that were created for one version of the certificate files.
 #[derive(Debug)]
 struct Connections {
-    /// One channel for each endpoint, in the same order.
-    channels: Vec<Channel>,
+    /// One connection for each endpoint, in the same order.
+    nodes: Vec<Connection>,
     file_versions: FileVersions,
     /// The time at which the channels were created. It also identifies this set of channels.
     opened: Instant,
@@ -84,14 +88,73 @@ struct Connections {
     checked: Instant,
 }
 
+/// The channel to one node, and the `Multiplex` streams that are open on it.
+#[derive(Debug, Clone)]
+struct Connection {
+    channel: Channel,
+    streams: Arc<Streams>,
+}
+
+/// One attempt to send a request to one node.
+struct Attempt {
+    connection: Connection,
+    authorization: Option<AsciiMetadataValue>,
+    timeout: Duration,
+}
+
+impl Attempt {
+    /// Waits until the channel can take a request, and builds the request.
+    async fn prepare<M: Clone>(&self, message: &M) -> Result<(Grpc<Channel>, Request<M>), Status> {
+        let mut grpc = Grpc::new(self.connection.channel.clone());
+        let unreachable = |error| Status::unknown(format!("the connection is not ready: {}", causes(&error)));
+        grpc.ready().await.map_err(unreachable)?;
+        let mut request = Request::new(message.clone());
+        request.set_timeout(self.timeout);
+        if let Some(value) = &self.authorization {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok((grpc, request))
+    }
+
+    /// Sends the message as a unary RPC.
+    async fn unary<M: Unary>(
+        &self,
+        message: &M,
+        signed: Option<&CommandSignature>,
+    ) -> Result<Response<M::Reply>, Status> {
+        let (mut grpc, mut request) = self.prepare(message).await?;
+        if let Some((at, signature)) = signed {
+            wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
+        }
+        let codec = ProstCodec::<M, M::Reply>::default();
+        grpc.unary(request, path(M::RPC), codec).await
+    }
+
+    /// Sends the message on a stream if possible, and otherwise as a unary RPC.
+    async fn multiplexed<M: Unary>(self, message: &M) -> Result<Response<M::Reply>, Status> {
+        let Connection { channel, streams } = &self.connection;
+        if let Some(result) = streams.call(&self.authorization, message, self.timeout).await {
+            return result;
+        }
+        let response = Box::pin(self.unary(message, None)).await?;
+        streams.open(channel, &self.authorization);
+        Ok(response)
+    }
+}
+
 impl Connections {
     fn new(endpoints: &[String], transport: &Arc<Transport>) -> Result<Self, OpenError> {
         // Record the metadata before reading the files, so that a concurrent change causes another
         // reload.
         let file_versions = transport.file_versions();
-        let channels = endpoints.iter().map(|endpoint| channel(endpoint, transport));
+        let nodes = endpoints.iter().map(|endpoint| {
+            channel(endpoint, transport).map(|channel| Connection {
+                channel,
+                streams: Arc::default(),
+            })
+        });
         Ok(Self {
-            channels: channels.collect::<Result<_, _>>()?,
+            nodes: nodes.collect::<Result<_, _>>()?,
             file_versions,
             opened: Instant::now(),
             checked: Instant::now(),
@@ -138,7 +201,8 @@ impl Pool {
             endpoints: endpoints.to_vec(),
             connections: Mutex::new(Connections::new(endpoints, &transport)?),
             transport,
-            preferred: AtomicUsize::new(0),
+            preferred: Arc::default(),
+            leader_search: Mutex::default(),
         })
     }
 
@@ -148,7 +212,8 @@ impl Pool {
             endpoints: self.endpoints.clone(),
             connections: Mutex::new(Connections::new(&self.endpoints, &self.transport)?),
             transport: Arc::clone(&self.transport),
-            preferred: AtomicUsize::new(self.preferred.load(Ordering::Relaxed)),
+            preferred: Arc::new(AtomicUsize::new(self.preferred.load(Ordering::Relaxed))),
+            leader_search: Mutex::default(),
         })
     }
 
@@ -161,12 +226,12 @@ impl Pool {
 
     /// Returns the channel to the currently preferred node.
     pub fn channel(&self) -> Channel {
-        self.connection(self.preferred.load(Ordering::Relaxed)).1
+        self.connection(self.preferred.load(Ordering::Relaxed)).1.channel
     }
 
-    /// Returns the time at which the channels were created, and the channel to one node. All
+    /// Returns the time at which the channels were created, and the connection to one node. All
     /// channels are replaced if the certificate files have changed.
-    fn connection(&self, index: usize) -> (Instant, Channel) {
+    fn connection(&self, index: usize) -> (Instant, Connection) {
         let mut connections = self.connections.lock();
         if connections.checked.elapsed() >= CERTIFICATE_POLL_INTERVAL {
             connections.checked = Instant::now();
@@ -178,8 +243,8 @@ impl Pool {
             clippy::indexing_slicing,
             reason = "`Pool::open` rejects an empty list, and the index is reduced modulo the length"
         )]
-        let channel = connections.channels[index % connections.channels.len()].clone();
-        (connections.opened, channel)
+        let connection = connections.nodes[index % connections.nodes.len()].clone();
+        (connections.opened, connection)
     }
 
     /// Reconnects after a node has rejected a client certificate, possibly because it expired.
@@ -242,7 +307,40 @@ impl Pool {
         message: &M,
         timeout: Duration,
     ) -> Result<Response<M::Reply>, Status> {
-        self.send(authorization, message, None, timeout).await
+        let response = self.send(authorization, message, None, timeout).await;
+        response.inspect(|response| self.follow_leader_hint(response))
+    }
+
+    /// Works like [`Pool::call_as`], but sends a PreExec or PostExec over a stream if possible.
+    pub(crate) async fn call_multiplexed<M: Unary>(
+        &self,
+        authorization: Authorization<'_>,
+        message: &M,
+        timeout: Duration,
+    ) -> Result<Response<M::Reply>, Status> {
+        let invoke = |attempt: Attempt| attempt.multiplexed(message);
+        let response = self.retry(None, authorization, timeout, invoke).await;
+        response.inspect(|response| self.follow_leader_hint(response))
+    }
+
+    /// Starts a background search for the leader if a follower sent `response` and a search is due.
+    fn follow_leader_hint<T>(&self, response: &Response<T>) {
+        let has_hint = self.endpoints.len() > 1 && response.metadata().contains_key(NOT_LEADER_HEADER);
+        if !has_hint || !self.leader_search.lock().record_hint() {
+            return;
+        }
+        let preferred = Arc::clone(&self.preferred);
+        let current = preferred.load(Ordering::Relaxed);
+        let others = (0..self.endpoints.len()).filter(|node| *node != current);
+        let candidates = others.map(|node| (node, self.connection(node).1.channel));
+        let search = find_leader(candidates.collect());
+        tokio::spawn(async move {
+            if let Some(leader) = search.await {
+                // If a failure has caused a switch in the meantime, keep that choice.
+                let _moved =
+                    preferred.compare_exchange(current, leader, Ordering::Relaxed, Ordering::Relaxed);
+            }
+        });
     }
 
     /// Signs a command. Returns `None` if the certificate does not belong to a user, in which case
@@ -287,16 +385,10 @@ impl Pool {
         signed: Option<&CommandSignature>,
         timeout: Duration,
     ) -> Result<Response<M::Reply>, Status> {
-        let invoke = |mut grpc: Grpc<Channel>, mut request: Request<M>| async move {
-            if let Some((at, signature)) = signed {
-                wire::admin::signed_command::attach(request.metadata_mut(), *at, signature);
-            }
-            let codec = ProstCodec::<M, M::Reply>::default();
-            grpc.unary(request, path(M::RPC), codec).await
-        };
+        let invoke = |attempt: Attempt| async move { attempt.unary(message, signed).await };
         // Only stop commands are hedged across all nodes.
         if !M::RPC.is_stop() {
-            return self.retry(None, authorization, message, timeout, invoke).await;
+            return self.retry(None, authorization, timeout, invoke).await;
         }
         let (started, first) = (Instant::now(), self.preferred.load(Ordering::Relaxed));
         let mut in_flight: FuturesUnordered<_> = (0..self.endpoints.len())
@@ -306,8 +398,7 @@ impl Pool {
                 tokio::time::sleep(delay.min(timeout)).await;
                 let remaining = timeout.saturating_sub(delay);
                 let node = first.wrapping_add(offset) % self.endpoints.len().max(1);
-                self.retry(Some(node), authorization, message, remaining, invoke)
-                    .await
+                self.retry(Some(node), authorization, remaining, invoke).await
             })
             .collect();
         // After `HEDGE_DELAY`, several nodes have the request. One may reject it while another
@@ -350,32 +441,31 @@ impl Pool {
         message: &M,
         timeout: Duration,
     ) -> Result<Streaming<M::Reply>, Status> {
-        let invoke = |mut grpc: Grpc<Channel>, request| async move {
+        let invoke = |attempt: Attempt| async move {
+            let (mut grpc, request) = attempt.prepare(message).await?;
             let codec = ProstCodec::<M, M::Reply>::default();
             grpc.server_streaming(request, path(M::RPC), codec).await
         };
-        let response = self.retry(None, authorization, message, timeout, invoke).await;
+        let response = self.retry(None, authorization, timeout, invoke).await;
         response.map(Response::into_inner)
     }
 
-    /// Sends `message` with `invoke` until it succeeds, fails permanently or runs out of time.
+    /// Sends a request with `invoke` until it succeeds, fails permanently or runs out of time.
     ///
     /// For an ordinary request, `assigned` is `None`, and each attempt goes to the preferred node.
     /// A stop command runs one loop per node. The first attempt of each loop goes to its `assigned`
     /// node, and later attempts go to the preferred node. However, if the assigned node drops the
     /// TLS handshake, it is running but overloaded. The loop then keeps retrying that node, because
     /// the others may be unresponsive.
-    async fn retry<M, T, F, Fut>(
+    async fn retry<T, F, Fut>(
         &self,
         assigned: Option<usize>,
         authorization: Authorization<'_>,
-        message: &M,
         timeout: Duration,
         invoke: F,
     ) -> Result<Response<T>, Status>
     where
-        M: Clone,
-        F: Fn(Grpc<Channel>, Request<M>) -> Fut,
+        F: Fn(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         // The gRPC port ignores API keys, so the request would act as the certificate's identity.
@@ -393,7 +483,7 @@ impl Pool {
         loop {
             let chosen = first.take().or(pinned);
             let node = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
-            let (opened, channel) = self.connection(node);
+            let (opened, connection) = self.connection(node);
             let remaining = deadline.saturating_duration_since(Instant::now());
             let attempt_timeout = if self.endpoints.len() > 1 {
                 (remaining / ATTEMPT_TIMEOUT_DIVISOR)
@@ -402,18 +492,11 @@ impl Pool {
             } else {
                 remaining
             };
-            let mut request = Request::new(message.clone());
-            request.set_timeout(attempt_timeout);
-            if let Some(value) = authorization {
-                request.metadata_mut().insert("authorization", value.clone());
-            }
-            let mut grpc = Grpc::new(channel);
-            let in_flight = async {
-                let unreachable =
-                    |error| Status::unknown(format!("the connection is not ready: {}", causes(&error)));
-                grpc.ready().await.map_err(unreachable)?;
-                invoke(grpc, request).await
-            };
+            let in_flight = invoke(Attempt {
+                connection,
+                authorization: authorization.cloned(),
+                timeout: attempt_timeout,
+            });
             let status = match tokio::time::timeout(attempt_timeout, in_flight).await {
                 Ok(Ok(response)) => {
                     // Later requests should go to the node that responded.

@@ -67,6 +67,8 @@
 
 mod client;
 mod connection_pool;
+mod leader_search;
+mod multiplex;
 mod session_backend;
 mod tls;
 mod transport;

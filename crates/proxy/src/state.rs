@@ -47,6 +47,7 @@ pub struct State {
 impl State {
     pub fn new(config: Config, client: Client, single_run: Option<SingleRun>) -> Result<Self, StartError> {
         config.validate()?;
+        let client = client.multiplexed();
         let metrics = Metrics::new().map_err(|error| StartError::invalid("metrics", error))?;
         let (tasks, shutdown_deadline) = (TaskTracker::new(), CancellationToken::new());
         let forwarders = config

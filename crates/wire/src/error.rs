@@ -149,14 +149,19 @@ impl RpcError {
 
     /// Encodes the error as a `haltgate.error.v1.Error`.
     pub fn to_detail(&self) -> Vec<u8> {
-        proto::Error {
-            code: self.code.as_str().to_owned(),
-            message: self.message.clone(),
-            leader: self.leader.clone(),
-            retry_after_ms: self.retry_after_ms,
-            field: self.field.clone(),
+        proto::Error::from(self).encode_to_vec()
+    }
+}
+
+impl From<&RpcError> for proto::Error {
+    fn from(failure: &RpcError) -> Self {
+        Self {
+            code: failure.code.as_str().to_owned(),
+            message: failure.message.clone(),
+            leader: failure.leader.clone(),
+            retry_after_ms: failure.retry_after_ms,
+            field: failure.field.clone(),
         }
-        .encode_to_vec()
     }
 }
 

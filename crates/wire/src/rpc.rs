@@ -11,6 +11,10 @@ pub use crate::proto::haltgate::admin::v1 as admin_v1;
 pub use crate::proto::haltgate::audit::v1 as audit_v1;
 pub use crate::proto::shackle::v1 as shackle_v1;
 
+/// The response header that a node adds unless it is a leader that can serve requests. A client
+/// that receives it can save a network hop by using another of its endpoints.
+pub const NOT_LEADER_HEADER: &str = "haltgate-not-leader";
+
 /// Invokes the given macro with the table of RPCs.
 ///
 /// The header of each service consists of its full protobuf name, its generated trait and server
@@ -33,6 +37,7 @@ macro_rules! rpcs {
                 Register              Register            register(RegisterRequest)                        RegisterResponse              AGENTS          one
                 PreExec               PreExec             pre_exec(PreExecRequest)                         PreExecResponse               AGENTS          one
                 PreExecStream         PreExecStream       pre_exec_stream(PreExecRequest)                  PreExecResponse               AGENTS          both(PreExecStreamStream)
+                Multiplex             Multiplex           multiplex(MultiplexRequest)                      MultiplexResponse             AGENTS          both(MultiplexStream)
                 PostExec              PostExec            post_exec(PostExecNotification)                  Empty                         AGENTS          one
                 Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  AGENTS          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
@@ -195,8 +200,8 @@ macro_rules! declare {
     };
 }
 
-/// Implements [`Unary`] or [`ServerStreaming`] for a request message. It does nothing for the
-/// bidirectional `PreExecStream`, which shares its request type with the unary `PreExec`.
+/// Implements [`Unary`] or [`ServerStreaming`] for a request message. It does nothing for a
+/// bidirectional stream.
 macro_rules! message {
     (one $rpc:ident $request:path => $reply:path) => {
         impl Unary for $request {

@@ -97,8 +97,8 @@ class Cluster:
             for endpoint in self.endpoints
         }
         self.timeout = timeout
-        # The index of the endpoint that all requests use until an attempt on it fails.
-        self._current = random.randrange(len(self.endpoints))
+        # The index of the endpoint that all requests use until it fails or the leader is found.
+        self.current = random.randrange(len(self.endpoints))
         self.reset_process_state()
 
     def reset_process_state(self) -> None:
@@ -124,7 +124,7 @@ class Cluster:
         rate_limit: RetryableError | None = None
         is_extended = False
         while True:
-            index = self._current
+            index = self.current
             endpoint = self.endpoints[index]
             try:
                 attempt = Attempt(request, endpoint, connect_timeout, response_timeout, deadline)
@@ -156,8 +156,8 @@ class Cluster:
             except Exception as error:  # noqa: BLE001 (a malformed response can raise anything)
                 failure = RetryableError(f"malformed response ({type(error).__name__})")
             # Move to the next endpoint, unless a concurrent request has already done so.
-            if self._current == index:
-                self._current = (index + 1) % len(self.endpoints)
+            if self.current == index:
+                self.current = (index + 1) % len(self.endpoints)
             backoff = max(failure.retry_after, backoff * random.uniform(1, 3))
             if monotonic() + backoff >= deadline:
                 if rate_limit:

@@ -71,6 +71,8 @@ class Response(NamedTuple):
     """The time from sending the request to reading the response, in seconds."""
     loop_delay: float = 0.0
     """The time for which the response then waited for a busy event loop, in seconds."""
+    not_leader: bool = False
+    """Whether the node reported that it is not the leader."""
 
 
 class Endpoint(NamedTuple):
@@ -183,6 +185,7 @@ class HttpProtocol:
         self._h11 = h11.Connection(h11.CLIENT)
         self.status = 0
         self.content_type = ""
+        self.not_leader = False
         self.body = bytearray()
         self._sent_at = 0.0
 
@@ -222,6 +225,7 @@ class HttpProtocol:
             while (event := self._h11.next_event()) is not h11.NEED_DATA:
                 if isinstance(event, h11.Response):
                     self.status = event.status_code
+                    self.not_leader = (b"haltgate-not-leader", b"1") in event.headers
                     # Duplicate headers are joined, so the result matches no accepted type.
                     types = [value for name, value in event.headers if name == b"content-type"]
                     self.content_type = (
@@ -243,8 +247,9 @@ class HttpProtocol:
 
     def take_response(self) -> Response:
         """Returns the completed response and clears the body buffer."""
+        elapsed = monotonic() - self._sent_at
         response = Response(
-            self.status, self.content_type, bytes(self.body), monotonic() - self._sent_at
+            self.status, self.content_type, bytes(self.body), elapsed, not_leader=self.not_leader
         )
         self.body.clear()
         return response

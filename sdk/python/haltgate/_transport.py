@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from haltgate._client_logic import Attempt, Cluster, Steps, fail_closed, run_async
 from haltgate._http import Connection, Credentials, Endpoint, Request, Response, StrPath, log
+from haltgate._leader_search import LeaderSearch
 from haltgate._outbox import Outbox
 from haltgate._threads import run_in_thread
 
@@ -43,6 +44,7 @@ class Transport:
         self._cluster = cluster
         self._credentials = credentials
         self._journal = journal
+        self._leader_search = LeaderSearch(cluster, credentials)
         self._reset_process_state()
         if journal:
             # Creating the outbox sends the reports that earlier processes left in the journal.
@@ -142,6 +144,7 @@ class Transport:
             self._idle.setdefault(endpoint, []).append(connection)
         else:
             connection.close()
+        self._leader_search.observe(response)
         return response
 
     def _new_connection(self, attempt: Attempt) -> Connection:

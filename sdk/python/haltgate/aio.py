@@ -151,6 +151,7 @@ class AsyncHaltgate:
             idle.append(connection)
         else:
             connection.close()
+        self._transport._leader_search.observe(response)
         return response
 
     def _pool(self) -> dict[Endpoint, list[_AsyncConnection]]:

@@ -7,6 +7,16 @@ import { isRecord, type JsonObject, parseJson } from "./json.js";
 
 // The largest legitimate response contains edited parameters, which are limited to 1 MiB.
 const MAX_BODY_BYTES = 2 << 20;
+// A node that is not the leader adds this header to its responses.
+const NOT_LEADER_HEADER = "haltgate-not-leader";
+// The number of responses from followers that start a search for the leader. A short-lived client
+// sends fewer requests, and would gain less than the additional connections cost.
+const MIN_LEADER_HINTS = 16;
+// The minimum time between searches, which limits how often a client can switch nodes.
+const SEARCH_INTERVAL_MS = 5000;
+const PROBE_TIMEOUT_MS = 2000;
+// Every node serves this short, static page without reading its state.
+const PROBE = { method: "GET", path: "/problems/DAEMON_UNAVAILABLE" } as const;
 const TIMED_OUT = "no response arrived in time";
 const CERTIFICATE_HINT =
   "; check that HALTGATE_CA (or the option ca) is the path of this cluster's CA certificate";
@@ -38,8 +48,10 @@ class Retryable extends Error {
 export class Transport {
   /** Whether the only endpoint is a private node, which does not come back after it has exited. */
   isPrivate = false;
-  /** The index of the endpoint that all requests use until an attempt on it fails. */
+  /** The index of the endpoint that all requests use until it fails or the leader is found. */
   #current: number;
+  #leaderHints = 0;
+  #nextSearchAt = 0;
 
   constructor(
     readonly connections: Connections,
@@ -141,10 +153,36 @@ export class Transport {
       const [response, text] = await Promise.race([exchange(), aborted]);
       // A timer cannot fire while the process is suspended or busy, but the response still ages.
       if (performance.now() > clock.expiresAt) throw new Error(TIMED_OUT);
+      if (response.headers.has(NOT_LEADER_HEADER)) this.#searchForLeader();
       return parseResponse(response, text);
     } finally {
       clearTimeout(timer);
       request.signal?.removeEventListener("abort", abort);
+    }
+  }
+
+  /**
+   * Counts a response from a follower, and probes the other endpoints if a search is due.
+   *
+   * A response does not name the leader, because a client may know the nodes by other addresses
+   * than those that they advertise. No request waits for a probe, so an unreachable leader causes
+   * no delay.
+   */
+  #searchForLeader(): void {
+    if (++this.#leaderHints < MIN_LEADER_HINTS || performance.now() < this.#nextSearchAt) return;
+    this.#leaderHints = 0;
+    this.#nextSearchAt = performance.now() + SEARCH_INTERVAL_MS;
+    const previous = this.#current;
+    const probe = async (endpoint: Endpoint, index: number) => {
+      const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
+      const response = await this.connections.fetch(endpoint, PROBE, signal);
+      await readText(response);
+      const isLeader = response.status === 200 && !response.headers.has(NOT_LEADER_HEADER);
+      // If a failure has caused a switch in the meantime, keep that choice.
+      if (isLeader && this.#current === previous) this.#current = index;
+    };
+    for (const [index, endpoint] of this.connections.endpoints.entries()) {
+      if (index !== previous) probe(endpoint, index).catch(() => {});
     }
   }
 }

@@ -59,7 +59,7 @@ pub async fn run(args: args::Sidecar) -> Result<(), CliError> {
     }
     let agents = Agents::load(args.config.as_deref())?;
     let sidecar = Arc::new(Sidecar {
-        cluster: Remote(Box::pin(connect(&args.connection)).await?),
+        cluster: Remote(Box::pin(connect(&args.connection)).await?.multiplexed()),
         wait: args.wait,
         stopping: watch::Sender::new(false),
     });

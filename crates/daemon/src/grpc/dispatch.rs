@@ -80,7 +80,7 @@ macro_rules! method {
     };
     (both $stream:ident $rpc:ident, $file:ident::$function:ident, $request:ty, $reply:ty) => {
         type $stream = ResponseStream<$reply>;
-        method! { $rpc, $file::$function, Streaming<$request> => ResponseStream<$reply>, PRE_EXEC_STREAM_WEIGHT }
+        method! { $rpc, $file::$function, Streaming<$request> => ResponseStream<$reply>, stream_weight(Rpc::$rpc) }
     };
     ($rpc:ident, $file:ident::$function:ident, $message:ty => $response:ty, $streams:expr) => {
         fn $function<'s, 'f>(
@@ -107,6 +107,15 @@ macro_rules! method {
 
 wire::rpcs!(services);
 
+/// Returns the share of `limits.streams` that a bidirectional stream uses. The requests of a
+/// `Multiplex` stream count against `limits.in_flight` instead.
+const fn stream_weight(rpc: Rpc) -> usize {
+    match rpc {
+        Rpc::PreExecStream => PRE_EXEC_STREAM_WEIGHT,
+        _ => 1,
+    }
+}
+
 /// Returns the size limit of the requests to a service that has these RPCs. The parameters of a
 /// call have their own limit, so a service that receives them accepts larger messages.
 fn message_bytes_max(state: &ServerState, rpcs: &[Rpc]) -> usize {
@@ -119,11 +128,16 @@ fn message_bytes_max(state: &ServerState, rpcs: &[Rpc]) -> usize {
     state.config.limits.message_bytes.saturating_add(params_bytes)
 }
 
-/// Returns the timeout of a request. The client's timeout is capped, and shortened slightly so that
-/// the response can still reach it. Without one, the default applies.
+/// Returns the timeout of the request that has this metadata.
 fn request_timeout(metadata: &MetadataMap, default_ms: u64, max_ms: u64) -> Duration {
+    handler_timeout(grpc_timeout(metadata.as_ref()), default_ms, max_ms)
+}
+
+/// Returns the time that a handler may take. The client's timeout is capped, and shortened slightly
+/// so that the response can still reach it. Without one, the default applies.
+pub fn handler_timeout(requested: Option<Duration>, default_ms: u64, max_ms: u64) -> Duration {
     let max = Duration::from_millis(max_ms);
-    match grpc_timeout(metadata.as_ref()) {
+    match requested {
         Some(requested) => {
             let margin = (requested / 10).min(Duration::from_millis(10));
             requested.saturating_sub(margin).min(max)

@@ -29,16 +29,13 @@ use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 use crate::limits::token_bucket::RateLimiter;
 use crate::state::ServerState;
+use crate::telemetry::metrics::Metrics;
 use crate::telemetry::otlp;
 
 /// The longest time from a request's headers to the response headers, including the time to receive
 /// the message. A shorter client timeout takes precedence. Streams send their response headers
 /// immediately.
 pub(super) const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-
-/// The client errors per second that one identity receives without delay. Legitimate clients stay
-/// far below this rate, and unlimited error responses would take CPU time from other callers.
-const ERRORS_PER_SECOND: u32 = 100;
 
 /// The requests per second of one identity that may be traced. Callers choose which requests are
 /// sampled, and all spans share one short export queue.
@@ -52,7 +49,6 @@ pub fn wrap(routes: Routes, state: &Arc<ServerState>, is_tracing: bool) -> Rpcs 
         traces: is_tracing.then(|| RateLimiter::new(TRACES_PER_SECOND)),
         incoming: QuotaPool::new(INCOMING_BYTES_MAX),
         outgoing: QuotaPool::new(OUTGOING_BYTES_MAX),
-        errors: RateLimiter::new(ERRORS_PER_SECOND),
     });
     Rpcs::new(service_fn(move |request| Arc::clone(&middleware).handle(request)))
 }
@@ -66,8 +62,6 @@ struct Middleware {
     incoming: Arc<QuotaPool>,
     /// The memory for unsent responses.
     outgoing: Arc<QuotaPool>,
-    /// The rate of client errors of each identity. Responses beyond that rate are delayed.
-    errors: RateLimiter<QuotaKey>,
 }
 
 impl Middleware {
@@ -108,20 +102,15 @@ impl Middleware {
             response = with_detail(&status).into_http();
         }
         let grpc = Status::from_header_map(response.headers()).map_or(Grpc::Ok, |status| status.code());
-        let metrics = &self.state.metrics;
-        let latency = metrics.rpc_seconds.with_label_values(&[label]);
-        latency.observe(started.elapsed().as_secs_f64());
-        let completed = metrics.rpc_total.with_label_values(&[label, status_label(grpc)]);
-        completed.inc();
+        record_metrics(&self.state.metrics, label, grpc, started);
+        self.state.health.add_leader_hint(response.headers_mut());
         if let Some(span) = span {
             otlp::end_span(&span, grpc);
         }
         let Some(caller) = caller else { return Ok(response) };
         if is_client_error(grpc) {
-            let delay = self.errors.reserve(caller.quota_key.clone(), Instant::now());
-            // Respond before the client's deadline, because a client may treat a timeout as a node
-            // failure.
-            tokio::time::sleep(delay.min(timeout.saturating_sub(started.elapsed()) / 2)).await;
+            let time_left = timeout.saturating_sub(started.elapsed());
+            self.state.limits.delay_error(&caller, time_left).await;
         }
         // If the response carries the permit of its call or stream, move the permit into the body,
         // which holds it until the response has been sent.
@@ -134,7 +123,7 @@ impl Middleware {
     /// who belongs to an organization.
     fn limit_body(&self, body: Body, rpc: Option<Rpc>, caller: &Caller) -> Body {
         // A stream may be idle between its messages for any length of time.
-        let is_unary = rpc != Some(Rpc::PreExecStream);
+        let is_unary = !matches!(rpc, Some(Rpc::PreExecStream | Rpc::Multiplex));
         let pool = Arc::clone(&self.incoming);
         let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
         if let Ok(user @ Identity::User { .. }) = &caller.identity
@@ -148,9 +137,17 @@ impl Middleware {
     }
 }
 
+/// Records the latency and the status of a completed request.
+pub fn record_metrics(metrics: &Metrics, label: &str, grpc: Grpc, started: Instant) {
+    let latency = metrics.rpc_seconds.with_label_values(&[label]);
+    latency.observe(started.elapsed().as_secs_f64());
+    let completed = metrics.rpc_total.with_label_values(&[label, status_label(grpc)]);
+    completed.inc();
+}
+
 /// Returns whether a status is the client's fault, so that a retry would fail again. Transient
 /// errors are never delayed.
-const fn is_client_error(grpc: Grpc) -> bool {
+pub const fn is_client_error(grpc: Grpc) -> bool {
     matches!(
         grpc,
         Grpc::InvalidArgument

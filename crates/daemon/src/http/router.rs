@@ -63,14 +63,17 @@ pub fn routes(state: &Arc<ServerState>, rpcs: Rpcs) -> Result<Router, ConfigErro
     Ok(all.layer(from_fn_with_state((http, rpcs), serve_grpc)))
 }
 
-/// Serves an HTTP/2 request as a call to the agent service, and passes other requests on.
+/// Serves an HTTP/2 request as a call to the agent service, and passes other requests on. It adds
+/// the leader hint to the responses that do not come from the gRPC middleware.
 async fn serve_grpc(
     State((http, rpcs)): State<(Arc<HttpState>, Rpcs)>,
     request: Request,
     next: Next,
 ) -> Response {
     if request.version() != Version::HTTP_2 {
-        return next.run(request).await;
+        let mut response = next.run(request).await;
+        http.state.health.add_leader_hint(response.headers_mut());
+        return response;
     }
     let (mut parts, body) = request.into_parts();
     let admitted = async {
@@ -89,7 +92,11 @@ async fn serve_grpc(
     };
     match admitted.await {
         Ok(caller) => parts.extensions.insert(caller),
-        Err(error) => return error.to_status().into_http(),
+        Err(error) => {
+            let mut response: Response = error.to_status().into_http();
+            http.state.health.add_leader_hint(response.headers_mut());
+            return response;
+        }
     };
     let Ok(response) = rpcs
         .oneshot(Request::from_parts(parts, tonic::body::Body::new(body)))

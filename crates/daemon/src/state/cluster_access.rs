@@ -100,13 +100,18 @@ impl ClusterAccess {
 
     /// Converts an error to a gRPC status that includes the address of the current leader.
     pub fn status(&self, failure: RpcError) -> Status {
+        self.with_leader(failure).to_status()
+    }
+
+    /// Adds the address of the current leader to an error.
+    pub fn with_leader(&self, failure: RpcError) -> RpcError {
         let status = self.node.status();
         let leader = status.leader.map(|(_, member)| Leader {
             node_id: node_id(&member),
             grpc_addr: member.client,
             term: status.term,
         });
-        failure.with_leader(leader).to_status()
+        failure.with_leader(leader)
     }
 }
 

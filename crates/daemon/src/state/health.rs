@@ -2,10 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
+use wire::rpc::NOT_LEADER_HEADER;
 
 /// The file in the data directory that contains the time of the last backup.
 const LAST_BACKUP_FILE: &str = "LAST_BACKUP";
@@ -16,6 +19,8 @@ pub struct Health {
     pub draining: watch::Receiver<bool>,
     /// The reasons why the node is not ready, as updated by the readiness task. Empty if it is ready.
     pub readiness_failures: Mutex<Vec<String>>,
+    /// Whether the node was the leader and was ready at the last readiness check.
+    pub is_ready_leader: AtomicBool,
     /// The time of the last successful drill (a test of the kill switch) that this node ran.
     pub last_drill: Mutex<Option<Instant>>,
     pub last_backup: LastBackup,
@@ -27,8 +32,17 @@ impl Health {
         Self {
             draining,
             readiness_failures: Mutex::new(vec!["starting".to_owned()]),
+            is_ready_leader: AtomicBool::new(false),
             last_drill: Mutex::default(),
             last_backup: LastBackup::load(data_dir),
+        }
+    }
+
+    /// Adds the header that tells a client to look for the leader. A leader that is not ready also
+    /// adds it, so that clients do not return to a node that cannot serve them.
+    pub fn add_leader_hint(&self, headers: &mut HeaderMap) {
+        if !self.is_ready_leader.load(Ordering::Relaxed) {
+            headers.insert(NOT_LEADER_HEADER, HeaderValue::from_static("1"));
         }
     }
 }

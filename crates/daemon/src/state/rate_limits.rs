@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cluster::{Permit, QuotaPool};
+use cluster::{Permit, QuotaKey, QuotaPool};
 use decision::{OrganizationId, SessionId};
 use wire::RpcError;
 use wire::rpc::Rpc;
@@ -29,6 +29,9 @@ const PARSED_PARAMS_BYTES_MAX: usize = 1 << 30;
 const PARSED_SIZE_FACTOR: usize = 16;
 /// Parameters up to this size are limited only by the number of requests in flight.
 const SMALL_PARAMS_BYTES: usize = 16 << 10;
+/// The client errors per second that one identity receives without delay. Legitimate clients stay
+/// far below this rate, and unlimited error responses would take CPU time from other callers.
+const ERRORS_PER_SECOND: u32 = 100;
 
 /// The rate limiters and the load shedder of a node.
 pub struct RateLimits {
@@ -37,6 +40,7 @@ pub struct RateLimits {
     identities: RateLimiter<Arc<str>>,
     sessions: RateLimiter<(Arc<str>, SessionId)>,
     registrations: RateLimiter<(IpAddr, Arc<str>)>,
+    errors: RateLimiter<QuotaKey>,
     parsed_params: Arc<QuotaPool>,
     metrics: Arc<Metrics>,
 }
@@ -49,6 +53,7 @@ impl RateLimits {
             identities: RateLimiter::new(limits.calls_per_second_per_identity),
             sessions: RateLimiter::new(limits.calls_per_second_per_session),
             registrations: RateLimiter::new(limits.registers_per_second_per_address),
+            errors: RateLimiter::new(ERRORS_PER_SECOND),
             parsed_params: QuotaPool::new(PARSED_PARAMS_BYTES_MAX),
             metrics,
         }
@@ -102,6 +107,13 @@ impl RateLimits {
         if let Ok(session) = SessionId::parse(session) {
             self.sessions.wait((name, session)).await;
         }
+    }
+
+    /// Counts a client error, and waits if the caller causes too many (tarpitting). The wait ends
+    /// before the client's deadline, because a client may treat a timeout as a node failure.
+    pub async fn delay_error(&self, caller: &Caller, time_left: Duration) {
+        let delay = self.errors.reserve(caller.quota_key.clone(), Instant::now());
+        tokio::time::sleep(delay.min(time_left / 2)).await;
     }
 
     /// Charges the bytes of a message to a tenant user and to that user's organization.

@@ -4,6 +4,7 @@
 //! and `haltgate status`. A warning describes a condition that will cause a failure unless an
 //! operator acts.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use audit::signed_command::TrustStore;
@@ -36,6 +37,11 @@ pub async fn run(state: &ServerState, health: &HealthReporter, mut draining: wat
     loop {
         let failures = check(state).await;
         let ready = failures.is_empty();
+        let is_ready_leader = ready && state.node.status().is_leader();
+        state
+            .health
+            .is_ready_leader
+            .store(is_ready_leader, Ordering::Relaxed);
         let previous = std::mem::replace(&mut *state.health.readiness_failures.lock(), failures.clone());
         if previous != failures {
             tracing::info!(ready, reasons = failures.join("; "), "readiness changed");

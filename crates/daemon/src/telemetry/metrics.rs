@@ -71,6 +71,7 @@ families! {
         "Number of connections that were closed before their first request." ["port", "reason"];
     rpc_seconds: HistogramVec "haltgate_rpc_seconds" "Time from the arrival of a gRPC request to its response, in seconds." ["rpc"];
     rpc_total: IntCounterVec "haltgate_rpc_total" "Number of completed gRPC requests, by status." ["rpc", "status"];
+    multiplexed_requests_total: IntCounter "haltgate_multiplexed_requests_total" "Number of requests that arrived on Multiplex streams.";
     http_seconds: HistogramVec "haltgate_http_seconds" "Time from the arrival of an HTTP request to its response headers, in seconds." ["route"];
     http_total: IntCounterVec "haltgate_http_total" "Number of completed HTTP requests, by status code." ["route", "code"];
     adapter_verdicts_total: IntCounterVec "haltgate_adapter_verdicts_total"

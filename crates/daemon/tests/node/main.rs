@@ -22,6 +22,7 @@ mod http_api;
 mod large_arguments;
 mod model_calls;
 mod model_prices;
+mod multiplex;
 mod notification_channels;
 mod oidc;
 mod outcome_reports;

@@ -55,7 +55,7 @@ fn https_port(node: &TestNode) -> u16 {
 }
 
 /// Creates a client for the HTTPS port, which has no credential yet.
-fn connect(node: &TestNode) -> Client {
+pub fn connect(node: &TestNode) -> Client {
     let urls = [format!("https://localhost:{}", https_port(node))];
     Client::connect(&urls, &node.dir.join("ca.pem"))
         .unwrap()

@@ -151,6 +151,8 @@ const LOOKUPS: [&str; 51] = [
 /// role, take a ticket (which any bearer may use), or are covered by the `lists` module.
 const EXEMPT: &[&str] = &[
     "PreExecStream",
+    // The module `multiplex` tests this one.
+    "Multiplex",
     "Redeem",
     "VerifyAuthorization",
     "Halts.List",

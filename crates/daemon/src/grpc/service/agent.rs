@@ -24,6 +24,7 @@ use crate::auth::admission::RequestContext;
 pub use crate::grpc::service::agent_watch::{wait_approval, watch_control};
 pub use crate::grpc::service::delegation::delegate;
 use crate::grpc::service::delegation::register_worker;
+pub use crate::grpc::service::multiplex::multiplex;
 pub use crate::grpc::service::pre_exec_stream::pre_exec_stream;
 pub use crate::grpc::service::tickets::{redeem, verify_authorization};
 use crate::state::ServerState;
