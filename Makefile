@@ -193,8 +193,12 @@ fuzz: setup-build setup-test ## Fuzz for hours and log the results; RUNS and TAR
 	@scripts/fuzz $(if $(RUNS),--runs $(RUNS)) $(TARGETS)
 
 .PHONY: bench
-bench: release setup-bench ## Compare with Redis and etcd, or with the binary that BEFORE names.
-	@scripts/bench $(or $(REPEATS),5)
+bench: release setup-bench ## Compare with Redis, etcd and the binary that BEFORE names; LOADS selects loads.
+	@scripts/bench --repeats $(or $(REPEATS),5) $(if $(LOADS),--loads $(LOADS))
+
+.PHONY: bench-report
+bench-report: ## Produce the tables and the chart of the last `make bench` from its saved results.
+	@scripts/bench --report
 
 .PHONY: score-presets
 score-presets: build ## Measure the error rates of the presets; CASES names another data directory.
@@ -220,7 +224,7 @@ bench-search: setup-build ## Measure audit log searches; ENTRIES replaces the de
 .PHONY: bench-simulation
 bench-simulation: release setup-test ## Check and time the policy simulation of 20,000 calls, or CALLS.
 	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate SIMULATED_CALLS=$(or $(CALLS),20000) \
-	  UV_PYTHON_DOWNLOADS=never uv run --quiet --no-project --with ./sdk/python --with pytest \
+	  UV_PYTHON_DOWNLOADS=never uv run --quiet --no-project --with './sdk/python[test]' \
 	  python -B -m pytest -qs sdk/python/tests/test_policy_simulation.py -k equal_real_verdicts
 
 .PHONY: bench-retention

@@ -61,9 +61,12 @@ pub struct LocalCluster {
 
 #[derive(Debug, Args)]
 pub struct Bench {
-    /// Number of client connections, spread over the benchmark cluster's three nodes.
+    /// Number of client connections. They go to the leader, unless `--spread` is given.
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub connections: u32,
+    /// Spread the connections over all three nodes.
+    #[arg(long)]
+    pub spread: bool,
     /// Duration of the measurement.
     #[arg(long, default_value_t = 8)]
     pub seconds: u64,
@@ -99,6 +102,14 @@ pub struct Bench {
     /// Call the gRPC health service instead, to measure the round-trip cost alone.
     #[arg(long, conflicts_with = "stream")]
     pub echo: bool,
+    /// Send each call as JSON over HTTPS with an API key, and report its outcome if it is allowed,
+    /// as the SDKs do. Throughput and latency then refer to both requests together.
+    #[arg(long, conflicts_with_all = ["stream", "rate", "echo"])]
+    pub cycle: bool,
+    /// After the measurement, kill a follower with SIGKILL and restart it while the load continues.
+    /// Report the time until it serves verdicts and has caught up.
+    #[arg(long, conflicts_with = "spread")]
+    pub restart: bool,
 }
 
 #[derive(Debug, Subcommand)]

@@ -9,13 +9,17 @@
 //! In the load loops, `start` and `end` are the bounds of the measurement, which follows the
 //! warmup.
 
+mod cycle;
 mod resource_usage;
+mod restart;
 mod sessions;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cycle::CycleClient;
 use decision::Digest;
 use resource_usage::ResourceUsage;
 use serde_json::{Value, json};
@@ -36,6 +40,8 @@ use crate::output;
 /// The maximum number of in-flight calls per connection in an open loop. Further calls are delayed,
 /// and the delay counts toward their latency.
 const IN_FLIGHT_MAX: usize = 256;
+/// The duration of each additional period of load while a node restarts.
+const EXTRA_LOAD_PERIOD: Duration = Duration::from_secs(1);
 /// Disables the rate limits, so that they do not affect the setup or the measurement.
 const SETTINGS: &str = "\n[limits]\naudit_mib_per_day = 0\nregisters_per_second_per_address = 0\ncalls_per_second_per_identity = 0\n\
      calls_per_second_per_session = 0\n";
@@ -78,19 +84,31 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     let barrier = Arc::new(Barrier::new(usize::try_from(count + 1).unwrap_or(usize::MAX)));
     let warmup = Duration::from_secs(args.warmup_seconds);
     let window = Duration::from_secs(args.seconds);
-    let endpoints = cluster.layout.endpoints();
+    let targets = match args.spread {
+        true => cluster.indexes().collect(),
+        false => vec![cluster.leader().await?],
+    };
+    let api_key = match args.cycle {
+        true => Some(cycle::issue_api_key(cluster).await?),
+        false => None,
+    };
+    let is_restart_pending = Arc::new(AtomicBool::new(args.restart));
     let mut connections = Vec::new();
     // The sidecar certificate may act as all agents of the benchmark.
     let credentials = cluster.layout.credentials("sidecar")?;
-    for (number, endpoint) in (0..count).zip(endpoints.iter().cycle()) {
-        let channel = client::Pool::open(std::slice::from_ref(endpoint), &credentials)?.channel();
+    for (number, &index) in (0..count).zip(targets.iter().cycle()) {
+        let endpoint = std::slice::from_ref(&cluster.node(index)?.grpc);
+        let channel = client::Pool::open(endpoint, &credentials)?.channel();
+        let cycle = api_key.as_ref().map(|key| CycleClient::new(cluster, index, key));
         let connection = Connection {
             node: Node {
                 echo: args.echo.then(|| HealthClient::new(channel.clone())),
+                cycle: cycle.transpose()?,
                 client: ShackleDaemonClient::new(channel),
                 sessions: Arc::clone(&sessions),
             },
             calls: Calls::new(number, count, args.repeat, args.hot, Arc::clone(&shared)),
+            is_restart_pending: Arc::clone(&is_restart_pending),
         };
         let schedule = match (args.stream, args.rate) {
             (0, 0) => Schedule::ClosedLoop,
@@ -110,20 +128,27 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
     let before = ResourceUsage::measure(cluster).await?;
     tokio::time::sleep(window).await;
     let usage = ResourceUsage::measure(cluster).await?.since(before);
+    let restart = match args.restart {
+        true => Some(restart::measure(cluster, &sessions.probe).await?),
+        false => None,
+    };
+    is_restart_pending.store(false, Ordering::Relaxed);
     let mut measurements = Measurements::default();
     for connection in connections {
         measurements.merge(connection.await.map_err(CliError::failure)?);
     }
     let report = json!({
-        "workload": match (args.echo, args.hot) {
-            (true, _) => "echo",
-            (false, true) => "authorize-v1-hot",
-            (false, false) => "authorize-v1-org",
+        "workload": match (args.echo, args.cycle, args.hot) {
+            (true, ..) => "echo",
+            (false, true, _) => "authorize-v1-cycle",
+            (false, false, true) => "authorize-v1-hot",
+            (false, false, false) => "authorize-v1-org",
         },
         // D2 means that each verdict is synced to disk on a majority of nodes before it is
         // returned.
         "durability": "D2",
         "connections": args.connections,
+        "spread": args.spread,
         "stream": args.stream,
         "rate": args.rate,
         "seconds": args.seconds,
@@ -132,6 +157,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
         "registered_s": sessions.registrations_per_second,
         "leader_resident_kib": usage.leader_resident_kib,
         "unsealed": usage.unsealed,
+        "restart": restart,
     });
     Ok((measurements, report))
 }
@@ -140,6 +166,8 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
 struct Connection {
     node: Node,
     calls: Calls,
+    /// While this is set, the load continues after the measurement.
+    is_restart_pending: Arc<AtomicBool>,
 }
 
 /// The clients through which a connection sends its requests.
@@ -148,6 +176,8 @@ struct Node {
     client: ShackleDaemonClient<tonic::transport::Channel>,
     /// With `--echo`, health checks replace the calls, which measures the cost of gRPC alone.
     echo: Option<HealthClient<tonic::transport::Channel>>,
+    /// With `--cycle`, this client sends the calls and reports their outcomes.
+    cycle: Option<CycleClient>,
     sessions: Arc<Sessions>,
 }
 
@@ -181,8 +211,21 @@ impl Connection {
         let connected = self.node.client.get_session_state(first).await;
         barrier.wait().await;
         let start = Instant::now() + warmup;
-        let end = start + window;
-        let mut measurements = match schedule {
+        let mut measurements = self.send_calls(schedule, start, start + window).await;
+        if let Err(status) = connected {
+            measurements.record_error(describe(&status));
+        }
+        while self.is_restart_pending.load(Ordering::Relaxed) {
+            // The whole period counts as warmup, so only errors and wrong verdicts are recorded.
+            let end = Instant::now() + EXTRA_LOAD_PERIOD;
+            measurements.merge(self.send_calls(schedule, end, end).await);
+        }
+        measurements
+    }
+
+    /// Sends calls until `end`, and measures those that are sent after `start`.
+    async fn send_calls(&mut self, schedule: Schedule, start: Instant, end: Instant) -> Measurements {
+        match schedule {
             Schedule::ClosedLoop => run_closed_loop(&mut self.node, &mut self.calls, start, end).await,
             Schedule::OpenLoop { first, interval } => {
                 self.run_open_loop(Instant::now() + first, interval, start, end)
@@ -195,11 +238,7 @@ impl Connection {
                 }
                 measurements
             }
-        };
-        if let Err(status) = connected {
-            measurements.record_error(describe(&status));
         }
-        measurements
     }
 
     /// Sends a call every `interval`, starting at `due`. Latency is measured from each call's
@@ -264,6 +303,15 @@ impl Decider for Node {
     type Error = tonic::Status;
 
     async fn decide(&mut self, call: Call) -> Result<Option<Verdict>, tonic::Status> {
+        if let Some(cycle) = &self.cycle {
+            let session = self.sessions.id(call.pool, call.session);
+            let params = match self.sessions.send_params {
+                true => shell_params(&call),
+                false => call.params.clone(),
+            };
+            let verdict = cycle.run(&session, &call, &params).await;
+            return verdict.map(Some).map_err(tonic::Status::unknown);
+        }
         match &mut self.echo {
             Some(echo) => echo.check(HealthCheckRequest::default()).await.map(|_| None),
             None => {
@@ -277,14 +325,7 @@ impl Decider for Node {
 /// Builds the request for a call, with either its parameters or only their digest.
 fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
     let (tool_params_hash, params_json) = match sessions.send_params {
-        true => {
-            let start = format!(
-                r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#,
-                call.params
-            );
-            // Pad the last string with periods, so that the JSON text is 200 bytes long.
-            (Vec::new(), format!("{start:.<198}\"}}").into_bytes())
-        }
+        true => (Vec::new(), shell_params(call).into_bytes()),
         false => (
             Digest::sha256(call.params.as_bytes()).as_bytes().to_vec(),
             Vec::new(),
@@ -300,6 +341,16 @@ fn build_request(sessions: &Sessions, call: &Call) -> sp::PreExecRequest {
         nonce: call.nonce,
         ..sp::PreExecRequest::default()
     }
+}
+
+/// Returns 200 bytes of parameters that contain a shell command.
+fn shell_params(call: &Call) -> String {
+    let start = format!(
+        r#"{{"command":"grep -rn timeout src/main.rs","of":{},"why":"Find where it is set"#,
+        call.params
+    );
+    // Pad the last string with periods to reach the length.
+    format!("{start:.<198}\"}}")
 }
 
 fn verdict(response: sp::PreExecResponse) -> Verdict {

@@ -157,6 +157,22 @@ pub async fn connect(endpoint: &str, certificates: &Path) -> Result<Channel, Err
     Ok(endpoint.connect().await?)
 }
 
+/// Returns the endpoint of the leader.
+pub async fn find_leader<'e>(endpoints: &'e [String], certificates: &Path) -> Result<&'e String, Error> {
+    for endpoint in endpoints {
+        let mut grpc = Grpc::new(connect(endpoint, certificates).await?);
+        grpc.ready().await?;
+        let path = PathAndQuery::from_static("/etcdserverpb.Maintenance/Status");
+        let codec = ProstCodec::<(), StatusResponse>::default();
+        let response = grpc.unary(tonic::Request::new(()), path, codec).await?;
+        let StatusResponse { header, leader } = response.into_inner();
+        if header.is_some_and(|header| header.member_id == leader) {
+            return Ok(endpoint);
+        }
+    }
+    Err(Error::NoLeader)
+}
+
 /// Creates the sessions of every pool.
 pub async fn prepare(channel: Channel) -> Result<(), Error> {
     let mut puts = Vec::new();
@@ -300,7 +316,19 @@ struct TransactionResponse {
 }
 
 #[derive(Clone, PartialEq, Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<Header>,
+    /// The member ID of the leader.
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
 struct Header {
+    /// The ID of the member that sent the response.
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
     #[prost(int64, tag = "3")]
     revision: i64,
 }

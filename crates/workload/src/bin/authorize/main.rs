@@ -44,13 +44,16 @@ enum Target {
     Redis { address: String },
     /// Benchmark etcd, with one transaction per call and session state cached in the client.
     Etcd {
-        /// The server URLs, such as `https://127.0.0.1:2379`. Connections are assigned to them
-        /// round-robin.
+        /// The server URLs, such as `https://127.0.0.1:2379`. All connections go to the leader
+        /// among them, unless `--spread` is given.
         #[arg(required = true)]
         endpoints: Vec<String>,
         /// A directory with `ca.pem`, `client.pem` and `client.key`.
         #[arg(long)]
         certificates: PathBuf,
+        /// Assign the connections to all servers round-robin.
+        #[arg(long)]
+        spread: bool,
     },
 }
 
@@ -64,6 +67,8 @@ pub enum Error {
     Rpc(#[from] tonic::Status),
     #[error("unexpected response from the server: {0:?}")]
     Response(String),
+    #[error("none of the given etcd servers is the leader; list all members of the cluster")]
+    NoLeader,
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
@@ -76,7 +81,8 @@ async fn main() -> ExitCode {
         Target::Etcd {
             endpoints,
             certificates,
-        } => etcd(&args, endpoints, certificates).await,
+            spread,
+        } => etcd(&args, endpoints, certificates, *spread).await,
     };
     let Ok(measurements) = measurements.inspect_err(|error| eprintln!("error: {error}")) else {
         return ExitCode::FAILURE;
@@ -96,12 +102,21 @@ async fn redis(args: &Args, address: &str) -> Result<Measurements, Error> {
     run(args, deciders).await
 }
 
-async fn etcd(args: &Args, endpoints: &[String], certificates: &Path) -> Result<Measurements, Error> {
+async fn etcd(
+    args: &Args,
+    endpoints: &[String],
+    certificates: &Path,
+    spread: bool,
+) -> Result<Measurements, Error> {
     if let Some(first) = endpoints.first() {
         etcd::prepare(etcd::connect(first, certificates).await?).await?;
     }
+    let targets = match spread {
+        true => endpoints,
+        false => std::slice::from_ref(etcd::find_leader(endpoints, certificates).await?),
+    };
     let mut deciders = Vec::new();
-    for (endpoint, _) in endpoints.iter().cycle().zip(0..args.connections) {
+    for (endpoint, _) in targets.iter().cycle().zip(0..args.connections) {
         deciders.push(etcd::Connection::new(
             etcd::connect(endpoint, certificates).await?,
         ));

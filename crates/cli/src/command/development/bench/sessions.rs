@@ -32,6 +32,8 @@ const SETUP_CONCURRENCY: u64 = 64;
 pub struct Sessions {
     /// The session IDs of each [`Pool`], indexed by session number.
     ids: [Vec<String>; 4],
+    /// A session that the workload does not use. It tests whether a restarted node serves verdicts.
+    pub probe: String,
     /// Registrations per second while the healthy sessions were opened.
     pub registrations_per_second: u128,
     /// Whether calls contain their parameters instead of only a digest of them.
@@ -77,7 +79,9 @@ pub async fn open(cluster: &ProcessCluster, args: &Bench) -> Result<Arc<Sessions
     };
     admin.call(put).await?;
     open_pool(cluster, Pool::Healthy, args.idle).await?;
+    let probe = open_pool(cluster, Pool::Healthy, 1).await?.pop();
     let mut sessions = Sessions {
+        probe: probe.unwrap_or_default(),
         send_params: args.arguments || args.presets,
         ..Sessions::default()
     };

@@ -1,0 +1,105 @@
+//! The whole cycle of a tool call over the HTTP API: the request for a verdict (PreExec) and, if
+//! the call is allowed, the report of its outcome (PostExec).
+//!
+//! The requests have the same form as those of the Python SDK: HTTP/1.1, an API key, a random
+//! idempotency key and attempt token, and the parameters themselves instead of their digest.
+
+use client::{nonce, request_id};
+use decision::Digest;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{RequestBuilder, Url};
+use serde::Deserialize;
+use wire::proto::haltgate::admin::v1 as admin;
+use workload::{Call, Pool, Verdict};
+
+use crate::command::development::process_cluster::{CLUSTER_TIMEOUT, ProcessCluster};
+use crate::error::CliError;
+
+/// The lifetime of the API key, which is one day.
+const API_KEY_TTL_SECONDS: u32 = 86_400;
+
+/// Issues an API key that may act as all agents of the benchmark.
+pub async fn issue_api_key(cluster: &ProcessCluster) -> Result<String, CliError> {
+    let request = admin::CredentialsIssueRequest {
+        request_id: request_id(),
+        identity: "org/org-0001/sidecar/bench".to_owned(),
+        agents: vec!["agt-*".to_owned()],
+        ttl_seconds: API_KEY_TTL_SECONDS,
+        shared_sessions: false,
+    };
+    Ok(cluster.remote("admin")?.call(request).await?.key)
+}
+
+/// One HTTPS connection to a node.
+#[derive(Clone)]
+pub struct CycleClient {
+    http: reqwest::Client,
+    origin: String,
+    api_key: String,
+}
+
+/// The fields of a verdict response that the benchmark checks.
+#[derive(Deserialize)]
+struct Decision {
+    verdict: String,
+    reason: String,
+}
+
+impl CycleClient {
+    /// Creates a client for the node with this index. It connects when it sends its first request.
+    pub fn new(cluster: &ProcessCluster, index: usize, api_key: &str) -> Result<Self, CliError> {
+        let origin = format!("https://{}", cluster.node(index)?.https);
+        let url = Url::parse(&origin).map_err(CliError::failure)?;
+        Ok(Self {
+            http: proxy::http_client(&url, Some(&cluster.layout.ca)).map_err(CliError::failure)?,
+            origin,
+            api_key: api_key.to_owned(),
+        })
+    }
+
+    /// Requests the verdict for a call, and reports a success if the call is allowed.
+    pub async fn run(&self, session: &str, call: &Call, params: &str) -> Result<Verdict, String> {
+        let (id, attempt) = (format!("call_{}", random_hex()), random_hex());
+        // The SDK lets the cluster assign the nonce, but the replay pool must reuse its own.
+        let reused_nonce = match call.pool {
+            Pool::Replay => format!(r#""nonce":{},"#, call.nonce),
+            Pool::Healthy | Pool::Exhausted | Pool::Tripped => String::new(),
+        };
+        let (tool, url) = (call.tool, format!("{}/v1/sessions/{session}/calls", self.origin));
+        let body = format!(
+            r#"{{"tool":"{tool}","estimate":"0.001","attempt":"{attempt}",{reused_nonce}"params":{params}}}"#
+        );
+        let request = self.http.post(&url).header("idempotency-key", &id).body(body);
+        let response = self.send(request).await?;
+        let decision: Decision = serde_json::from_slice(&response).map_err(|error| error.to_string())?;
+        let allows = decision.verdict == "ALLOW";
+        if allows {
+            let result = decision::hex(Digest::sha256(id.as_bytes()).as_bytes());
+            let outcome = format!(r#"{{"ok":true,"result_hash":"{result}","attempt":"{attempt}"}}"#);
+            let report = self.http.post(format!("{url}/{id}/outcome")).body(outcome);
+            self.send(report).await?;
+        }
+        let reason = decision.reason;
+        Ok(Verdict { allows, reason })
+    }
+
+    /// Sends a request and returns the body of its response, which must be successful.
+    async fn send(&self, request: RequestBuilder) -> Result<Vec<u8>, String> {
+        let request = request
+            .bearer_auth(&self.api_key)
+            .header(CONTENT_TYPE, "application/json")
+            .timeout(CLUSTER_TIMEOUT);
+        let response = request.send().await.map_err(|error| format!("{error:?}"))?;
+        let status = response.status();
+        let body = response.bytes().await.map_err(|error| format!("{error:?}"))?;
+        match status.is_success() {
+            true => Ok(body.into()),
+            false => Err(format!("{status}: {}", String::from_utf8_lossy(&body))),
+        }
+    }
+}
+
+/// Returns 32 random hexadecimal digits.
+fn random_hex() -> String {
+    format!("{:016x}{:016x}", nonce(), nonce())
+}
