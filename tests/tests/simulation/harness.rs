@@ -27,8 +27,9 @@ use tests::sim::{Sim, SimResult};
 
 use crate::random_client::random_client;
 use crate::scripted_clients::{
-    BUSY_ORGANIZATION, CRASHING_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE, LIMIT, ORGANIZATION, PRICE,
-    agent, breaker_evading_agent, busy_agent, crashing_agent, operator, restarting_agent,
+    BUSY_ORGANIZATION, CRASHING_ORGANIZATION, DEPLOYING_ORGANIZATION, EVADING_ORGANIZATION, FAULT_PHASE,
+    LIMIT, ORGANIZATION, PRICE, agent, breaker_evading_agent, busy_agent, crashing_agent, deploying_agent,
+    operator, restarting_agent,
 };
 
 const AGENTS: usize = 3;
@@ -77,6 +78,7 @@ impl Run {
         sim.client(seed, AGENTS + 2, breaker_evading_agent);
         sim.client(seed, AGENTS + 3, restarting_agent);
         sim.client(seed, AGENTS + 4, crashing_agent);
+        sim.client(seed, AGENTS + 5, deploying_agent);
         Self {
             fault_injector: FaultInjector::new(seed, &mut sim),
             sim,
@@ -233,6 +235,10 @@ impl Run {
                 invariants::no_allow_while_unresolved(chain, CRASHING_ORGANIZATION)?,
             ),
             (
+                "deployments",
+                invariants::no_allow_before_its_prerequisite(chain, DEPLOYING_ORGANIZATION)?,
+            ),
+            (
                 "latched",
                 invariants::no_allow_after_agent_breaker_trips(chain, EVADING_ORGANIZATION)?,
             ),
@@ -267,9 +273,8 @@ async fn is_serving(node: &Node) -> bool {
 
 /// Returns the members if the cluster is quiescent, or else describes the outstanding work.
 fn quiescent_members(sim: &Sim) -> SimResult<Vec<Node>> {
-    // The other four clients are the operator, the random client, the breaker-evading agent and the
-    // restarting agent.
-    if *sim.shared.finished.lock() < AGENTS + 4 {
+    // The other six clients are the operator, the random client and the four special agents.
+    if *sim.shared.finished.lock() < AGENTS + 6 {
         return Err("clients are still waiting".into());
     }
     let leader = sim.leader().ok_or("there is no leader")?;

@@ -12,16 +12,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use decision::policy::{Effect, Prerequisite, Rule, StateCondition};
 use decision::{
-    AgentId, Digest, NanoUsd, OrganizationId, RequestId, SessionId, SessionKey, ToolName, Verdict,
+    AgentId, Digest, NanoUsd, OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
+    ToolPattern, Verdict,
 };
 use machine::command::{
     ControlSession, EndSession, Engage, Limit, PostExec, PreExec, Principal, PutGuard, ReconcileCall,
-    Register, Release, Request, SessionAction, SetBudget,
+    Register, Release, Request, RuleFacts, SessionAction, SetBudget,
 };
-use machine::row::HaltMode;
+use machine::guard::evaluate::evaluate_arguments;
 use machine::row::outcome::{ReconciledOutcome, UnresolvedPolicy};
-use machine::{AccountId, Command, Guard, GuardScope, LatchScope, Reply, Scope};
+use machine::row::{HaltMode, Read as _};
+use machine::{AccountId, Command, Guard, GuardPath, GuardScope, LatchScope, Reply, Scope};
 use rand::{Rng as _, RngExt as _};
 use tests::sim::{Client, SimResult};
 
@@ -33,6 +36,8 @@ pub const BUSY_ORGANIZATION: &str = "hooli";
 pub const EVADING_ORGANIZATION: &str = "umbrella";
 /// The organization of [`crashing_agent`].
 pub const CRASHING_ORGANIZATION: &str = "tyrell";
+/// The organization of [`deploying_agent`].
+pub const DEPLOYING_ORGANIZATION: &str = "stark";
 /// The budget of [`ORGANIZATION`].
 pub const LIMIT: NanoUsd = NanoUsd::new(1_500_000_000);
 /// The estimated cost of every call.
@@ -302,6 +307,78 @@ pub async fn crashing_agent(mut client: Client) -> SimResult {
         }
     }
     Ok(())
+}
+
+/// An agent that calls `run_tests` and `deploy` in a random order. Its guard denies `deploy` until
+/// `run_tests` has succeeded. Some test runs fail, and some are never reported.
+pub async fn deploying_agent(mut client: Client) -> SimResult {
+    let organization = OrganizationId::parse(DEPLOYING_ORGANIZATION)?;
+    let agent = AgentId::parse("bot")?;
+    let by = Principal::agent(&organization, &agent);
+    fund(&mut client, &organization, Limit::Unlimited).await?;
+    let rule = Rule {
+        tools: vec![ToolPattern::parse("deploy")?],
+        given: Some(StateCondition {
+            not_succeeded: Some(Prerequisite {
+                tool: ToolPattern::parse("run_tests")?,
+                within: None,
+            }),
+            ..StateCondition::default()
+        }),
+        ..Rule::new(RuleId::parse("tests-first")?, Effect::Deny { trips: false })
+    };
+    let put = Command::PutGuard(PutGuard {
+        by: Principal::cluster_wide("cluster/admin/op"),
+        scope: GuardScope::Organization(organization.clone()),
+        guard: Guard {
+            rules: vec![rule],
+            ..Guard::default()
+        },
+        request: request(&mut client)?,
+        justification: String::new(),
+    });
+    // The invariant applies only if the guard is stored before the first call.
+    match client.send_with_retry(&put, FAULT_PHASE).await {
+        None | Some(Reply::Refused(_)) => return Ok(()),
+        Some(_) => {}
+    }
+    loop {
+        let register = Command::Register(registration(&mut client, &organization, &agent)?);
+        let Some(Reply::Registered(registered)) = client.send_with_retry(&register, FAULT_PHASE).await else {
+            return Ok(());
+        };
+        for number in (1..10).take_while(|_| turmoil::sim_elapsed().unwrap_or_default() < FAULT_PHASE) {
+            let runs_tests = client.rng.random_bool(0.5);
+            let mut call = PreExec {
+                tool: ToolName::parse(if runs_tests { "run_tests" } else { "deploy" })?,
+                ..call_without_id(&by, &registered.session, number)?
+            };
+            call.rules = evaluate_rules(&client, &call);
+            client.attempt(&Command::PreExec(call)).await;
+            if runs_tests && client.rng.random_bool(0.8) {
+                settle(&mut client, &by, &registered.session, number).await?;
+            }
+            tokio::time::sleep(Duration::from_millis(client.rng.random_range(100..600))).await;
+        }
+    }
+}
+
+/// Evaluates the policy rules for a call, as a real node does before it proposes the call. Without
+/// the results, the cluster returns no verdict for a call whose guard has rules.
+fn evaluate_rules(client: &Client, call: &PreExec) -> Option<RuleFacts> {
+    let evaluated = client.reader()?.at(|view| {
+        let session = view.session(&call.session).ok()??;
+        let path = GuardPath::for_session(view, &session).ok()?;
+        evaluate_arguments(
+            &path,
+            &session,
+            call,
+            (&BTreeMap::new(), None),
+            Default::default(),
+            &mut Default::default(),
+        )
+    });
+    evaluated.ok()?
 }
 
 /// Halts, pauses or trips a session, and returns the command that lifts that stop.
