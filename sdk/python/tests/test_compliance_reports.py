@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -70,6 +71,11 @@ def test_citations_match_the_export_and_separate_drills(user: User) -> None:
         "drills": ["drill"],
     }.items():
         assert [reasons[number] for number in lines[name]["sequences"]] == expected
+
+
+def test_expiry_of_an_api_key_is_shown_in_utc(user: User) -> None:
+    [sample, *_] = evidence(user.json(*command(user, "soc2")))["credentials-issued"]["samples"]
+    assert re.search(r" until \d{4}-\d\d-\d\dT[\d:]{8}Z$", sample["summary"])
 
 
 @pytest.mark.parametrize("period", ["--to=2020-01-01", "--from=2200-01-01"])

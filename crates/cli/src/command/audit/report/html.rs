@@ -80,7 +80,7 @@ fn source(report: &Report) -> Markup {
             }
             dt { "Verdicts" }
             dd {
-                @if let Some(count) = verified.replayed_verdicts { "Each verdict follows from its recorded facts (" (count) " recomputed)." }
+                @if let Some(count) = verified.replayed_verdicts { "Each verdict follows from its recorded facts (" (count) " recomputed, including drills)." }
                 @else { "Verdicts and signed commands were not checked, because the export lacks the start of the log." }
             }
             @if report.redacted { dt { "Redaction" } dd { "Identities are pseudonyms, and free text is omitted." } }
