@@ -228,6 +228,29 @@ async fn detector_can_only_stop_its_own_organization() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unknown_detector_severity_is_rejected_and_writes_nothing() {
+    let node = TestNode::start("").await.unwrap();
+    let detector = issue(
+        &node,
+        ROOT,
+        json!({ "role": "detector", "organization_id": "acme" }),
+    )
+    .await;
+    let before = node.last_log_index().await.unwrap();
+    for severity in [
+        json!("SEVERITY_EXTREME"),
+        json!(99),
+        json!("SEVERITY_UNSPECIFIED"),
+    ] {
+        let report = json!({ "scope": "org/acme", "severity": severity, "reason": "test" });
+        let problem = expect(400, &node, &detector, "detectors/report", report).await;
+        assert_eq!(problem["field"], "severity", "{severity}: {problem}");
+    }
+    assert_eq!(node.last_log_index().await.unwrap(), before);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_are_isolated_between_tenants() {
     let node = TestNode::start("").await.unwrap();
     let global = issue(&node, ROOT, json!({})).await;
