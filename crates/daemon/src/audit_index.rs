@@ -230,7 +230,7 @@ impl AuditIndex {
             return Err(IndexError::DiskLow);
         }
         // The log is read without the lock, so that searches can run between two batches.
-        let Some(batch) = batch::Batch::read(log, first.max(indexed + 1))? else {
+        let Some(batch) = batch::Batch::read(log, first.max(indexed + 1), newest)? else {
             return Ok(false);
         };
         if let Some(database) = self.database.lock().as_mut() {

@@ -252,7 +252,7 @@ fn convert_rows(state: &StateDb, restore: &Restore) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         codec::add_audit_entries(&mut batch, &step.entries);
         state.write(overlay, batch);
-        state.db.write_if_full()?;
+        state.db.write_buffered()?;
         fail_point!(RestoreHalfDone);
         next = step.next;
     }

@@ -19,6 +19,7 @@ use decision::{
 use machine::row::usage::{Interval, Label, UsageName, UsageOwner};
 use machine::row::{Key, PendingAction, Requester, Timer};
 use machine::{AccountId, GuardScope, RunId, Scope};
+use smallvec::SmallVec;
 
 /// The table prefixes in `Keyspace::Rows`.
 pub(crate) mod table {
@@ -74,9 +75,9 @@ pub(crate) const HISTORY_BYTES: &[u8] = &[5];
 
 /// Returns the lower bound for the keys of timers that expire at `time`.
 pub(crate) fn timer_bound(time: Timestamp) -> Vec<u8> {
-    let mut key = Vec::new();
-    Writer(&mut key).byte(table::TIMER).number(time.nanos());
-    key
+    let mut key = Writer(InlineKey::new());
+    key.byte(table::TIMER).number(time.nanos());
+    key.0.into_vec()
 }
 
 /// Returns the expiry time in a timer's key, or in a scan bound for the timer table.
@@ -109,15 +110,12 @@ pub(crate) enum KeyError {
 
 /// Encodes a row's key.
 pub(crate) fn encode(key: &Key) -> Vec<u8> {
-    let mut encoded = Vec::with_capacity(KEY_BYTES_TYPICAL);
-    encode_into(key, &mut encoded);
-    encoded
+    encode_inline(key).into_vec()
 }
 
-/// Replaces the contents of `buffer` with the encoding of a row's key.
-pub(crate) fn encode_into(key: &Key, buffer: &mut Vec<u8>) {
-    buffer.clear();
-    let mut writer = Writer(buffer);
+/// Encodes a row's key, usually without allocating.
+pub(crate) fn encode_inline(key: &Key) -> InlineKey {
+    let mut writer = Writer(InlineKey::new());
     match key {
         Key::Cluster => writer.byte(table::CLUSTER),
         Key::Chain => writer.byte(table::CHAIN),
@@ -186,6 +184,7 @@ pub(crate) fn encode_into(key: &Key, buffer: &mut Vec<u8>) {
             .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
     };
+    writer.0
 }
 
 /// Decodes a row's key, which must occupy all of `bytes`.
@@ -241,13 +240,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
     }
 }
 
-/// The initial capacity of a key buffer, which fits a table prefix, a session ID and a number.
-const KEY_BYTES_TYPICAL: usize = 64;
+/// An encoded key. It has inline space for a timer with a session ID and a call number.
+pub(crate) type InlineKey = SmallVec<[u8; 64]>;
 
 /// Appends the parts of a key to a buffer.
-struct Writer<'b>(&'b mut Vec<u8>);
+struct Writer(InlineKey);
 
-impl Writer<'_> {
+impl Writer {
     fn byte(&mut self, byte: u8) -> &mut Self {
         self.0.push(byte);
         self

@@ -42,10 +42,11 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Reads the entries that start at `from`. Returns `None` if there are none.
-    pub fn read(log: &impl Log, from: u64) -> Result<Option<Self>, IndexError> {
-        let end = from / BLOCK_ENTRIES * BLOCK_ENTRIES + BATCH_ENTRIES;
-        let (mut entries, mut head, mut next) = (Vec::new(), None, from);
+    /// Reads entries from the start of `from..=newest`. Returns `None` if there are none.
+    pub fn read(log: &impl Log, from: u64, newest: u64) -> Result<Option<Self>, IndexError> {
+        let end = (from / BLOCK_ENTRIES * BLOCK_ENTRIES + BATCH_ENTRIES).min(newest + 1);
+        let mut entries = Vec::with_capacity(usize::try_from(end.saturating_sub(from)).unwrap_or(0));
+        let (mut head, mut next) = (None, from);
         while next < end {
             let max = usize::try_from(READ_ENTRIES.min(end - next)).unwrap_or(1);
             let read = match log.entries(next, max) {

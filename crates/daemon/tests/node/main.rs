@@ -39,3 +39,4 @@ mod signed_commands;
 mod stopped_runs;
 mod tenant_isolation;
 mod usage;
+mod verdict_cost;

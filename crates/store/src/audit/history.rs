@@ -193,8 +193,8 @@ impl History {
         self.run(move |history| {
             let state = history.ctx.current.state();
             let view = state.db.view();
-            let mut segment = Segment::default();
             let mut remaining = history.find_segment(view.as_ref(), within)?;
+            let mut segment = Segment::with_capacity(remaining.map_or(0, EntryRange::count));
             while let Some(range) = remaining.filter(|_| !segment.is_full())
                 && let Some((seal, entries)) = history.chain(view.as_ref()).sealed_range(range.from)?
             {

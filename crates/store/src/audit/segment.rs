@@ -57,6 +57,15 @@ pub struct Segment {
 }
 
 impl Segment {
+    /// Creates an empty segment with space for this many entries.
+    pub(crate) fn with_capacity(entries: u64) -> Self {
+        let entries = usize::try_from(entries.min(SEGMENT_ENTRIES_MAX)).unwrap_or(0);
+        Self {
+            entries: Vec::with_capacity(entries),
+            ..Self::default()
+        }
+    }
+
     /// Appends a seal and the entries that it covers.
     pub fn push(&mut self, seal: Seal, entries: Vec<Entry>) {
         self.bytes += entries.iter().map(block::variable_bytes).sum::<usize>();

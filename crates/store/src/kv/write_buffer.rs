@@ -11,9 +11,12 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
+use std::hash::BuildHasher as _;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use foldhash::fast::FixedState;
 use parking_lot::{Mutex, RwLock};
 
 use crate::fault_injection::fail_point;
@@ -22,14 +25,15 @@ use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Rec
 /// The buffer is written when it has this many bytes, which is about 1,500 calls. The next log
 /// entry waits for that write, so a larger buffer would increase the tail latency.
 const BYTES_MAX: usize = 2 << 20;
-/// The buffer is also written when it has this many batches, because a read searches each of them.
-const BATCHES_MAX: usize = 128;
+/// The buffer is also written when it has this many batches, which is the number of bits in a bucket.
+const BATCHES_MAX: usize = 64;
+/// The number of hash buckets. A full buffer has about one key for each.
+const BUCKETS: usize = 1 << 14;
 
 /// A database whose newest writes are in memory.
 pub(crate) struct WriteBuffer {
     db: Arc<dyn KvStore>,
-    /// The batches that are not in the database yet, oldest first.
-    batches: RwLock<Arc<Vec<Arc<Batch>>>>,
+    pending: RwLock<Arc<Pending>>,
     /// Locked while batches are written to the database, which keeps the writes in order.
     writing: Mutex<()>,
 }
@@ -38,38 +42,36 @@ impl WriteBuffer {
     pub fn new(db: Arc<dyn KvStore>) -> Self {
         Self {
             db,
-            batches: RwLock::default(),
+            pending: RwLock::new(Arc::new(Pending::new(&[]))),
             writing: Mutex::default(),
         }
     }
 
-    /// Makes a batch visible to readers atomically. The caller must then call
-    /// [`write_if_full`](Self::write_if_full), which bounds the memory.
+    /// Makes a batch visible to readers atomically. To bound the memory, the caller must write the
+    /// buffer whenever it [is full](Self::is_full).
     pub fn push(&self, mut batch: Batch) {
         let bytes = &batch.bytes;
         batch.slots.sort_by_key(|slot| slot.key(bytes));
-        Arc::make_mut(&mut self.batches.write()).push(Arc::new(batch));
+        Arc::make_mut(&mut self.pending.write()).push(Arc::new(batch));
     }
 
-    /// Writes the buffered batches to the database if they have reached a limit.
-    pub fn write_if_full(&self) -> Result<(), DiskError> {
-        let batches = self.batches();
-        let bytes: usize = batches.iter().map(|batch| batch.bytes.len()).sum();
-        if bytes < BYTES_MAX && batches.len() < BATCHES_MAX {
-            return Ok(());
-        }
-        self.write_buffered()
+    /// Returns whether the buffered batches have reached a limit.
+    pub fn is_full(&self) -> bool {
+        let pending = self.pending.read();
+        let bytes: usize = pending.batches.iter().map(|batch| batch.bytes.len()).sum();
+        bytes >= BYTES_MAX || pending.batches.len() >= BATCHES_MAX
     }
 
     /// Writes the buffered batches to the database without syncing it.
-    fn write_buffered(&self) -> Result<(), DiskError> {
+    pub fn write_buffered(&self) -> Result<(), DiskError> {
         let _writing = self.writing.lock();
-        let batches = self.batches();
+        let written = self.pending();
+        let batches = &written.batches;
         if batches.is_empty() {
             return Ok(());
         }
         let mut records = Vec::with_capacity(batches.iter().map(|batch| batch.slots.len()).sum());
-        for merged in Merge::new(&batches, (Keyspace::FIRST, &[])) {
+        for merged in Merge::new(batches, (Keyspace::FIRST, &[])) {
             let (keyspace, key, value) = merged.newest;
             let was_never_stored =
                 value.is_none() && merged.has_older && self.db.get(keyspace, key)?.is_none();
@@ -81,28 +83,31 @@ impl WriteBuffer {
         self.db.write_records(&records)?;
         fail_point!(BufferWritten);
         // Until now, readers have found the same records in both places.
-        Arc::make_mut(&mut self.batches.write()).drain(..batches.len());
+        let mut pending = self.pending.write();
+        *pending = Arc::new(Pending::new(
+            pending.batches.get(batches.len()..).unwrap_or_default(),
+        ));
         Ok(())
     }
 
-    fn batches(&self) -> Arc<Vec<Arc<Batch>>> {
-        Arc::clone(&self.batches.read())
+    fn pending(&self) -> Arc<Pending> {
+        Arc::clone(&self.pending.read())
     }
 
     fn view_with<'v>(&'v self, open: impl FnOnce() -> Box<dyn Read + 'v>) -> Box<dyn Read + 'v> {
         // INVARIANT: The database's view is opened under the lock. Otherwise, it could contain
         // batches that are newer than these, and these would hide parts of them.
-        let batches = self.batches.read();
+        let pending = self.pending.read();
         Box::new(View {
             db: open(),
-            batches: Arc::clone(&batches),
+            pending: Arc::clone(&pending),
         })
     }
 }
 
 impl Read for WriteBuffer {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        let buffered = find(&self.batches.read(), keyspace, key);
+        let buffered = self.pending.read().find(keyspace, key);
         buffered.map_or_else(|| self.db.get(keyspace, key), Ok)
     }
 
@@ -177,6 +182,61 @@ impl fmt::Debug for WriteBuffer {
     }
 }
 
+/// The batches that are not in the database yet.
+#[derive(Clone)]
+struct Pending {
+    /// The batches, oldest first.
+    batches: Vec<Arc<Batch>>,
+    /// Lets a lookup skip most batches. Each bucket has one bit for each batch, which is set if one
+    /// of that batch's keys hashes to the bucket. Clones share the buckets, because additional bits
+    /// only cause additional searches.
+    buckets: Arc<[AtomicU64]>,
+}
+
+impl Pending {
+    fn new(batches: &[Arc<Batch>]) -> Self {
+        let mut pending = Self {
+            batches: Vec::new(),
+            buckets: (0..BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+        };
+        batches.iter().for_each(|batch| pending.push(Arc::clone(batch)));
+        pending
+    }
+
+    fn push(&mut self, batch: Arc<Batch>) {
+        let bit = batch_bit(self.batches.len());
+        for bucket in batch.records().filter_map(|(_, key, _)| self.bucket(key)) {
+            // The lock that publishes the batch also publishes these bits.
+            bucket.fetch_or(bit, Ordering::Relaxed);
+        }
+        self.batches.push(batch);
+    }
+
+    /// Returns the newest value of a key. The result is `None` if no batch has the key, and
+    /// `Some(None)` if the key was deleted.
+    fn find(&self, keyspace: Keyspace, key: &[u8]) -> Option<Option<Vec<u8>>> {
+        let bits = self
+            .bucket(key)
+            .map_or(u64::MAX, |bucket| bucket.load(Ordering::Relaxed));
+        let newest_first = self.batches.iter().enumerate().rev();
+        let mut candidates = newest_first.filter(|(index, _)| bits & batch_bit(*index) != 0);
+        candidates.find_map(|(_, batch)| {
+            let (found_keyspace, found_key, value) = batch.record(batch.seek((keyspace, key)))?;
+            ((found_keyspace, found_key) == (keyspace, key)).then(|| value.map(<[u8]>::to_vec))
+        })
+    }
+
+    fn bucket(&self, key: &[u8]) -> Option<&AtomicU64> {
+        let [.., high, low] = FixedState::default().hash_one(key).to_be_bytes();
+        self.buckets
+            .get(usize::from(u16::from_be_bytes([high, low])) % BUCKETS)
+    }
+}
+
+const fn batch_bit(index: usize) -> u64 {
+    1 << (index % BATCHES_MAX)
+}
+
 /// A set of changes to distinct keys. All keys and values share one allocation.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
@@ -238,24 +298,17 @@ impl Slot {
     }
 }
 
-/// Returns the newest buffered value of a key. The result is `None` if no batch has the key, and
-/// `Some(None)` if the key was deleted.
-fn find(batches: &[Arc<Batch>], keyspace: Keyspace, key: &[u8]) -> Option<Option<Vec<u8>>> {
-    batches.iter().rev().find_map(|batch| {
-        let (found_keyspace, found_key, value) = batch.record(batch.seek((keyspace, key)))?;
-        ((found_keyspace, found_key) == (keyspace, key)).then(|| value.map(<[u8]>::to_vec))
-    })
-}
-
 /// A point-in-time view of the buffered batches on top of the database.
 struct View<'v> {
     db: Box<dyn Read + 'v>,
-    batches: Arc<Vec<Arc<Batch>>>,
+    pending: Arc<Pending>,
 }
 
 impl Read for View<'_> {
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
-        find(&self.batches, keyspace, key).map_or_else(|| self.db.get(keyspace, key), Ok)
+        self.pending
+            .find(keyspace, key)
+            .map_or_else(|| self.db.get(keyspace, key), Ok)
     }
 
     fn visit(
@@ -265,7 +318,7 @@ impl Read for View<'_> {
         until: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), DiskError> {
-        let mut buffered = Merge::new(&self.batches, (keyspace, from))
+        let mut buffered = Merge::new(&self.pending.batches, (keyspace, from))
             .map(|merged| merged.newest)
             .take_while(|(found, key, _)| *found == keyspace && until.is_none_or(|until| *key < until))
             .peekable();

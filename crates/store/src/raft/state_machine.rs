@@ -65,6 +65,9 @@ const GROUP_BYTES_MAX: usize = 512 << 10;
 /// The time after which an apply group is closed. Entries that fire timers are small but slow, and
 /// they must not delay other replies.
 const GROUP_TIME_MAX: Duration = Duration::from_millis(20);
+/// A group up to this size, which is about 100 calls, is applied without moving the runtime's other
+/// tasks to another thread. It takes only a few milliseconds, and writes nothing to a database.
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
 impl StateMachine {
     /// Opens the state machine.
@@ -196,7 +199,7 @@ impl StateMachine {
                 ..response
             });
         }
-        Ok(self.rows.db.write_if_full()?)
+        Ok(())
     }
 
     /// Replaces the state with the contents of a snapshot.
@@ -257,7 +260,14 @@ impl RaftStateMachine<Raft> for StateMachine {
             if group.is_empty() {
                 return Ok(());
             }
-            self.ctx.executor.in_place(|| self.apply_group(&mut group))?;
+            if bytes <= INLINE_BYTES_MAX {
+                self.apply_group(&mut group)?;
+            } else {
+                self.ctx.executor.in_place(|| self.apply_group(&mut group))?;
+            }
+            if self.rows.db.is_full() {
+                self.ctx.executor.in_place(|| self.rows.db.write_buffered())?;
+            }
             // Let heartbeats run while a long range is applied.
             tokio::task::yield_now().await;
         }

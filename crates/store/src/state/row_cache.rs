@@ -1,8 +1,7 @@
 //! A write-through cache of decoded rows, which the state machine reads while it applies entries.
 //!
-//! The cache also remembers that a row does not exist. Rows that belong to a single call have a
-//! separate partition, because there are many of them and they would otherwise evict the session
-//! rows.
+//! The cache also remembers that a row does not exist. Rows that belong to a single call are not
+//! cached, because there are many of them and they are read again at most once.
 //!
 //! A row is one record of the replicated state. Two more caches serve particular kinds of rows:
 //! `TimerCache` for scheduled work, and `KeyFilter` for guards (policies) and halts (kill
@@ -16,7 +15,7 @@ use machine::Overlay;
 use machine::row::{Fault, Key, Row, Rows};
 use parking_lot::Mutex;
 
-use crate::db_keys;
+use crate::db_keys::{self, InlineKey};
 use crate::kv::write_buffer::{Batch, WriteBuffer};
 use crate::kv::{Keyspace, KvStore, Read as _};
 use crate::state::negative_cache::KeyFilter;
@@ -34,9 +33,7 @@ pub(crate) struct StateDb {
     /// Answers lookups of guard and halt rows that do not exist.
     key_filter: Mutex<KeyFilter>,
     /// Long-lived rows, such as sessions and accounts.
-    long_lived: Mutex<Generations>,
-    /// Rows that belong to a single call, and that are read again at most once.
-    transient: Mutex<Generations>,
+    rows: Mutex<Generations>,
 }
 
 /// Omits the caches, which are large and contain tenant data.
@@ -48,15 +45,13 @@ impl fmt::Debug for StateDb {
     }
 }
 
-/// Transient rows get one eighth of the cache.
-const TRANSIENT_DIVISOR: usize = 8;
-
-/// Returns whether a row is short-lived. These are the records of calls, their budget reservations
-/// (holds), used nonces, stored replies for retries, and audit log signatures (seals).
+/// Returns whether a row is short-lived, and therefore not in the row cache. These are the records
+/// of calls, their budget reservations (holds), used nonces, stored replies for retries, audit log
+/// signatures (seals) and timers.
 fn is_transient(key: &Key) -> bool {
     matches!(
         key,
-        Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_)
+        Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_) | Key::Timer(..)
     )
 }
 
@@ -64,28 +59,15 @@ impl StateDb {
     /// Wraps a database in empty caches. `rows_max` is the capacity of the row cache, in units of
     /// `ROW_BYTES`.
     pub fn new(db: Arc<dyn KvStore>, rows_max: usize) -> Arc<Self> {
-        let partition = |rows_max| {
-            Mutex::new(Generations {
-                rows_max,
-                ..Generations::default()
-            })
-        };
-        let transient = rows_max / TRANSIENT_DIVISOR;
         Arc::new(Self {
             db: Arc::new(WriteBuffer::new(db)),
             timers: Mutex::default(),
             key_filter: Mutex::default(),
-            long_lived: partition(rows_max.saturating_sub(transient)),
-            transient: partition(transient),
+            rows: Mutex::new(Generations {
+                rows_max,
+                ..Generations::default()
+            }),
         })
-    }
-
-    fn partition(&self, key: &Key) -> &Mutex<Generations> {
-        if is_transient(key) {
-            &self.transient
-        } else {
-            &self.long_lived
-        }
     }
 
     /// Adds the changes in `overlay` to `batch` and to the caches, and buffers that batch.
@@ -93,20 +75,18 @@ impl StateDb {
         // Without this lock, another thread could load more timers from the database after the
         // cache has ignored a new timer, but before the database has that timer.
         let mut timers = self.timers.lock();
-        let mut encoded_key = Vec::new();
         overlay.for_each_change(|key, row, encoded_row| {
-            db_keys::encode_into(&key, &mut encoded_key);
+            let encoded_key = db_keys::encode_inline(&key);
             batch.add((Keyspace::Rows, &encoded_key, row.is_some().then_some(encoded_row)));
             if row.is_some() && KeyFilter::covers(&key) {
                 self.key_filter.lock().put(key.clone());
             }
             if let Key::Timer(..) = key {
                 timers.put(&encoded_key, row);
-            } else {
-                let partition = self.partition(&key);
-                partition
+            } else if !is_transient(&key) {
+                self.rows
                     .lock()
-                    .insert(key, CachedRow::new(row, encoded_row.len()));
+                    .insert(encoded_key, CachedRow::new(row, encoded_row.len()));
             }
         });
         self.db.push(batch);
@@ -116,8 +96,8 @@ impl StateDb {
 impl Rows for StateDb {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         let db = self.db.as_ref();
-        if let Key::Timer(..) = key {
-            return read_row(db, &db_keys::encode(key));
+        if is_transient(key) {
+            return read_row(db, &db_keys::encode_inline(key));
         }
         #[cfg(feature = "fault-injection")]
         if matches!(key, Key::ScopeState(_)) && crate::injected_bug!(LatchDropped) {
@@ -129,20 +109,14 @@ impl Rows for StateDb {
         }
         // Only the applying task modifies the cache, so it can release the lock while it reads the
         // database. A `CachedReader` then never waits for that read.
-        let (rows, transient) = (self.partition(key), is_transient(key));
-        if let Some(row) = rows.lock().get(key) {
+        let key = db_keys::encode_inline(key);
+        if let Some(row) = self.rows.lock().get(&key) {
             return Ok(row);
         }
-        let encoded_key = db_keys::encode(key);
-        let found = db.get(Keyspace::Rows, &encoded_key)?;
+        let found = db.get(Keyspace::Rows, &key)?;
         let bytes = found.as_ref().map_or(0, Vec::len);
-        let row = found.map(|found| decode_row(&encoded_key, &found)).transpose()?;
-        // Do not cache the absence of a transient row, because a new call writes it right after
-        // this lookup.
-        if row.is_some() || !transient {
-            rows.lock()
-                .insert(key.clone(), CachedRow::new(row.clone(), bytes));
-        }
+        let row = found.map(|found| decode_row(&key, &found)).transpose()?;
+        self.rows.lock().insert(key, CachedRow::new(row.clone(), bytes));
         Ok(row)
     }
 
@@ -171,8 +145,9 @@ impl Rows for CachedReader {
         if KeyFilter::covers(key) && self.0.key_filter.lock().is_known_absent(key) {
             return Ok(None);
         }
-        let cached = self.0.partition(key).lock().peek(key);
-        cached.map_or_else(|| read_row(self.0.db.as_ref(), &db_keys::encode(key)), Ok)
+        let key = db_keys::encode_inline(key);
+        let cached = self.0.rows.lock().peek(&key);
+        cached.map_or_else(|| read_row(self.0.db.as_ref(), &key), Ok)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
@@ -185,8 +160,8 @@ impl Rows for CachedReader {
 /// the young generation.
 #[derive(Debug, Default)]
 struct Generations {
-    young: HashMap<Key, CachedRow>,
-    old: HashMap<Key, CachedRow>,
+    young: HashMap<InlineKey, CachedRow>,
+    old: HashMap<InlineKey, CachedRow>,
     /// The total weight of the young generation.
     weight: usize,
     /// The capacity of both generations together, in the same unit as `weight`.
@@ -221,13 +196,13 @@ impl CachedRow {
 impl Generations {
     /// Looks up a row without marking it as recently used. Returns `None` on a cache miss, and
     /// `Some(None)` if the row is known not to exist.
-    fn peek(&self, key: &Key) -> Option<Option<Row>> {
+    fn peek(&self, key: &[u8]) -> Option<Option<Row>> {
         let cached = self.young.get(key).or_else(|| self.old.get(key))?;
         Some(cached.row.clone())
     }
 
     /// Looks up a row like `peek`, and moves it to the young generation.
-    fn get(&mut self, key: &Key) -> Option<Option<Row>> {
+    fn get(&mut self, key: &[u8]) -> Option<Option<Row>> {
         if let Some(cached) = self.young.get(key) {
             return Some(cached.row.clone());
         }
@@ -237,7 +212,7 @@ impl Generations {
         Some(row)
     }
 
-    fn insert(&mut self, key: Key, cached: CachedRow) {
+    fn insert(&mut self, key: InlineKey, cached: CachedRow) {
         if self.weight >= self.rows_max / 2 {
             // Reuse the allocation of the old generation.
             std::mem::swap(&mut self.young, &mut self.old);

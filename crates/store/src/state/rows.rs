@@ -11,7 +11,7 @@ pub(crate) struct DbRows<'d>(pub &'d dyn Read);
 
 impl Rows for DbRows<'_> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        read_row(self.0, &db_keys::encode(key))
+        read_row(self.0, &db_keys::encode_inline(key))
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {

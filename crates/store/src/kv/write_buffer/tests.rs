@@ -91,7 +91,7 @@ fn only_the_final_value_of_a_key_reaches_the_database() {
 }
 
 #[test]
-fn buffer_is_written_when_it_reaches_either_limit() {
+fn buffer_is_full_when_it_reaches_either_limit() {
     for (value_bytes, expected) in [(1, BATCHES_MAX), (BYTES_MAX / 4, 4)] {
         let disk = MemoryDisk::default();
         let buffer = WriteBuffer::new(Arc::new(disk.attach()));
@@ -99,9 +99,10 @@ fn buffer_is_written_when_it_reaches_either_limit() {
             let mut batch = Batch::default();
             batch.add((Keyspace::Rows, &pushed.to_be_bytes(), Some(&vec![0; value_bytes])));
             buffer.push(batch);
-            buffer.write_if_full().unwrap();
-            assert_eq!(buffer.batches().len(), pushed % expected);
+            assert_eq!(buffer.is_full(), pushed == expected);
         }
+        buffer.write_buffered().unwrap();
+        assert!(!buffer.is_full());
         assert_eq!(disk.unsynced_operations(), expected);
     }
 }

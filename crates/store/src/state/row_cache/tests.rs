@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use decision::{SessionId, Timestamp};
 use machine::row::{Key, Nonces, Row, Rows, Timer};
-use machine::{GuardScope, Overlay, RowsMut as _, Scope};
+use machine::row_overlay::RowsMut as _;
+use machine::{GuardScope, Overlay, Scope};
 use proptest::prelude::*;
 
 use super::{CachedReader, StateDb};
@@ -31,6 +32,7 @@ fn key() -> impl Strategy<Value = Key> {
     prop_oneof![
         (0..3_u8).prop_map(|id| Key::Halt(Scope::Session(session(id)))),
         Just(Key::Guard(GuardScope::Ceiling)),
+        (0..9_u8).prop_map(|id| Key::Session(session(id))),
         (0..4_u8, 0..6_u64).prop_map(|(id, block)| Key::Nonces(session(id), block)),
         (0..20_u64, 0..3_u8)
             .prop_map(|(at, id)| Key::Timer(time_of_step(at), Timer::SessionIdle(session(id)))),
@@ -206,7 +208,7 @@ fn cache_size_is_bounded_in_bytes() {
     // Each case is a row size in bytes and the maximum number of such rows in the cache.
     for (bytes, max) in [(100, 64), (10 << 10, 8)] {
         for number in 0..1_000 {
-            let key = Key::Seal(number);
+            let key = crate::db_keys::encode_inline(&Key::Seal(number));
             rows.insert(key, super::CachedRow::new(row(), bytes));
         }
         let cached = rows.young.len() + rows.old.len();
