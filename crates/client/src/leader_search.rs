@@ -19,8 +19,8 @@ use wire::rpc::NOT_LEADER_HEADER;
 
 use crate::connection_pool::error_detail;
 
-/// The number of responses from followers that start a search. A short-lived client sends fewer
-/// requests, and would gain less than the additional connections cost.
+/// The number of responses from followers after which a search starts. A short-lived client sends
+/// fewer requests, so it opens no additional connections.
 const HINTS_MIN: u32 = 16;
 /// The minimum time between searches, which limits how often a client can switch nodes.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);

@@ -33,7 +33,8 @@ const STREAMS_MAX: usize = 64;
 /// The number of requests that may wait to be written to one stream. It fills one batch of the
 /// leader.
 const QUEUED_MAX: usize = 256;
-/// The size of the largest request on a stream. A larger one would delay the requests behind it.
+/// The size of the largest request on a stream. A larger one would delay the requests behind it,
+/// and a node rejects messages of more than 32 KiB.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// A stream closes after this time without a request, which makes room for a busier API key.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,7 +73,8 @@ impl Streams {
     /// `timeout` is only sent to the node, so the caller must enforce it.
     ///
     /// Returns `None` if no stream can take the request, or if the stream ends before the response
-    /// arrives. The node may have executed the request in that case, so it must be idempotent.
+    /// arrives. In the second case, the node may have executed the request, so the request must be
+    /// idempotent.
     pub async fn call<M: Unary>(
         &self,
         authorization: &Option<AsciiMetadataValue>,

@@ -412,8 +412,8 @@ impl PeerService {
             return Err(Status::resource_exhausted("this node's disk is full"));
         }
         let response = self.0.replica.raft.append_entries(rpc).await;
-        // This serializable form omits the conflict hint, so the leader finds the last matching
-        // entry by binary search.
+        // `StreamAppendResult` omits openraft's conflict hint. After a conflict, the leader
+        // therefore finds the last matching entry by binary search.
         let response: StreamAppendResult<Raft> = response.map_err(raft_stopped)?.map_err(Into::into);
         // The message shows that the leader is alive.
         self.0.replica.leadership.record_contact();

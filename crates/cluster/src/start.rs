@@ -84,6 +84,11 @@ impl Node {
         let raft = DeterministicRng::<TokioRuntime>::scope(entropy.number(), starting)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
+        // After a crash, the membership is current only now that the log has been applied again.
+        if let Err(error) = check_data_dir_owner(&store.reader, &peers.identity) {
+            raft.shutdown().await.ok();
+            return Err(error);
+        }
 
         let tasks = Supervisor::default();
         let replica = Replica::start(raft, peers, setup.options, store.reader, &tasks);

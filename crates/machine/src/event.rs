@@ -9,7 +9,7 @@ use decision::{ApprovalId, HaltMode, NanoUsd, SessionId};
 
 use crate::scope::Scope;
 
-/// A notification of a state change. It is published after the change has been written.
+/// A notification of a state change. It is published after the change has become visible to readers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// An agent settled a hold.

@@ -74,6 +74,6 @@ pub use row::guard::{Setting, SettingSet};
 pub use row::price::{Quote, Tokens};
 pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
-pub use row_overlay::{Change, Overlay};
+pub use row_overlay::{Change, Overlay, RowsMut};
 pub use scope::{AccountId, GuardScope, InvalidScope, RunId, Scope};
 pub use version::VERSION;

@@ -27,7 +27,9 @@ pub enum Change {
 
 /// Rows that can be modified.
 pub trait RowsMut: Rows {
+    /// Creates or replaces a row.
     fn put(&mut self, key: Key, row: Row);
+    /// Deletes a row if it exists.
     fn delete(&mut self, key: Key);
     /// Finishes the current batch, and returns its changes in key order. Each change is encoded as a
     /// CBOR pair of the key and the row, or null for a deletion. The chain row is left out, because

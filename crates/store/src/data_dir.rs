@@ -35,7 +35,7 @@ pub(crate) trait DataDir: fmt::Debug + Send + Sync {
     /// Returns a lower bound for the number of log entries that this node has both synced and
     /// applied (see the `watermark` module).
     fn watermark(&self) -> Result<u64, StoreError>;
-    /// Raises the watermark without syncing it.
+    /// Stores the watermark without syncing it. A failure is only logged.
     fn set_watermark(&self, count: u64);
 
     /// Creates an empty state database next to the active one, replacing any unfinished one.

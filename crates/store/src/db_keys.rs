@@ -240,7 +240,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
     }
 }
 
-/// An encoded key. It has inline space for a timer with a session ID and a call number.
+/// An encoded key. Keys of up to 64 bytes, such as the key of a call's timer, need no allocation.
 pub(crate) type InlineKey = SmallVec<[u8; 64]>;
 
 /// Appends the parts of a key to a buffer.

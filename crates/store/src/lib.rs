@@ -19,9 +19,11 @@
 //!    after it has been synced.
 //! 2. Committed entries are applied in groups. The rows, audit entries and applied log ID of a group
 //!    form one atomic batch. That batch stays in memory at first, because the log is its durable
-//!    copy: after a crash the state is older, and openraft applies the missing entries again.
+//!    copy. After a crash, the state may be older, and openraft applies the missing entries again.
 //! 3. The state is synced before the log is purged, so every committed entry is always durable in
 //!    at least one of the two.
+//! 4. The `APPLIED` file records how many entries are synced and applied, so that a node detects
+//!    lost log entries at startup.
 //!
 //! # Cargo features
 //!

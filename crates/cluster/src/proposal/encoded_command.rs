@@ -1,7 +1,8 @@
 //! A command in the form in which it waits for a log entry.
 //!
 //! The node that receives a command encodes it once. Queues, retries and the log entry then share or
-//! copy only those bytes, which are much smaller than the command in memory.
+//! copy only those bytes, which are much smaller than the command in memory. The leader validates a
+//! forwarded command and encodes it again.
 
 use decision::OrganizationId;
 use machine::Command;

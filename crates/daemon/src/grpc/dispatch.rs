@@ -107,8 +107,8 @@ macro_rules! method {
 
 wire::rpcs!(services);
 
-/// Returns the share of `limits.streams` that a bidirectional stream uses. The requests of a
-/// `Multiplex` stream count against `limits.in_flight` instead.
+/// Returns the share of `limits.streams` that a bidirectional stream uses. A `Multiplex` stream
+/// counts as one, because its requests count against `limits.in_flight`.
 const fn stream_weight(rpc: Rpc) -> usize {
     match rpc {
         Rpc::PreExecStream => PRE_EXEC_STREAM_WEIGHT,

@@ -25,7 +25,7 @@ use wire::{Code, RpcError};
 use crate::grpc::dispatch::grpc_timeout;
 use crate::identity::Identity;
 use crate::identity::caller::Caller;
-use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody};
+use crate::limits::request_body::{INCOMING_BYTES_MAX, LimitedRequestBody, MULTIPLEX_MESSAGE_BYTES_MAX};
 use crate::limits::response_body::{LimitedResponseBody, OUTGOING_BYTES_MAX};
 use crate::limits::token_bucket::RateLimiter;
 use crate::state::ServerState;
@@ -126,6 +126,9 @@ impl Middleware {
         let is_unary = !matches!(rpc, Some(Rpc::PreExecStream | Rpc::Multiplex));
         let pool = Arc::clone(&self.incoming);
         let mut body = LimitedRequestBody::new(body, pool, caller.quota_key.clone(), is_unary);
+        if rpc == Some(Rpc::Multiplex) {
+            body.limit_stream_messages(MULTIPLEX_MESSAGE_BYTES_MAX);
+        }
         if let Ok(user @ Identity::User { .. }) = &caller.identity
             && let Some(organization) = user.organization().cloned()
             && rpc.is_some()

@@ -24,6 +24,8 @@ use wire::{Code, RpcError};
 pub const INCOMING_BYTES_MAX: usize = 256 << 20;
 /// The memory for complete requests that are buffered in `PreExecStream` calls.
 pub const STREAM_BUFFER_BYTES_MAX: usize = 64 << 20;
+/// The size of the largest message on a `Multiplex` stream.
+pub const MULTIPLEX_MESSAGE_BYTES_MAX: usize = 32 << 10;
 /// The time that a message may take from its headers to its last byte.
 pub const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +45,8 @@ pub struct LimitedRequestBody {
     progress: Option<FrameProgress>,
     /// The check of the message's declared length, if `check_length` has set one.
     unary: Option<UnaryLengthCheck>,
+    /// The size of the largest message that a stream accepts.
+    stream_message_bytes_max: usize,
 }
 
 /// Checks the declared length of a unary request and rejects any further message.
@@ -84,6 +88,8 @@ struct FrameProgress {
     header: Vec<u8>,
     /// The bytes that the current message still lacks, or 0 if a header is expected next.
     remaining: usize,
+    /// The largest length that a frame header has declared.
+    longest: usize,
 }
 
 const HEADER_BYTES: usize = 5;
@@ -118,6 +124,7 @@ impl FrameProgress {
                     break;
                 };
                 self.remaining = length;
+                self.longest = self.longest.max(length);
                 self.header.clear();
             }
             if self.remaining == 0 {
@@ -144,6 +151,7 @@ impl LimitedRequestBody {
             deadline: is_unary.then(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))),
             progress: (!is_unary).then(FrameProgress::default),
             unary: None,
+            stream_message_bytes_max: usize::MAX,
         }
     }
 
@@ -163,6 +171,12 @@ impl LimitedRequestBody {
         });
     }
 
+    /// Ends a stream that declares a message larger than `bytes_max`. Tonic keeps the buffer of the
+    /// largest message for as long as the stream is open, and no quota covers that memory.
+    pub const fn limit_stream_messages(&mut self, bytes_max: usize) {
+        self.stream_message_bytes_max = bytes_max;
+    }
+
     /// Checks the length of the message and charges a chunk of it to the caller's quota.
     fn charge(&mut self, data: &[u8]) -> Result<(), RpcError> {
         if let Some(unary) = &mut self.unary {
@@ -172,6 +186,17 @@ impl LimitedRequestBody {
             Some(progress) => progress.take(data),
             None => (data.len(), false),
         };
+        let bytes_max = self.stream_message_bytes_max;
+        if self
+            .progress
+            .as_ref()
+            .is_some_and(|progress| progress.longest > bytes_max)
+        {
+            let reason = format!(
+                "a message on this stream must not exceed {bytes_max} bytes; send larger requests as unary RPCs"
+            );
+            return Err(RpcError::new(Code::InvalidRequest, reason));
+        }
         if message_ended {
             // The completed message no longer counts against the quota, and the next one gets its
             // own timeout.

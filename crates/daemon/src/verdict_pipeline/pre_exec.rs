@@ -9,7 +9,8 @@
 //! or HITL (human approval is required). A halt is an engaged kill switch, and the emergency stop
 //! is a separate kill switch for this node alone.
 //!
-//! The futures of rare steps are boxed. Otherwise, every call would copy the space that they need.
+//! The futures of rarely used steps are boxed. Otherwise, they would enlarge the future of every
+//! call, which is copied when it is moved.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

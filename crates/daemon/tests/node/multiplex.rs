@@ -259,3 +259,20 @@ async fn client_opens_one_stream_for_each_valid_api_key() {
     second.pre_exec(allowed_call(&other_session, 2)).await.unwrap();
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_message_ends_the_stream() {
+    let node = TestNode::start("").await.unwrap();
+    let mut agent = node.agent().await.unwrap();
+    let session = node.fund_and_register(&mut agent).await.unwrap();
+    let mut stream = Stream::open(&mut agent).await;
+    let large = sp::PreExecRequest {
+        params_json: vec![b' '; 33 << 10],
+        ..allowed_call(&session, 1)
+    };
+    stream.send(0, Some(Request::PreExec(large)));
+    let status = stream.responses.message().await.unwrap_err();
+    assert!(status.message().contains("unary RPCs"), "{status}");
+    let mut stream = Stream::open(&mut agent).await;
+    assert_eq!(stream.code_of(pre_exec(&session, 1)).await, Code::Ok);
+}

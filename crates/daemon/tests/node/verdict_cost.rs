@@ -41,7 +41,7 @@ async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
     }
 
     let before = (allocations(), disk_bytes());
-    let allowed = streams.into_iter().map(async |(mut agent, calls)| {
+    let allowed = streams.into_iter().map(|(mut agent, calls)| async move {
         let responses = agent.pre_exec_stream(tokio_stream::iter(calls)).await;
         let (mut responses, mut allowed) = (responses.unwrap().into_inner(), 0);
         while let Some(response) = responses.message().await.unwrap() {
@@ -87,9 +87,9 @@ fn allocations() -> usize {
 /// Returns the bytes that this process has sent to storage. Writes to a file system in memory do
 /// not count.
 fn disk_bytes() -> usize {
-    let counters = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+    let counters = std::fs::read_to_string("/proc/self/io").unwrap();
     let value = counters
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes: "));
-    value.and_then(|value| value.parse().ok()).unwrap_or_default()
+    value.unwrap().parse().unwrap()
 }

@@ -61,7 +61,7 @@ impl GuardPath {
             }
         }
         let variant = CombinationVariant {
-            is_shared_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
+            is_granted_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
             limit_layers: layers.len(),
         };
         guards.extend(layers);
@@ -381,9 +381,12 @@ fn load_guards(
 }
 
 /// Returns the combination of a path's guards, which the innermost one caches.
+///
+/// The limits of a run or a delegation cache nothing. Agents can create any number of them, and each
+/// would keep a copy of the guards above it that the row cache does not account for.
 fn cached_combination(guards: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -> Combination {
     let innermost = guards.iter().rfind(|(scope, _)| *scope != GuardScope::Ceiling);
-    match innermost {
+    match innermost.filter(|_| variant.limit_layers == 0) {
         Some((_, guard)) => guard.cached_combination(guards, variant, || combination(guards, variant)),
         None => combination(guards, variant),
     }
@@ -402,7 +405,7 @@ fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -
     // If many runs of the agent share the session, switch off the limits that assume a single run. A
     // guard can withdraw that permission while the session is open.
     let retained = variant
-        .is_shared_by_key
+        .is_granted_by_key
         .filter(|by_key| effective.shared_session.unwrap_or(*by_key))
         .map(|by_key| settings_above_shared_grant(guards, by_key));
     let for_session = |mut guard: SharedGuard| {

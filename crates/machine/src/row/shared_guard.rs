@@ -53,8 +53,9 @@ struct CombinationKey {
 /// The properties of a session that affect how its guards are combined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct CombinationVariant {
-    /// For a shared session, whether its API key gave the permission for that.
-    pub is_shared_by_key: Option<bool>,
+    /// `None` if the session is not shared. Otherwise, whether an API key, and not a guard,
+    /// permitted the sharing.
+    pub is_granted_by_key: Option<bool>,
     /// The number of guards at the end of the path that are the limits of a run or a delegation.
     pub limit_layers: usize,
 }
@@ -93,7 +94,7 @@ impl SharedGuard {
             return combination.clone();
         }
         let combination = combine();
-        // A single guard is its own effective guard. It would never be freed if it referred to itself.
+        // A single guard is its own effective guard. Caching it would create a reference cycle.
         if Arc::ptr_eq(&combination.effective.0, &self.0) {
             return combination;
         }
@@ -104,6 +105,8 @@ impl SharedGuard {
             guards: guards.collect(),
             variant,
         };
+        // Drop the combinations of guards that have been replaced.
+        cache.retain(|(key, _)| key.guards.iter().all(|(_, guard)| guard.strong_count() > 0));
         if cache.len() >= COMBINATIONS_MAX {
             cache.remove(0);
         }
@@ -167,10 +170,10 @@ mod tests {
     fn combination_is_reused_only_for_the_same_guards_scopes_and_variant() {
         let new_guard = || SharedGuard::from(Guard::default());
         let (outer, inner, computed) = (new_guard(), new_guard(), Cell::new(0));
-        let count_after = |scope: GuardScope, outer: &SharedGuard, is_shared_by_key| {
+        let count_after = |scope: GuardScope, outer: &SharedGuard, is_granted_by_key| {
             let guards = [(scope, outer.clone()), (GuardScope::Ceiling, inner.clone())];
             let variant = CombinationVariant {
-                is_shared_by_key,
+                is_granted_by_key,
                 limit_layers: 0,
             };
             inner.cached_combination(&guards, variant, || {
@@ -193,5 +196,7 @@ mod tests {
         for expected in 4..40 {
             assert_eq!(count_after(GuardScope::Default, &new_guard(), None), expected);
         }
+        // Only the three combinations with `outer` and the newest one are still cached.
+        assert_eq!(inner.0.combinations.lock().unwrap().len(), 4);
     }
 }

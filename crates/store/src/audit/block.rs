@@ -1,6 +1,6 @@
 //! The compressed form of consecutive audit entries, which the history and the archive share.
 //!
-//! Hashes cannot be compressed, so a block omits every field that `audit::link` derives: the
+//! Hashes cannot be compressed, so a block omits every field that `ChainHead::append` derives: the
 //! sequence number, the chain ID, the entry ID and the previous hash. Decoding links the entries
 //! again, and compares the result with the stored hash of the last entry.
 

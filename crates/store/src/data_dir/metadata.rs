@@ -4,7 +4,7 @@
 //!   LOCK        locked while a process uses the directory; contains the process ID
 //!   IDENTITY    storage format, cluster ID, Raft ID and creation time; created last
 //!   CURRENT     the name of the active state database
-//!   APPLIED     the number of log entries that this node has both synced and applied
+//!   APPLIED     a lower bound for the number of log entries that are synced and applied
 //!   RESTORING   exists while a restore is incomplete
 //!   LAST_BACKUP the time of the last backup; the server writes it for its metrics
 //!   log/        the Raft log database

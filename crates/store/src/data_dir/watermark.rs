@@ -1,7 +1,7 @@
 //! The `APPLIED` file, which records how much of the Raft log this node has both synced and applied.
 //!
-//! The state on disk can be far behind the log, so it cannot show how far the node had got. At
-//! startup, the watermark has two uses:
+//! The state on disk can be far behind the log, so it does not show which entries the node had
+//! applied. The number in this file, called the watermark, has two uses at startup:
 //!
 //! - The entries below it are committed, so the node applies them again before it serves requests,
 //!   even if it cannot reach a leader.

@@ -34,7 +34,7 @@ pub(crate) enum Failpoint {
     PurgeSynced,
     /// A group of applied entries is about to be added to the write buffer.
     BeforeBatch,
-    /// A group is in the write buffer and below the watermark, but its replies have not been sent.
+    /// A group is in the write buffer and the watermark is updated, but no reply has been sent.
     BatchWritten,
     /// A group that changes the membership is about to be added to the write buffer.
     BeforeMembership,

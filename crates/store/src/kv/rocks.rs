@@ -4,7 +4,7 @@
 //! does not wait for writes to the other two.
 //!
 //! The state has no write-ahead log (WAL), because the Raft log serves that purpose. Its writes
-//! become durable when RocksDB flushes its write buffers to tables.
+//! become durable when RocksDB flushes its memtables to tables.
 //!
 //! Haltgate can link either the bundled RocksDB, whose only compression codec is LZ4, or a prebuilt
 //! library that has more codecs. Use only LZ4 here, so that each build can read the files of the
@@ -57,9 +57,9 @@ impl Kind {
     }
 
     /// Returns the numbers by which the node's memory budget is divided to get the size of the
-    /// block cache and the size of each write buffer.
+    /// block cache and the size of each memtable.
     ///
-    /// A keyspace has two write buffers while one is being flushed. The log needs little, because
+    /// A keyspace has two memtables while one is being flushed. The log needs little, because
     /// its recent entries are cached separately.
     const fn memory_divisors(self) -> (usize, usize) {
         match self {
@@ -79,21 +79,21 @@ pub(crate) enum Missing {
 
 /// Limits the WAL, and thereby the time to replay it at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// Limits a write buffer. After a crash, the node applies the log entries whose changes were in the
-/// state's buffers again, which takes a few seconds at this size.
-const WRITE_BUFFER_BYTES_MAX: u64 = 64 << 20;
-/// The size of a write buffer is limited to the disk size divided by this number, because RocksDB
+/// The maximum size of a memtable. A crash loses the state's memtables, and the node must then apply
+/// their log entries again. At this size, that takes a few seconds.
+const MEMTABLE_BYTES_MAX: u64 = 64 << 20;
+/// The size of a memtable is limited to the disk size divided by this number, because RocksDB
 /// preallocates that much space for each new WAL file.
-const WRITE_BUFFER_DISK_DIVISOR: u64 = 128;
+const MEMTABLE_DISK_DIVISOR: u64 = 128;
 /// The size of the WAL is also limited to the disk size divided by this number.
 const WAL_DISK_DIVISOR: u64 = 16;
 /// An upper estimate of the space that a record needs in a write batch besides its key and value.
 const RECORD_HEADER_BYTES: usize = 16;
-/// The column family that RocksDB always creates. It stays empty, but its write buffer must be
-/// small: after the disk has filled up, RocksDB resumes only when the largest write buffer would
+/// The column family that RocksDB always creates. It stays empty, but its memtable must be
+/// small: after the disk has filled up, RocksDB resumes only when the largest memtable would
 /// fit.
 const UNUSED_FAMILY: &str = "default";
-const UNUSED_WRITE_BUFFER_BYTES: usize = 64 << 10;
+const UNUSED_MEMTABLE_BYTES: usize = 64 << 10;
 /// The base-2 logarithm of the number of cache shards. A block that is larger than a shard is never
 /// cached. The default would give shards of 2 MiB, which is smaller than the index of a large
 /// table.
@@ -119,9 +119,9 @@ impl RocksStore {
         wal_check::check(path, kind.durability())?;
         let (cache_divisor, buffer_divisor) = kind.memory_divisors();
         let buffer_bytes = u64::try_from(cache_bytes / buffer_divisor).unwrap_or(u64::MAX);
-        let buffer_bytes = buffer_bytes.min(WRITE_BUFFER_BYTES_MAX);
+        let buffer_bytes = buffer_bytes.min(MEMTABLE_BYTES_MAX);
         let buffer_bytes =
-            usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, WRITE_BUFFER_DISK_DIVISOR))
+            usize::try_from(disk_monitor.cap_to_disk_fraction(buffer_bytes, MEMTABLE_DISK_DIVISOR))
                 .unwrap_or(usize::MAX);
         let mut options = Options::default();
         if disk_monitor.is_memory() {
@@ -147,7 +147,8 @@ impl RocksStore {
             }
             Kind::State | Kind::History => {
                 // These writes are not synced, so power loss may leave any prefix of them. The
-                // state recovers from the Raft log, and the history from the state or from peers.
+                // state has no WAL, so a crash of the process can lose its writes too. The state
+                // recovers from the Raft log, and the history from the state or from peers.
                 // Atomic flush ensures that all column families have the same prefix.
                 options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
                 options.set_atomic_flush(true);
@@ -168,7 +169,7 @@ impl RocksStore {
             ColumnFamilyDescriptor::new(name(*keyspace), family_options(*keyspace, &cache, buffer_bytes))
         });
         let mut unused = Options::default();
-        unused.set_write_buffer_size(UNUSED_WRITE_BUFFER_BYTES);
+        unused.set_write_buffer_size(UNUSED_MEMTABLE_BYTES);
         let families = families.chain([ColumnFamilyDescriptor::new(UNUSED_FAMILY, unused)]);
         let db = DB::open_cf_descriptors(&options, path, families).map_err(failed)?;
         check_table_files(&db, path)?;
@@ -201,8 +202,8 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Writes the write buffers of all keyspaces to tables, and waits until they are durable.
-    fn flush_write_buffers(&self) -> Result<(), DiskError> {
+    /// Writes the memtables of all keyspaces to tables, and waits until they are durable.
+    fn flush_memtables(&self) -> Result<(), DiskError> {
         let all: Vec<_> = self.families().collect();
         self.retry_while_full(|| Ok(self.db.flush_cfs_opt(&all, &FlushOptions::default())))
     }
@@ -325,7 +326,7 @@ impl KvStore for RocksStore {
         } else if self.disk_monitor.is_memory() {
             Ok(())
         } else {
-            self.flush_write_buffers()
+            self.flush_memtables()
         }
     }
 
@@ -351,7 +352,7 @@ impl KvStore for RocksStore {
         let family = self.family(keyspace)?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        self.flush_write_buffers()?;
+        self.flush_memtables()?;
         self.db
             .compact_range_cf_opt(family, None::<&[u8]>, Some(until), &options);
         Ok(())
@@ -476,7 +477,7 @@ fn family_options(keyspace: Keyspace, cache: &Cache, buffer_bytes: usize) -> Opt
     options.set_write_buffer_size(buffer_bytes);
     if keyspace == Keyspace::Rows {
         // Most row lookups are for keys that do not exist, such as new nonces and request IDs.
-        // Use 10 bits per key for tables, and 2% of the write buffer for its own Bloom filter.
+        // Use 10 bits per key for tables, and 2% of the memtable for its own Bloom filter.
         blocks.set_bloom_filter(10.0, false);
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(0.02);

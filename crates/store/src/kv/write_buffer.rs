@@ -25,7 +25,8 @@ use crate::kv::{Backlog, DiskError, Durability, Keyspace, KvStore, Op, Read, Rec
 /// The buffer is written when it has this many bytes, which is about 1,500 calls. The next log
 /// entry waits for that write, so a larger buffer would increase the tail latency.
 const BYTES_MAX: usize = 2 << 20;
-/// The buffer is also written when it has this many batches, which is the number of bits in a bucket.
+/// The buffer is also written when it has this many batches. A hash bucket has one bit for each
+/// batch, so more batches would make lookups slower.
 const BATCHES_MAX: usize = 64;
 /// The number of hash buckets. A full buffer has about one key for each.
 const BUCKETS: usize = 1 << 14;
@@ -73,6 +74,7 @@ impl WriteBuffer {
         let mut records = Vec::with_capacity(batches.iter().map(|batch| batch.slots.len()).sum());
         for merged in Merge::new(batches, (Keyspace::FIRST, &[])) {
             let (keyspace, key, value) = merged.newest;
+            // Skip the deletion of a row that was created and deleted while it was buffered.
             let was_never_stored =
                 value.is_none() && merged.has_older && self.db.get(keyspace, key)?.is_none();
             if !was_never_stored {
@@ -82,7 +84,7 @@ impl WriteBuffer {
         fail_point!(BeforeBufferWrite);
         self.db.write_records(&records)?;
         fail_point!(BufferWritten);
-        // Until now, readers have found the same records in both places.
+        // Remove the batches only after the write, so that a reader always finds their records.
         let mut pending = self.pending.write();
         *pending = Arc::new(Pending::new(
             pending.batches.get(batches.len()..).unwrap_or_default(),
@@ -95,8 +97,8 @@ impl WriteBuffer {
     }
 
     fn view_with<'v>(&'v self, open: impl FnOnce() -> Box<dyn Read + 'v>) -> Box<dyn Read + 'v> {
-        // INVARIANT: The database's view is opened under the lock. Otherwise, it could contain
-        // batches that are newer than these, and these would hide parts of them.
+        // INVARIANT: The database's view is opened under the lock. Otherwise, the database could
+        // receive newer batches first, and the older batches in this view would hide their changes.
         let pending = self.pending.read();
         Box::new(View {
             db: open(),
@@ -187,9 +189,9 @@ impl fmt::Debug for WriteBuffer {
 struct Pending {
     /// The batches, oldest first.
     batches: Vec<Arc<Batch>>,
-    /// Lets a lookup skip most batches. Each bucket has one bit for each batch, which is set if one
-    /// of that batch's keys hashes to the bucket. Clones share the buckets, because additional bits
-    /// only cause additional searches.
+    /// A filter that lets a lookup skip most batches. Bit N of a bucket is set if a key of batch N
+    /// hashes to that bucket. Clones share the buckets, which is safe because an extra bit only
+    /// causes an unnecessary search.
     buckets: Arc<[AtomicU64]>,
 }
 
@@ -325,7 +327,8 @@ impl Read for View<'_> {
         let mut continues = true;
         self.db
             .visit(keyspace, from, until, &mut |stored_key, stored_value| {
-                // Visit the buffered keys up to the stored one. If that is among them, it is outdated.
+                // First visit the buffered keys that are less than or equal to the stored key. A
+                // buffered change to the same key replaces the stored value.
                 let mut is_outdated = false;
                 while continues
                     && let Some((_, key, value)) = buffered.next_if(|(_, key, _)| *key <= stored_key)

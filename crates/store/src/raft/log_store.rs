@@ -125,15 +125,17 @@ impl LogStore {
         };
         let begin = first_index(&*db, purged.map(|id| id.index))?;
         // Detect lost writes on a cluster member. The log or the snapshot must contain every entry
-        // below the watermark, and a log with entries must have a vote. The state is no evidence,
-        // because a node can apply an entry that other nodes committed before it has synced it.
+        // below the watermark, and a log with entries must have a vote. The state's applied index
+        // cannot be used for this check, because a node can apply a committed entry before it has
+        // synced its own copy.
         if !data_dir.identity().cluster_id.is_empty() {
             let snapshot_applied = data_dir.snapshot().and_then(|snapshot| snapshot.info().applied);
             let log_ends = [last, purged, snapshot_applied];
             let last_durable = log_ends.iter().flatten().map(|id| id.index).max();
             if let Some(applied) = last_applied.filter(|applied| Some(*applied) > last_durable) {
+                let end = last_durable.map_or("is empty".to_owned(), |index| format!("ends at {index}"));
                 return Err(StoreError::Corrupt(format!(
-                    "this node has applied entry {applied}, but the log ends at {last_durable:?}: synced entries are missing"
+                    "this node has applied entry {applied}, but the log {end}: synced entries are missing"
                 )));
             }
             if vote.is_none() && last.is_some() {
@@ -227,7 +229,7 @@ impl RaftLogStorage<Raft> for LogStore {
         Ok(())
     }
 
-    /// Keeps the committed log ID only in memory. The watermark replaces it after a restart.
+    /// Keeps the committed log ID only in memory. After a restart, it is derived from the watermark.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         *self.0.committed.lock() = committed;
         Ok(())

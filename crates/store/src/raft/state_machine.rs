@@ -44,6 +44,9 @@ pub struct StateMachine {
     row_cache_capacity: usize,
     /// The ID of the last applied log entry.
     applied: Option<LogId>,
+    /// The stored watermark. It must not decrease while entries are applied again after a restart,
+    /// or a second crash would leave the node with an older state than it had served.
+    watermark: u64,
     membership: StoredMembership,
     /// The log ID of the last snapshot that was handed to openraft.
     last_reported_snapshot: Option<LogId>,
@@ -66,7 +69,8 @@ const GROUP_BYTES_MAX: usize = 512 << 10;
 /// they must not delay other replies.
 const GROUP_TIME_MAX: Duration = Duration::from_millis(20);
 /// A group up to this size, which is about 100 calls, is applied without moving the runtime's other
-/// tasks to another thread. It takes only a few milliseconds, and writes nothing to a database.
+/// tasks to another thread. Applying it takes only a few milliseconds, because its changes go to the
+/// write buffer.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
 impl StateMachine {
@@ -91,6 +95,7 @@ impl StateMachine {
         Ok(Self {
             rows,
             row_cache_capacity,
+            watermark: data_dir.watermark()?,
             ctx,
             applied,
             membership,
@@ -182,7 +187,8 @@ impl StateMachine {
         crate::fault_injection::injected_bugs::write_separately(&self.rows.db, &delayed_entries)?;
         let applied_count = applied.map_or(0, |applied| applied.index.saturating_add(1));
         let synced_count = self.ctx.current.first_unwritten();
-        self.ctx.data_dir.set_watermark(applied_count.min(synced_count));
+        self.watermark = self.watermark.max(applied_count.min(synced_count));
+        self.ctx.data_dir.set_watermark(self.watermark);
         fail_point!(BatchWritten);
         self.applied = applied;
         if let Some(membership) = membership {

@@ -37,8 +37,9 @@ pub type SnapshotMeta = alias::SnapshotMetaOf<Raft>;
 
 /// A batch of commands, which stays encoded until it is applied.
 ///
-/// The bytes are a CBOR sequence: a batch, followed by any further commands of that batch. The leader
-/// can therefore assemble a payload from commands that are already encoded.
+/// The bytes are a CBOR sequence. The first item is a `Batch`, and each further item is a command that
+/// is appended to it during decoding. The leader can therefore assemble a payload from commands that
+/// are already encoded.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(Arc<[u8]>);
 

@@ -144,7 +144,7 @@ impl CurrentState {
         self.applied.lock().durable
     }
 
-    /// Publishes the progress and events of a group of applied entries, after it has been written.
+    /// Publishes the progress and events of a group of applied entries, once readers can see it.
     pub fn publish(
         &self,
         last: Option<LogId>,

@@ -45,10 +45,10 @@ impl fmt::Debug for StateDb {
     }
 }
 
-/// Returns whether a row is short-lived, and therefore not in the row cache. These are the records
+/// Returns whether a row is kept out of the row cache. Such rows are rarely read again: the records
 /// of calls, their budget reservations (holds), used nonces, stored replies for retries, audit log
 /// signatures (seals) and timers.
-fn is_transient(key: &Key) -> bool {
+fn bypasses_row_cache(key: &Key) -> bool {
     matches!(
         key,
         Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_) | Key::Timer(..)
@@ -83,7 +83,7 @@ impl StateDb {
             }
             if let Key::Timer(..) = key {
                 timers.put(&encoded_key, row);
-            } else if !is_transient(&key) {
+            } else if !bypasses_row_cache(&key) {
                 self.rows
                     .lock()
                     .insert(encoded_key, CachedRow::new(row, encoded_row.len()));
@@ -96,7 +96,7 @@ impl StateDb {
 impl Rows for StateDb {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
         let db = self.db.as_ref();
-        if is_transient(key) {
+        if bypasses_row_cache(key) {
             return read_row(db, &db_keys::encode_inline(key));
         }
         #[cfg(feature = "fault-injection")]

@@ -66,6 +66,20 @@ async fn lost_log_entries_are_detected_although_the_state_was_not_written() {
 }
 
 #[tokio::test]
+async fn crash_during_replay_does_not_lower_the_watermark() {
+    let node = MemoryNode::new(1);
+    let mut store = open(&node);
+    append(&mut store, 0..20).await;
+    apply(&mut store, entries(0..20)).await;
+    node.crash(CrashSurvival::Everything);
+    let mut store = open(&node);
+    apply(&mut store, entries(0..5)).await;
+    node.crash(CrashSurvival::Everything);
+    let mut store = open(&node);
+    assert_eq!(store.log.read_committed().await.unwrap(), Some(log_id(19)));
+}
+
+#[tokio::test]
 async fn store_is_unusable_after_a_simulated_crash() {
     let node = MemoryNode::new(1);
     let mut before = open(&node);

@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use decision::{SessionId, Timestamp};
 use machine::row::{Key, Nonces, Row, Rows, Timer};
-use machine::row_overlay::RowsMut as _;
-use machine::{GuardScope, Overlay, Scope};
+use machine::{GuardScope, Overlay, RowsMut as _, Scope};
 use proptest::prelude::*;
 
 use super::{CachedReader, StateDb};
