@@ -17,7 +17,7 @@ async fn call_until_served_by(cluster: &Cluster, node: usize, client: &Client, s
     while cluster.metric(node, CALLS) == before {
         assert!(started.elapsed() < TIMEOUT, "the client did not use node {node}");
         let verdict = client.pre_exec(search_call(session, 0)).await;
-        verdict.expect("the call should get a verdict");
+        assert!(verdict.is_ok(), "{verdict:?}");
     }
 }
 

@@ -91,7 +91,7 @@ impl Leadership {
                 Some(acked) => acked.elapsed(),
                 None => self.time_since_election(metrics.current_term),
             };
-            let is_isolated = membership.voter_ids().count() > 1 && unconfirmed_for > self.election_max;
+            let is_isolated = unconfirmed_for > self.election_max && membership.voter_ids().count() > 1;
             return match is_isolated {
                 true => Leader::Isolated,
                 false => Leader::Local,

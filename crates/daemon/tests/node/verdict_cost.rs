@@ -3,7 +3,10 @@
 //! The counters cover the whole process, including the background tasks and the test's own client.
 //! The test therefore needs a process of its own, which cargo-nextest provides.
 
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
+
 use std::alloc::System;
+use std::time::Duration;
 
 use futures::future::join_all;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -51,6 +54,10 @@ async fn streamed_verdict_stays_within_its_allocations_and_disk_writes() {
     });
     let verdicts: usize = join_all(allowed).await.into_iter().sum();
     assert_eq!(verdicts, STREAMS * SESSIONS_PER_STREAM * CALLS_PER_SESSION);
+    // Include the background work for these calls, whose progress would otherwise depend on timing.
+    while !is_idle(&node) {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
     // Stopping the node writes the state that is still in memory.
     drop(agent);
     node.stop().await;
@@ -77,6 +84,14 @@ fn allowed_call(session: &str, number: u64) -> sp::PreExecRequest {
         estimated_cost_usd: 0.000_001,
         ..call
     }
+}
+
+/// Returns whether all audit entries are sealed and indexed.
+fn is_idle(node: &TestNode) -> bool {
+    let metrics = node.http_get("/metrics").unwrap();
+    let value = |name| metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+    value("haltgate_audit_sealed_sequence ") == value("haltgate_audit_sequence ")
+        && value("haltgate_audit_index_lag_entries ") == "0"
 }
 
 fn allocations() -> usize {

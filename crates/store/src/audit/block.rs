@@ -59,8 +59,9 @@ impl SegmentFormatError {
 
 impl Block {
     /// Compresses entries. Fails unless they are linked, because decoding would change them.
-    pub fn new(entries: &[Entry]) -> Result<Self, SegmentFormatError> {
-        let first = entries.first().ok_or(SegmentFormatError::BrokenChain)?;
+    pub fn new(entries: impl IntoIterator<Item = Entry>) -> Result<Self, SegmentFormatError> {
+        let mut entries = entries.into_iter().peekable();
+        let first = entries.peek().ok_or(SegmentFormatError::BrokenChain)?;
         let previous = ChainHead {
             chain_id: first.chain_id.clone(),
             sequence: first.sequence.saturating_sub(1),
@@ -69,9 +70,11 @@ impl Block {
         let (mut head, mut nanos, mut log_index) = (previous.clone(), 0, 0);
         let mut encoded = Vec::new();
         for entry in entries {
-            if !audit::chain::follows(&head, entry) {
+            if !audit::chain::follows(&head, &entry) {
                 return Err(SegmentFormatError::BrokenChain);
             }
+            (head.sequence, head.hash) = (entry.sequence, audit::canonical_encoding::hash(&entry));
+            let position = (entry.timestamp.nanos(), entry.log_index);
             let reduced = Entry {
                 sequence: 0,
                 chain_id: String::new(),
@@ -79,11 +82,10 @@ impl Block {
                 previous_hash: [0; 32],
                 timestamp: Timestamp::from_nanos(entry.timestamp.nanos().wrapping_sub(nanos)),
                 log_index: entry.log_index.wrapping_sub(log_index),
-                ..entry.clone()
+                ..entry
             };
             minicbor::encode(&reduced, &mut encoded).map_err(SegmentFormatError::encoding)?;
-            (head.sequence, head.hash) = (entry.sequence, audit::canonical_encoding::hash(entry));
-            (nanos, log_index) = (entry.timestamp.nanos(), entry.log_index);
+            (nanos, log_index) = position;
         }
         Ok(Self {
             previous,
@@ -166,7 +168,7 @@ mod tests {
             head = linked.head;
             linked.entry
         };
-        Block::new(&Vec::from_iter((0..entries).map(link))).unwrap()
+        Block::new((0..entries).map(link)).unwrap()
     }
 
     #[test]

@@ -252,7 +252,7 @@ impl History {
     /// Fails if the entries do not link to the stored ones, if the seal is invalid, or if the disk
     /// is full or fails.
     pub async fn backfill(&self, segment: Segment) -> Result<(), StoreError> {
-        self.run(move |history| history.verify_and_store(&segment)).await
+        self.run(move |history| history.verify_and_store(segment)).await
     }
 
     fn find_segment(&self, state: &dyn Read, within: EntryRange) -> Result<Option<EntryRange>, StoreError> {
@@ -388,7 +388,7 @@ impl History {
                 }
             }
             if segment.range().is_some() {
-                bytes += self.store(&segment, &gaps)?;
+                bytes += self.store(segment, &gaps)?;
             }
             fail_point!(EntriesHalfCopied);
         }
@@ -397,7 +397,7 @@ impl History {
     }
 
     /// Stores entries from a peer and shrinks the newest gap accordingly.
-    fn verify_and_store(&self, segment: &Segment) -> Result<(), StoreError> {
+    fn verify_and_store(&self, segment: Segment) -> Result<(), StoreError> {
         let EntryRange { from, to } = segment.range().ok_or(BackfillError::NotMissing(0))?;
         let _guard = self.write_lock.lock();
         let state = self.ctx.current.state();
@@ -411,7 +411,7 @@ impl History {
         let next = self.chain(view.as_ref()).entry(to.saturating_add(1))?;
         verify(
             view.as_ref(),
-            segment,
+            &segment,
             &next.ok_or(BackfillError::OtherChain(to))?,
         )?;
         gaps.extend(gap.within(0, from.saturating_sub(1)));
@@ -459,12 +459,12 @@ impl History {
 
     /// Writes entries, their seals and the list of gaps, unless the disk is almost full. Returns
     /// the size of the new records.
-    fn store(&self, segment: &Segment, gaps: &[EntryRange]) -> Result<usize, StoreError> {
+    fn store(&self, segment: Segment, gaps: &[EntryRange]) -> Result<usize, StoreError> {
         let fits = self.ctx.data_dir.disk_monitor().check_space_for(0);
         fits.map_err(StoreError::io("updating the audit history"))?;
         segment.check_coverage().map_err(StoreError::corrupt)?;
-        let mut ops = put_blocks(segment.entries())?;
-        ops.extend(segment.seals().iter().map(put_seal));
+        let mut ops = Vec::from_iter(segment.seals().iter().map(put_seal));
+        ops.extend(put_blocks(segment.into_entries())?);
         let added = crate::kv::size(&ops);
         ops.push(put_gaps(gaps));
         self.write(
@@ -522,19 +522,21 @@ fn verify(state: &dyn Read, segment: &Segment, next: &Entry) -> Result<(), Store
 }
 
 /// Returns the operations that store entries as blocks, each under the number of its last entry.
-fn put_blocks(entries: &[Entry]) -> Result<Vec<Op>, StoreError> {
-    let (mut ops, mut start, mut bytes) = (Vec::new(), 0, 0);
-    for (end, entry) in (1..).zip(entries) {
-        bytes += block::variable_bytes(entry);
-        if end - start >= BLOCK_ENTRIES || bytes >= BLOCK_BYTES || end == entries.len() {
-            let block =
-                Block::new(entries.get(start..end).unwrap_or_default()).map_err(StoreError::corrupt)?;
+fn put_blocks(entries: Vec<Entry>) -> Result<Vec<Op>, StoreError> {
+    let (mut ops, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut entries = entries.into_iter().peekable();
+    while let Some(entry) = entries.next() {
+        let sequence = entry.sequence;
+        bytes += block::variable_bytes(&entry);
+        pending.push(entry);
+        if pending.len() >= BLOCK_ENTRIES || bytes >= BLOCK_BYTES || entries.peek().is_none() {
+            let block = Block::new(pending.drain(..)).map_err(StoreError::corrupt)?;
             ops.push(Op::put(
                 Keyspace::Audit,
-                &db_keys::number(entry.sequence),
+                &db_keys::number(sequence),
                 machine::row::bytes(&block),
             ));
-            (start, bytes) = (end, 0);
+            bytes = 0;
         }
     }
     Ok(ops)

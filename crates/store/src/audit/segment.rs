@@ -120,15 +120,20 @@ impl Segment {
         own.take(other.seals.len()).eq(other.sealed_ranges())
     }
 
+    /// Returns the entries without copying them.
+    pub(crate) fn into_entries(self) -> Vec<Entry> {
+        self.entries
+    }
+
     /// Returns the contents of the segment's file.
     ///
     /// # Errors
     /// Fails if the entries are not linked, or if the seals do not cover exactly the entries.
-    pub fn encode(&self) -> Result<Vec<u8>, SegmentFormatError> {
+    pub fn encode(self) -> Result<Vec<u8>, SegmentFormatError> {
         self.check_coverage()?;
         let seals =
             block::compress(&machine::row::bytes(&self.seals)).map_err(SegmentFormatError::encoding)?;
-        let body = machine::row::bytes(&(Block::new(&self.entries)?, ByteVec::from(seals)));
+        let body = machine::row::bytes(&(Block::new(self.entries)?, ByteVec::from(seals)));
         Ok([HEADER, &body, &crc32c::crc32c(&body).to_be_bytes()].concat())
     }
 

@@ -14,7 +14,7 @@ use tempfile::TempPath;
 
 use crate::data_dir::disk_space::DiskMonitor;
 use crate::data_dir::metadata::{self, Identity, Lock};
-use crate::data_dir::watermark::Watermark;
+use crate::data_dir::watermark::{self, Watermark};
 use crate::data_dir::{DataDir, SnapshotWriter};
 use crate::error::{SnapshotError, StoreError};
 use crate::fault_injection::fail_point;
@@ -349,6 +349,7 @@ fn initialize(dir: &Path, cache_bytes: usize, disk_monitor: &DiskMonitor) -> Res
         "IDENTITY.part",
         "CURRENT",
         "CURRENT.part",
+        watermark::FILE_NAME,
         LOG,
         SNAPSHOTS,
         HISTORY,

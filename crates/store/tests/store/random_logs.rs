@@ -179,13 +179,13 @@ async fn replay_in_empty_directory(log: &[Entry]) -> StateHash {
     for part in log.chunks(1_000) {
         store.log.blocking_append(part.to_vec()).await.unwrap();
     }
+    drop(store);
+    let mut store = backend.open();
     store
         .log
         .save_committed(Some(log_id(last_index(log))))
         .await
         .unwrap();
-    drop(store);
-    let mut store = backend.open();
     recover(&mut store).await;
     store.reader.state_hash().await.unwrap()
 }

@@ -45,7 +45,6 @@ struct Completed {
 
 /// Serves a stream. After the client closes it or the node starts to shut down, the stream ends as
 /// soon as all requests that were read have been answered.
-#[expect(clippy::unused_async, reason = "all RPC handlers have the same signature")]
 pub async fn multiplex(
     state: &Arc<ServerState>,
     ctx: &RequestContext,
