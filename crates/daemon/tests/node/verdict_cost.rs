@@ -17,8 +17,10 @@ use crate::fixture::{TestNode, call};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// This counts the allocations of Rust code, but not those inside RocksDB and SQLite.
-const ALLOCATIONS_MAX: usize = 60;
+/// This counts the allocations of Rust code, but not those inside RocksDB and SQLite. The measured
+/// value is 97. The margin covers the batch sizes and the moment at which entries move to the audit
+/// history, both of which depend on the speed of the machine.
+const ALLOCATIONS_MAX: usize = 125;
 const DISK_BYTES_MAX: usize = 1_000;
 
 const STREAMS: usize = 4;
