@@ -136,14 +136,15 @@ impl FaultInjector {
     }
 
     /// Returns the node to crash if the moment for the scheduled crash has come.
-    fn scheduled_crash_target(&mut self, sim: &Sim) -> Option<String> {
+    fn scheduled_crash_target(&self, sim: &Sim) -> Option<String> {
         let term = self.scheduled_crash_term?;
-        // During a membership change, crash the leader with a probability of 10% per step. This
-        // delay lets other nodes receive the first half of the change.
-        let is_chosen_step = self.rng.random_bool(0.1);
+        // During a membership change, crash the leader as soon as a follower has received the first
+        // half of the change. A new leader must then complete it.
+        let mut statuses = self.nodes.iter().filter_map(|node| sim.status(node));
+        let is_replicated = statuses.any(|status| status.membership_changing && !status.is_leader());
         let is_triggered = |node: &&String| {
             sim.status(node).is_some_and(|status| {
-                status.term > term || is_chosen_step && status.membership_changing && status.is_leader()
+                status.term > term || is_replicated && status.membership_changing && status.is_leader()
             })
         };
         self.nodes.iter().find(is_triggered).cloned()
