@@ -64,6 +64,8 @@ pub struct FaultInjector {
     /// The leader's term at the time when `schedule_crash` was called, if that crash is still
     /// pending.
     scheduled_crash_term: Option<u64>,
+    /// Whether the leader will be crashed the next time that it is in joint consensus.
+    interrupts_joint_consensus: bool,
     /// How often each kind of fault has been injected.
     pub injected: BTreeMap<&'static str, usize>,
 }
@@ -89,6 +91,7 @@ impl FaultInjector {
             next_fault_at: Duration::from_secs(2),
             repairs: Vec::new(),
             scheduled_crash_term: None,
+            interrupts_joint_consensus: false,
             injected: BTreeMap::new(),
         }
     }
@@ -103,6 +106,12 @@ impl FaultInjector {
         if let Some(target) = self.scheduled_crash_target(sim) {
             self.scheduled_crash_term = None;
             self.crash(sim, target);
+        }
+        if self.interrupts_joint_consensus
+            && let Some(leader) = self.leader_in_joint_consensus(sim)
+        {
+            self.interrupts_joint_consensus = false;
+            self.crash(sim, leader);
         }
         if now < self.next_fault_at {
             return;
@@ -128,8 +137,7 @@ impl FaultInjector {
         self.schedule_repair(sim, move |sim| sim.restart(&node))
     }
 
-    /// Schedules a crash for a critical moment: just after a node has voted in a new term, or while
-    /// the leader is changing the membership.
+    /// Schedules a crash for the moment just after a node has voted in a new term.
     fn schedule_crash(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         self.scheduled_crash_term = Some(sim.status(&sim.leader()?)?.term);
         Some(())
@@ -138,16 +146,19 @@ impl FaultInjector {
     /// Returns the node to crash if the moment for the scheduled crash has come.
     fn scheduled_crash_target(&self, sim: &Sim) -> Option<String> {
         let term = self.scheduled_crash_term?;
-        // During a membership change, crash the leader as soon as a follower has received the first
-        // half of the change. A new leader must then complete it.
-        let mut statuses = self.nodes.iter().filter_map(|node| sim.status(node));
-        let is_replicated = statuses.any(|status| status.membership_changing && !status.is_leader());
-        let is_triggered = |node: &&String| {
-            sim.status(node).is_some_and(|status| {
-                status.term > term || is_replicated && status.membership_changing && status.is_leader()
-            })
-        };
+        let is_triggered = |node: &&String| sim.status(node).is_some_and(|status| status.term > term);
         self.nodes.iter().find(is_triggered).cloned()
+    }
+
+    /// Returns the leader if it is in joint consensus and a follower has received that first half of
+    /// the membership change. If it crashes now, the next leader must complete the change.
+    fn leader_in_joint_consensus(&self, sim: &Sim) -> Option<String> {
+        let is_changing = |node: &String| sim.status(node).is_some_and(|status| status.membership_changing);
+        let leader = sim.leader().filter(is_changing)?;
+        self.others(&leader)
+            .into_iter()
+            .any(|node| is_changing(&node))
+            .then_some(leader)
     }
 
     /// Crashes all nodes at once. They restart at different times.
@@ -272,9 +283,6 @@ impl FaultInjector {
     fn add_voter(&mut self, sim: &mut Sim, _: String) -> Option<()> {
         let spare = self.nodes.last()?.clone();
         let id = sim.status(&spare).filter(|status| !status.is_voter())?.raft_id;
-        if self.rng.random() {
-            self.schedule_crash(sim, spare.clone());
-        }
         run_on_leader(sim, async move |leader| {
             leader
                 .membership()
@@ -301,6 +309,8 @@ impl FaultInjector {
     /// signing key.
     fn wipe(&mut self, sim: &mut Sim, node: String) -> Option<()> {
         (sim.names.contains(&node) && !self.injected.contains_key("wipe")).then_some(())?;
+        // Only the replacement of a voter uses joint consensus, so try to interrupt it.
+        self.interrupts_joint_consensus = self.rng.random_bool(0.75);
         self.crash(sim, node.clone());
         sim.replace_disk(&node, MemoryNode::new(WIPED_RAFT_ID));
         Some(())
