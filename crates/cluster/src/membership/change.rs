@@ -4,9 +4,9 @@
 //! it, so the log shows who requested a change even if the change is interrupted. The `by`
 //! parameter of each method identifies that requester.
 //!
-//! Raft changes the voters in two steps. In between, the cluster is in joint consensus, in which a
-//! commit needs a majority of both the old and the new voters. If the leader fails in that state,
-//! the next leader completes the change.
+//! Adding or removing one voter takes one log entry, but replacing a voter takes two. In between, the
+//! cluster is in joint consensus, in which a commit needs a majority of both the old and the new
+//! voters. If the leader fails in that state, the next leader completes the change.
 //!
 //! A member's Raft ID belongs to its data directory, so a wiped node returns with a new one. The
 //! leader queries other nodes with the `Hello` status RPC. `injected_bug!` is always false in
