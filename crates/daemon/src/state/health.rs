@@ -38,7 +38,7 @@ impl Health {
         }
     }
 
-    /// Adds the header that tells a client to look for the leader. A leader that is not ready also
+    /// Adds the header that asks a client to look for the leader. A leader that is not ready also
     /// adds it, so that clients do not return to a node that cannot serve them.
     pub fn add_leader_hint(&self, headers: &mut HeaderMap) {
         if !self.is_ready_leader.load(Ordering::Relaxed) {

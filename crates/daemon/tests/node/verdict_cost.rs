@@ -1,7 +1,7 @@
 //! Limits the allocations and disk writes of a leader for each verdict.
 //!
 //! The counters cover the whole process, including the background tasks and the test's own client.
-//! The test therefore needs a process of its own, which cargo-nextest provides.
+//! The test therefore needs a separate process, which cargo-nextest provides.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

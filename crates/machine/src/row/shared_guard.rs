@@ -28,7 +28,7 @@ struct CachingGuard {
 }
 
 /// The number of combinations that a guard caches. A named guard has one path for each agent with a
-/// guard of its own, and the other guards have few.
+/// separate guard, and the other guards have few.
 const COMBINATIONS_MAX: usize = 8;
 
 /// The result of combining the guards of a path. The methods of `GuardPath` describe the fields.

@@ -3,7 +3,7 @@
 //! Each request is admitted as if it were the unary RPC, and runs the unary handler in its own
 //! task. It therefore gets the same checks and limits, and it never waits for another request.
 //!
-//! A stream needs no limit of its own on concurrent requests, because each request holds one of the
+//! A stream needs no separate limit on concurrent requests, because each request holds one of the
 //! caller's in-flight permits until its response is sent. A response can wait for a slow client, so
 //! an ALLOW is checked again when HTTP/2 is ready to send it.
 
