@@ -309,6 +309,36 @@ fn wiped_node_rejoins_despite_silently_lost_connections() {
     }
 }
 
+/// The wiped node stays down, so only the next leader can complete its replacement.
+#[test]
+fn next_leader_completes_interrupted_replacement() {
+    let mut sim = cluster(61);
+    let leader = wait_for(&mut sim, "a leader", Sim::leader);
+    let followers: Vec<_> = sim
+        .names
+        .iter()
+        .filter(|name| **name != leader)
+        .cloned()
+        .collect();
+    let (wiped, survivor) = (&followers[0], &followers[1]);
+    sim.crash(wiped);
+    sim.replace_disk(wiped, store::MemoryNode::new(9));
+    sim.restart(wiped);
+    wait_for(&mut sim, "joint consensus", |sim| {
+        sim.status(survivor)?.membership_changing.then_some(())
+    });
+    sim.crash(wiped);
+    sim.crash(&leader);
+    sim.restart(&leader);
+
+    let status = wait_for(&mut sim, "the end of joint consensus", |sim| {
+        sim.status(survivor).filter(|status| !status.membership_changing)
+    });
+    let of_wiped_node = status.members.iter().filter(|known| known.member.name == *wiped);
+    let members: Vec<_> = of_wiped_node.map(|known| (known.raft_id, known.voter)).collect();
+    assert_eq!(members, [(9, true)]);
+}
+
 /// Creates three nodes, a spare node, and an operator that continuously engages and releases a
 /// halt.
 fn cluster(seed: u64) -> Sim {

@@ -1,5 +1,6 @@
 //! The openraft types and the configuration that is derived from [`Options`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
@@ -9,6 +10,15 @@ use crate::error::StartError;
 
 pub(crate) type RaftNode = openraft::Raft<Raft, StateMachine>;
 pub(crate) type Metrics = openraft::RaftMetrics<Raft>;
+
+/// Returns the Raft IDs of the voters. During joint consensus, these are the new voters only.
+///
+/// Callers count majorities of this set. Every quorum of a joint configuration includes a majority
+/// of the new voters, but not always a majority of the old and the new voters together.
+pub(crate) fn voter_ids(metrics: &Metrics) -> BTreeSet<u64> {
+    let configs = metrics.membership_config.membership().get_joint_config();
+    configs.last().cloned().unwrap_or_default()
+}
 
 /// Raft timings and log limits. The server's configuration explains the default values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,6 +115,7 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::time::Duration;
 
     use super::Options;

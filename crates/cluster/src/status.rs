@@ -70,7 +70,8 @@ pub struct MemberStatus {
     pub raft_id: u64,
     /// The member's name and addresses.
     pub member: Member,
-    /// Whether the member is a voter, as opposed to a learner.
+    /// Whether the member is a voter, as opposed to a learner. It is false for a voter that is being
+    /// replaced.
     pub voter: bool,
     /// The highest log index known to be replicated to the member. Only the leader tracks this; it
     /// is 0 on other nodes.

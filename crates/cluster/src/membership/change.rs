@@ -294,9 +294,10 @@ impl Membership {
         self.check_can_join(raft_id, &member, request.last_log_index, request.machine_version)?;
         old_ids.remove(&raft_id);
         // If there is no old Raft ID, an operator has already added the node as a learner, and
-        // there is nothing to replace. If another change holds the lock, do nothing, because the
-        // node repeats its request.
+        // there is nothing to replace. If another change is running, or `run_recovery_loop` has yet
+        // to complete one, do nothing, because the node repeats its request.
         if !old_ids.is_empty()
+            && !status.membership_changing
             && let Ok(lock) = self.change_lock.clone().try_lock_owned()
         {
             let membership = self.clone();
@@ -376,21 +377,14 @@ impl Membership {
         let Ok(_lock) = self.change_lock.try_lock() else {
             return Ok(());
         };
-        let membership = self
-            .replica
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        // During joint consensus there are several sets of voters, and the last one is the target.
-        let [_, .., voters] = membership.membership().get_joint_config().as_slice() else {
+        if !self.replica.status().membership_changing {
             return Ok(());
-        };
+        }
+        let voters = self.voter_ids();
         let by = Principal::cluster_wide(format!("node/{}", self.replica.member().name));
         let description = format!("finish change to {voters:?}");
         tracing::warn!(?voters, "completing an interrupted membership change");
-        let change = ChangeMembers::ReplaceAllVoters(voters.clone());
+        let change = ChangeMembers::ReplaceAllVoters(voters);
         self.change(&by, change, description).await
     }
 

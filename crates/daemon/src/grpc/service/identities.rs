@@ -112,6 +112,11 @@ async fn check_quorum_remains(
     if ctx.identity.organization().is_some() || !known.iter().any(|known| has_key(&known.member.name)) {
         return Ok(None);
     }
+    // The count below covers only the new voters, but joint consensus also needs the old ones.
+    if state.node.status().membership_changing {
+        let reason = "cannot revoke a node during a membership change; try again in a few seconds";
+        return Err(RpcError::new(Code::FailedPrecondition, reason));
+    }
     let read = |view: &StateView<'_>| {
         let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
         Ok((epoch, query::revocation_keys(view)?))
