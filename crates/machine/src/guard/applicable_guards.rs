@@ -494,3 +494,24 @@ pub(crate) fn ancestry(
     ancestry.reverse();
     Ok(ancestry)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{CombinationVariant, Guard, GuardScope, SharedGuard, cached_combination};
+
+    #[test]
+    fn combination_with_run_limits_is_not_cached() {
+        let is_cached = |limit_layers| {
+            let guards = [GuardScope::Ceiling, GuardScope::Default, GuardScope::Default]
+                .map(|scope| (scope, SharedGuard::from(Guard::default())));
+            let variant = CombinationVariant {
+                is_granted_by_key: None,
+                limit_layers,
+            };
+            let [first, second] = [(); 2].map(|()| cached_combination(&guards, variant));
+            std::ptr::eq::<Guard>(&raw const *first.effective, &raw const *second.effective)
+        };
+        assert!(is_cached(0));
+        assert!(!is_cached(1));
+    }
+}
