@@ -32,6 +32,17 @@ fn command_fails_if_its_output_cannot_be_written() {
 }
 
 #[test]
+fn rate_limited_call_has_another_exit_status_than_a_denial() {
+    let cluster = Cluster::launch(1, "[limits]\nregisters_per_second_per_address = 1\n");
+    cluster.set_budget("org/acme", "5.00");
+    // Each call opens a new session.
+    let mut outputs = (0..200).map(|_| cluster.cli("agent", &["call", "search"]));
+    let limited = outputs.find(|output| !output.status.success()).unwrap();
+    assert_eq!(limited.status.code(), Some(4), "{limited:?}");
+    assert!(combined_output(&limited).contains("--session NAME"));
+}
+
+#[test]
 fn operator_commands_report_accurately_and_escape_output() {
     let mut cluster = Cluster::launch(3, "");
     cluster.set_budget("org/acme", "5.00");

@@ -459,7 +459,9 @@ pub enum Command {
     PrivateNode(PrivateNode),
     /// Measure throughput and latency on a temporary three-node cluster.
     ///
-    /// docs/internals/benchmark-method.md describes the workload.
+    /// Before the measurement, the command starts the nodes and opens the sessions of the workload,
+    /// which can take a minute. docs/internals/benchmark-method.md describes the workload and the
+    /// fields of the JSON output.
     #[command(after_help = examples!["haltgate bench", "haltgate bench --connections 16 --rate 2000"])]
     Bench(Bench),
     /// Check the decision logic against SP/1.0 test vectors.

@@ -28,7 +28,7 @@ pub enum ExitStatus {
     Usage,
     /// 3: the call or the command needs a person's approval.
     NeedsApproval,
-    /// 4: the cluster or a witness is unavailable.
+    /// 4: the cluster or a witness is unavailable, or `haltgate call` exceeded a rate limit.
     Unavailable,
     /// 5: an audit export is internally consistent, but no trusted key, checkpoint or witness
     /// covers all of it.

@@ -83,7 +83,7 @@ pub(super) const EXIT_STATUSES: [&str; 8] = [
     "The command failed or was rejected, or the call was denied",
     "The command line or an input file is invalid",
     "The call or the command needs a person's approval",
-    "The cluster or a witness is unavailable",
+    "The cluster or a witness is unavailable, or `call` exceeded a rate limit",
     "The audit log is consistent, but no trusted key, checkpoint or witness covers all of it",
     "The kill switch was engaged, but the scope matches nothing (check its spelling)",
     "The cluster is degraded: a member is unreachable or not ready, or there is no leader",

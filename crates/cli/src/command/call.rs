@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Client, Credentials, attempt_token, request_id};
+use client::{Client, Credentials, attempt_token, error_detail, request_id};
 use decision::{Digest, NanoUsd, hex};
 use serde_json::json;
 use tokio::time::Instant;
@@ -26,6 +26,9 @@ const RESUBMIT_DELAY: Duration = Duration::from_millis(500);
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \
     run `. DIR/agent-env`), or pass an agent's certificate with --ca, --cert and --key";
+
+const RATE_LIMIT_HINT: &str = "try again later; to make many calls, pass the same --session NAME to each, \
+    so that they do not each open a session";
 
 /// The response fields that are printed below the verdict.
 const FIELDS: &str = "session call_number request_id nonce approval_id blocked_by_scope repeat_count budget_remaining_usd \
@@ -87,6 +90,10 @@ fn request_error(status: tonic::Status) -> CliError {
     match status.code() {
         tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
             CliError::from(status).with_hint(CREDENTIALS_HINT)
+        }
+        // A script must be able to distinguish this from a DENY, which exits with status 1.
+        _ if let Some(error) = error_detail(&status).filter(|error| error.code == "RATE_LIMITED") => {
+            CliError::unavailable(error.message).with_hint(RATE_LIMIT_HINT)
         }
         _ => status.into(),
     }

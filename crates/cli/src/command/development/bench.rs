@@ -62,12 +62,54 @@ pub async fn run(args: Bench, output: Output) -> Result<(), CliError> {
     let is_valid = measurements.is_valid();
     let summary = measurements.summary(Duration::from_secs(args.seconds));
     output::add_fields(&mut report, Value::from_iter(summary));
-    output.object(&report, "");
+    let text = describe_report(&report);
+    output.summary(report, text);
     if !is_valid {
         let message = "the run is invalid: it had unexpected verdicts, errors or no completed calls";
         return Err(CliError::failure(message));
     }
     Ok(())
+}
+
+/// Formats the main results of a run as text.
+fn describe_report(report: &Value) -> String {
+    let field = |pointer: &str| report.pointer(pointer).filter(|value| !value.is_null());
+    // Each line has a label, the JSON Pointer of its value and a unit.
+    let lines = [
+        ("Throughput", "/ops_s", "calls per second"),
+        ("Median latency", "/p50_ms", "ms"),
+        ("99th percentile latency", "/p99_ms", "ms"),
+        ("Maximum latency", "/max_ms", "ms"),
+        ("Allowed", "/allowed", "calls"),
+        ("Denied, as the workload intends", "/denied", "calls"),
+        ("Rejected because of overload", "/refused", "calls"),
+        ("Unexpected verdicts", "/mismatches", ""),
+        ("Errors", "/errors", ""),
+        ("First error", "/first_error", ""),
+        (
+            "CPU time of the leader",
+            "/usage_per_verdict/leader_us",
+            "µs per call",
+        ),
+        (
+            "CPU time of all processes",
+            "/usage_per_verdict/all_us",
+            "µs per call",
+        ),
+        (
+            "Disk writes of the leader",
+            "/usage_per_verdict/leader_bytes",
+            "bytes per call",
+        ),
+        ("Memory of the leader", "/leader_resident_kib", "KiB"),
+        ("Restarted node served after", "/restart/serving_ms", "ms"),
+        ("Restarted node caught up after", "/restart/caught_up_ms", "ms"),
+    ];
+    let lines = lines.into_iter().filter_map(|(label, pointer, unit)| {
+        let line = format!("{label:33}{} {unit}", field(pointer)?);
+        Some(line.trim_end().to_owned())
+    });
+    Vec::from_iter(lines).join("\n")
 }
 
 /// Sets up the cluster and the sessions, and then runs the timed workload. Returns the measured
@@ -77,6 +119,7 @@ async fn measure(cluster: &mut ProcessCluster, args: &Bench) -> Result<(Measurem
         cluster.spawn(index)?;
     }
     cluster.bootstrap().await?;
+    output::note("started three nodes; opening the sessions of the workload");
     let sessions = sessions::open(cluster, args).await?;
     let shared = Arc::new(SharedCounters::default());
     let count = u64::from(args.connections);
