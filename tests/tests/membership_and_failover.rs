@@ -312,6 +312,7 @@ fn wiped_node_rejoins_despite_silently_lost_connections() {
 /// The wiped node stays down, so only the next leader can complete its replacement.
 #[test]
 fn next_leader_completes_interrupted_replacement() {
+    const NEW_RAFT_ID: u64 = 9;
     let mut sim = cluster(61);
     let leader = wait_for(&mut sim, "a leader", Sim::leader);
     let followers: Vec<_> = sim
@@ -322,7 +323,7 @@ fn next_leader_completes_interrupted_replacement() {
         .collect();
     let (wiped, survivor) = (&followers[0], &followers[1]);
     sim.crash(wiped);
-    sim.replace_disk(wiped, store::MemoryNode::new(9));
+    sim.replace_disk(wiped, store::MemoryNode::new(NEW_RAFT_ID));
     sim.restart(wiped);
     wait_for(&mut sim, "joint consensus", |sim| {
         sim.status(survivor)?.membership_changing.then_some(())
@@ -334,9 +335,9 @@ fn next_leader_completes_interrupted_replacement() {
     let status = wait_for(&mut sim, "the end of joint consensus", |sim| {
         sim.status(survivor).filter(|status| !status.membership_changing)
     });
-    let of_wiped_node = status.members.iter().filter(|known| known.member.name == *wiped);
-    let members: Vec<_> = of_wiped_node.map(|known| (known.raft_id, known.voter)).collect();
-    assert_eq!(members, [(9, true)]);
+    let with_same_name = status.members.iter().filter(|known| known.member.name == *wiped);
+    let members: Vec<_> = with_same_name.map(|known| (known.raft_id, known.voter)).collect();
+    assert_eq!(members, [(NEW_RAFT_ID, true)]);
 }
 
 /// Creates three nodes, a spare node, and an operator that continuously engages and releases a

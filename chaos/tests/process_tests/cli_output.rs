@@ -32,7 +32,7 @@ fn command_fails_if_its_output_cannot_be_written() {
 }
 
 #[test]
-fn rate_limited_call_has_another_exit_status_than_a_denial() {
+fn rate_limited_call_exits_with_status_4_and_a_hint() {
     let cluster = Cluster::launch(1, "[limits]\nregisters_per_second_per_address = 1\n");
     cluster.set_budget("org/acme", "5.00");
     // Each call opens a new session.

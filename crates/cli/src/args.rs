@@ -176,9 +176,10 @@ pub enum Command {
     /// Request a verdict for one tool call, as an agent would.
     ///
     /// This needs an agent's API key or certificate. If both are in the environment, it uses the
-    /// key. It exits with status 0 for ALLOW, 1 for DENY and 3 if the call needs approval. It does
-    /// not run the tool or report an outcome, so the budget reserved for an allowed call is charged
-    /// when the reservation expires.
+    /// key. It exits with status 0 for ALLOW, 1 for DENY, 3 if the call needs approval, and 4 if
+    /// the cluster is unavailable or a rate limit was exceeded. It does not run the tool or report
+    /// an outcome, so the budget reserved for an allowed call is charged when the reservation
+    /// expires.
     #[command(after_help = examples![
         r#"haltgate call web_search '{"query": "raft"}' --cost 0.01"#,
         r#"haltgate call pay '{"amount": 3}' --session ticket-4707 --wait 5m"#,

@@ -13,9 +13,9 @@ pub(crate) type Metrics = openraft::RaftMetrics<Raft>;
 
 /// Returns the Raft IDs of the voters. During joint consensus, these are the new voters only.
 ///
-/// Callers count majorities of this set. Every quorum of a joint configuration includes a majority
-/// of the new voters, but not always a majority of the old and the new voters together.
-pub(crate) fn voter_ids(metrics: &Metrics) -> BTreeSet<u64> {
+/// Every quorum includes a majority of this set. During joint consensus, such a majority is not
+/// enough, because a quorum also needs a majority of the old voters.
+pub(crate) fn target_voter_ids(metrics: &Metrics) -> BTreeSet<u64> {
     let configs = metrics.membership_config.membership().get_joint_config();
     configs.last().cloned().unwrap_or_default()
 }
@@ -115,7 +115,6 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::time::Duration;
 
     use super::Options;

@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use store::{Member, Progress, StateReader};
 use tokio::sync::watch;
 
-use crate::raft_config::{Metrics, Options, RaftNode, voter_ids};
+use crate::raft_config::{Metrics, Options, RaftNode, target_voter_ids};
 use crate::replica::health::NodeHealth;
 use crate::replica::leadership::{Leader, Leadership};
 use crate::status::{MemberStatus, Role, Status};
@@ -172,7 +172,7 @@ impl Replica {
 
     fn status_from(&self, metrics: &Metrics) -> Status {
         let membership = metrics.membership_config.membership();
-        let voters = voter_ids(metrics);
+        let voters = target_voter_ids(metrics);
         let index = |log_id: &Option<store::LogId>| log_id.as_ref().map_or(0, |log_id| log_id.index);
         let matched = |id: u64| {
             let replicated = metrics.replication.as_ref().and_then(|all| all.get(&id));

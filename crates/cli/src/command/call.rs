@@ -27,8 +27,8 @@ const RESUBMIT_DELAY: Duration = Duration::from_millis(500);
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \
     run `. DIR/agent-env`), or pass an agent's certificate with --ca, --cert and --key";
 
-const RATE_LIMIT_HINT: &str = "try again later; to make many calls, pass the same --session NAME to each, \
-    so that they do not each open a session";
+const RATE_LIMIT_HINT: &str =
+    "try again later; if the limit is on new sessions, reuse one session with --session NAME";
 
 /// The response fields that are printed below the verdict.
 const FIELDS: &str = "session call_number request_id nonce approval_id blocked_by_scope repeat_count budget_remaining_usd \

@@ -149,9 +149,12 @@ impl DiskAdmission {
     }
 
     /// Returns whether this node should reject replicated entries, because its disk is almost full
-    /// and a quorum can commit without it.
+    /// and a quorum can commit without it. During joint consensus, the old voters may need this
+    /// node even if the new voters do not.
     pub fn should_reject_entries(&self) -> bool {
-        self.pressure() == DiskPressure::AdminOnly && *self.quorum.lock() == Some(DiskPressure::Normal)
+        self.pressure() == DiskPressure::AdminOnly
+            && *self.quorum.lock() == Some(DiskPressure::Normal)
+            && !self.replica.status().membership_changing
     }
 }
 

@@ -192,6 +192,7 @@ impl Membership {
         reason: &str,
     ) -> Result<(), MemberError> {
         let _lock = self.change_lock.lock().await;
+        self.finish_change_locked().await?;
         let removed = BTreeSet::from([raft_id]);
         let mut voters = self.voter_ids();
         let change = if voters.remove(&raft_id) {
@@ -294,8 +295,8 @@ impl Membership {
         self.check_can_join(raft_id, &member, request.last_log_index, request.machine_version)?;
         old_ids.remove(&raft_id);
         // If there is no old Raft ID, an operator has already added the node as a learner, and
-        // there is nothing to replace. If another change is running, or `run_recovery_loop` has yet
-        // to complete one, do nothing, because the node repeats its request.
+        // there is nothing to replace. If another change holds the lock or the cluster is in joint
+        // consensus, do nothing, because the node repeats its request.
         if !old_ids.is_empty()
             && !status.membership_changing
             && let Ok(lock) = self.change_lock.clone().try_lock_owned()
@@ -377,6 +378,11 @@ impl Membership {
         let Ok(_lock) = self.change_lock.try_lock() else {
             return Ok(());
         };
+        self.finish_change_locked().await
+    }
+
+    /// Implements `finish_change`. The caller must hold `change_lock`.
+    async fn finish_change_locked(&self) -> Result<(), MemberError> {
         if !self.replica.status().membership_changing {
             return Ok(());
         }

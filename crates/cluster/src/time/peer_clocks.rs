@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::raft_config::{RaftNode, voter_ids};
+use crate::raft_config::{RaftNode, target_voter_ids};
 use crate::status::MemberStatus;
 use crate::time::clock_and_entropy::{Clock, nanos};
 use crate::time::log_time::{Median, Reading, Slew};
@@ -46,7 +46,7 @@ impl Voters {
         let metrics = metrics.borrow_watched();
         Self {
             local: metrics.id,
-            ids: voter_ids(&metrics),
+            ids: target_voter_ids(&metrics),
         }
     }
 }

@@ -81,7 +81,7 @@ fn describe_report(report: &Value) -> String {
         ("99th percentile latency", "/p99_ms", "ms"),
         ("Maximum latency", "/max_ms", "ms"),
         ("Allowed", "/allowed", "calls"),
-        ("Denied, as the workload intends", "/denied", "calls"),
+        ("Denied", "/denied", "calls"),
         ("Rejected because of overload", "/refused", "calls"),
         ("Unexpected verdicts", "/mismatches", ""),
         ("Errors", "/errors", ""),
@@ -102,11 +102,11 @@ fn describe_report(report: &Value) -> String {
             "bytes per call",
         ),
         ("Memory of the leader", "/leader_resident_kib", "KiB"),
-        ("Restarted node served after", "/restart/serving_ms", "ms"),
-        ("Restarted node caught up after", "/restart/caught_up_ms", "ms"),
+        ("Time to serve after a restart", "/restart/serving_ms", "ms"),
+        ("Time to catch up after a restart", "/restart/caught_up_ms", "ms"),
     ];
     let lines = lines.into_iter().filter_map(|(label, pointer, unit)| {
-        let line = format!("{label:33}{} {unit}", field(pointer)?);
+        let line = format!("{label:34}{} {unit}", field(pointer)?);
         Some(line.trim_end().to_owned())
     });
     Vec::from_iter(lines).join("\n")

@@ -150,10 +150,11 @@ impl Observation {
                 .filter(|member| member.voter)
         };
         let responding = voters().filter(|voter| self.responds(voter)).count();
+        // During joint consensus, a majority of the listed voters may not be a quorum.
+        let may_lack_quorum =
+            responding <= voters().count() / 2 || newest.is_some_and(|node| node.membership_changing);
         match voters().map(|voter| voter.node_id).max() {
-            Some(highest) if highest > self.scale && responding <= voters().count() / 2 => {
-                Step::Scale(highest)
-            }
+            Some(highest) if highest > self.scale && may_lack_quorum => Step::Scale(highest),
             Some(_) | None => Step::Wait("the cluster has no ready leader".to_owned()),
         }
     }
@@ -342,6 +343,15 @@ mod tests {
         }
         assert!(waits(&release(3, 3), 1));
         assert!(waits(&release(0, 3), 3));
+    }
+
+    #[test]
+    fn all_voters_are_started_if_joint_consensus_has_no_leader() {
+        let mut seen = release(3, 5);
+        for status in seen.nodes.values_mut() {
+            (status.leader_id, status.ready, status.membership_changing) = (0, false, true);
+        }
+        assert_eq!(seen.next_step(3, false), Step::Scale(5));
     }
 
     #[test]

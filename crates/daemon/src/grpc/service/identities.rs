@@ -112,11 +112,6 @@ async fn check_quorum_remains(
     if ctx.identity.organization().is_some() || !known.iter().any(|known| has_key(&known.member.name)) {
         return Ok(None);
     }
-    // The count below covers only the new voters, but joint consensus also needs the old ones.
-    if state.node.status().membership_changing {
-        let reason = "cannot revoke a node during a membership change; try again in a few seconds";
-        return Err(RpcError::new(Code::FailedPrecondition, reason));
-    }
     let read = |view: &StateView<'_>| {
         let epoch = view.cluster()?.map_or(0, |cluster| cluster.halt_epoch);
         Ok((epoch, query::revocation_keys(view)?))
@@ -126,6 +121,11 @@ async fn check_quorum_remains(
     let keys = |node: &proto::Member| state.tls.node_revocation_keys(&node.node_id.to_string());
     let is_trusted = |node: &proto::Member| !keys(node).iter().any(|node_key| revoked.contains(node_key));
     let members = list_members(&state.node).await;
+    // The count below covers only the new voters, but joint consensus also needs the old ones.
+    if state.node.status().membership_changing {
+        let reason = "cannot revoke a node during a membership change; try again in a few seconds";
+        return Err(RpcError::new(Code::FailedPrecondition, reason));
+    }
     let voters = || members.iter().filter(|member| member.voter);
     let voter_count = voters().count();
     let available = voters().filter(|voter| voter.reachable && is_trusted(voter));
