@@ -73,6 +73,9 @@ impl Indexer {
         match spawned {
             Ok(handle) => {
                 guard.0.thread.get_or_init(|| handle.thread().clone());
+                // A runtime waits for its blocking tasks when it is dropped. Without this, the
+                // process could exit while the thread is closing RocksDB, which aborts it.
+                tokio::task::spawn_blocking(|| handle.join());
             }
             Err(error) => tracing::error!(%error, "cannot start the thread that indexes the audit log"),
         }
