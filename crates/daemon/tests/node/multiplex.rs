@@ -275,4 +275,6 @@ async fn oversized_message_ends_the_stream() {
     assert!(status.message().contains("unary RPCs"), "{status}");
     let mut stream = Stream::open(&mut agent).await;
     assert_eq!(stream.code_of(pre_exec(&session, 1)).await, Code::Ok);
+    drop(stream);
+    node.stop().await;
 }
