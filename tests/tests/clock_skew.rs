@@ -258,6 +258,7 @@ async fn agent(mut client: Client) -> SimResult {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     };
     let fund = Command::SetBudget(SetBudget {
         by: Principal {
@@ -267,6 +268,7 @@ async fn agent(mut client: Client) -> SimResult {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         },
         account: AccountId::Organization(organization.clone()),
         limit: Limit::Amount(NanoUsd::new(3_000_000_000)),

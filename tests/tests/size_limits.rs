@@ -219,6 +219,7 @@ fn principal(name: &str) -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

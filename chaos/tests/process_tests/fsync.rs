@@ -222,6 +222,7 @@ async fn heartbeat_on_a_lagging_follower_is_not_drift() {
         assert_eq!(verdict.verdict(), sp::Verdict::Allow, "{verdict:?}");
         let heartbeat = sp::Heartbeat {
             renew_holds: Vec::new(),
+            attempt: String::new(),
             session_id: session.clone(),
             last_call_number: number,
             local_budget_remaining: verdict.budget_remaining_usd,

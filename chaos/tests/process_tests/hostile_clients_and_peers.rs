@@ -320,6 +320,7 @@ async fn non_member_node_certificate_is_rejected() {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         },
         scope: "org/acme".parse().unwrap(),
         justification: "forged".to_owned(),

@@ -141,7 +141,7 @@ subjects:
 {{- define "haltgate.renewalRules" -}}
 {{- $name := include "haltgate.name" . -}}
 - { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-ca], verbs: [get] }
-- { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-nodes, {{ $name }}-admin], verbs: [get, patch] }
+- { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}-nodes, {{ $name }}-admin, {{ $name }}-proxy-tls], verbs: [get, patch] }
 - { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-cluster], verbs: [get, patch] }
 {{- end -}}
 

@@ -28,6 +28,20 @@ spec:
   usages: [digital signature, client auth]
   privateKey: { algorithm: ECDSA, rotationPolicy: Always }
   issuerRef: {{ $issuer }}
+{{- if .Values.proxy.enabled }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- include "haltgate.metadata" (list . "-proxy") | nindent 2 }}
+spec:
+  secretName: {{ $name }}-proxy-tls
+  duration: {{ mul .Values.tls.days 24 }}h
+  uris: [spiffe://haltgate/cluster/proxy/{{ $name }}]
+  usages: [digital signature, client auth]
+  privateKey: { algorithm: ECDSA, rotationPolicy: Always }
+  issuerRef: {{ $issuer }}
+{{- end }}
 {{- else if not .Values.tls.secret }}
 {{ include "haltgate.rbac" (list . "-certificates" (include "haltgate.renewalRules" .) dict) }}
 ---

@@ -28,6 +28,8 @@ spec:
           env:
             - { name: HALTGATE_URL, value: "https://{{ $name }}-https.{{ include "haltgate.domain" . }}:8443" }
             - { name: HALTGATE_CA, value: /etc/haltgate/ca.crt }
+            - { name: HALTGATE_PROXY_CERT, value: /etc/haltgate/proxy-client.crt }
+            - { name: HALTGATE_PROXY_KEY, value: /etc/haltgate/proxy-client.key }
             {{- with .Values.proxy.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -57,6 +59,12 @@ spec:
             sources:
               {{- include "haltgate.configSources" (list "proxy.toml" .Values.proxy.configSecrets) | nindent 14 }}
               {{- include "haltgate.caSource" . | nindent 14 }}
+              {{- $key := empty .Values.tls.secret | ternary "tls" "proxy" }}
+              - secret:
+                  name: {{ .Values.tls.secret | default (print $name "-proxy-tls") }}
+                  items:
+                    - { key: {{ $key }}.crt, path: proxy-client.crt }
+                    - { key: {{ $key }}.key, path: proxy-client.key }
 ---
 apiVersion: v1
 kind: Service
@@ -64,6 +72,8 @@ metadata:
   {{- include "haltgate.metadata" (list . "-proxy") | nindent 2 }}
 spec:
   selector: {{- $selector | nindent 4 }}
+  # Each replica knows only the stored responses that it has forwarded.
+  sessionAffinity: ClientIP
   ports:
     - { name: proxy, port: 4000 }
 ---

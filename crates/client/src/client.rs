@@ -74,6 +74,16 @@ impl Client {
         Pool::new(urls, Transport::ApiKey { ca: ca.to_owned() }).map(Self::new)
     }
 
+    /// Creates the client of an LLM proxy for the nodes at these `https://HOST:PORT` URLs. With a key
+    /// from [`Client::with_api_key`], it acts for the key's holder. Without one, it can only report
+    /// the proxy's calls and renew their holds.
+    ///
+    /// # Errors
+    /// Fails if a credential file is unreadable or malformed, or if the URLs are missing or invalid.
+    pub fn connect_as_proxy(urls: &[String], credentials: &Credentials) -> Result<Self, OpenError> {
+        Pool::new(urls, Transport::Proxy(credentials.clone())).map(Self::new)
+    }
+
     fn new(pool: Pool) -> Self {
         Self {
             pool: Arc::new(pool),

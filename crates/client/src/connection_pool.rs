@@ -268,7 +268,7 @@ impl Pool {
     fn credentials(&self) -> Option<&Credentials> {
         match &*self.transport {
             Transport::Certificate(credentials) => Some(credentials),
-            Transport::ApiKey { .. } => None,
+            Transport::ApiKey { .. } | Transport::Proxy(_) => None,
         }
     }
 

@@ -1,8 +1,8 @@
-//! The two ways in which a client reaches a node.
+//! The ways in which a client reaches a node.
 //!
 //! A client with a certificate connects to the gRPC port. A client without one connects to the
 //! HTTPS port or the Unix socket, which also serve the agent RPCs, and sends an API key with each
-//! request.
+//! request. An LLM proxy connects to the HTTPS port with its certificate and its callers' keys.
 
 use std::io;
 use std::path::PathBuf;
@@ -30,12 +30,14 @@ pub(crate) enum Transport {
     Certificate(Credentials),
     /// `https://` and `unix://` URLs. An HTTPS server's certificate must chain to `ca`.
     ApiKey { ca: PathBuf },
+    /// Mutual TLS to `https://` URLs.
+    Proxy(Credentials),
 }
 
 impl Transport {
     pub fn file_versions(&self) -> FileVersions {
         match self {
-            Self::Certificate(Credentials { ca, cert, key }) => {
+            Self::Certificate(Credentials { ca, cert, key }) | Self::Proxy(Credentials { ca, cert, key }) => {
                 [ca, cert, key].map(|path| tls::file_version(path))
             }
             Self::ApiKey { ca } => [tls::file_version(ca), None, None],
@@ -50,6 +52,7 @@ impl Transport {
                 credentials.tls().map(|_| UNIX_HOST.to_owned())
             }
             Self::Certificate(credentials) => credentials.tls().map(|_| endpoint.to_owned()),
+            Self::Proxy(credentials) => credentials.tls().and_then(|_| https_address(endpoint)),
             Self::ApiKey { .. } if endpoint.starts_with(UNIX_SCHEME) => Ok(UNIX_HOST.to_owned()),
             Self::ApiKey { ca } => {
                 let address = https_address(endpoint)?;
@@ -70,6 +73,10 @@ impl Transport {
                 ));
             }
             (Self::Certificate(credentials), None) => (credentials.tls(), endpoint.to_owned()),
+            (Self::Proxy(credentials), _) => (
+                credentials.tls(),
+                https_address(endpoint).map_err(io::Error::other)?,
+            ),
             (Self::ApiKey { .. }, Some(path)) => return Ok(Box::new(UnixStream::connect(path).await?)),
             (Self::ApiKey { ca }, None) => {
                 let address = https_address(endpoint).map_err(io::Error::other)?;

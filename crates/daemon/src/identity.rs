@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `org/ORG/agent/NAME` | an agent |
 //! | `org/ORG/sidecar/NAME` | a sidecar; further `agent` URIs list the agents that it may act as |
+//! | `org/ORG/proxy/NAME`, `cluster/proxy/NAME` | an LLM proxy for one organization or for all |
 //! | `org/ORG/ROLE/NAME` | a user of one organization |
 //! | `cluster/ROLE/NAME` | a cluster-wide user |
 //! | `node/ID` | a cluster node |
@@ -44,6 +45,13 @@ pub enum Identity {
         name: AgentId,
         /// The agents that it may act as.
         agents: Vec<AgentPattern>,
+    },
+    /// An LLM proxy. It makes calls with its callers' API keys, and only it can settle those calls.
+    Proxy {
+        /// The organization whose keys it may use, or `None` for all organizations.
+        organization: Option<OrganizationId>,
+        /// The name that all replicas of the proxy share.
+        name: AgentId,
     },
     /// A human user or a service account with an administrative role.
     User {
@@ -166,6 +174,14 @@ pub fn parse_uri(trust_domain: &str, uri: &str) -> Result<Name, IdentityError> {
             name: agent_id(name)?,
             agents: Vec::new(),
         }),
+        ("org", organization, "proxy", name) => Name::Identity(Identity::Proxy {
+            organization: Some(organization_id(organization)?),
+            name: agent_id(name)?,
+        }),
+        ("cluster", "proxy", name, "") if path.ends_with(name) => Name::Identity(Identity::Proxy {
+            organization: None,
+            name: agent_id(name)?,
+        }),
         ("org", organization, role, name) => user(Some(organization), role, name)?,
         ("cluster", "detector", ..) => return Err(InvalidUri("a detector must belong to an organization")),
         ("cluster", role, name, "") if path.ends_with(name) => user(None, role, name)?,
@@ -234,7 +250,7 @@ impl Identity {
             .map(|agent| format!("spiffe://{DOMAIN}/org/{organization}/agent/{agent}"));
         let names: Vec<String> = agents.chain([format!("spiffe://{DOMAIN}/{path}")]).collect();
         match Self::from_uris(DOMAIN, names.iter().map(String::as_str))? {
-            Self::User { .. } | Self::Node(_) => Err(IdentityError::InvalidUri(
+            Self::Proxy { .. } | Self::User { .. } | Self::Node(_) => Err(IdentityError::InvalidUri(
                 "an API key can be issued only to an agent or a sidecar",
             )),
             holder => Ok(holder),
@@ -308,7 +324,7 @@ impl Identity {
     pub fn organization(&self) -> Option<&OrganizationId> {
         match self {
             Self::Agent(organization, _) | Self::Sidecar { organization, .. } => Some(organization),
-            Self::User { organization, .. } => organization.as_ref(),
+            Self::Proxy { organization, .. } | Self::User { organization, .. } => organization.as_ref(),
             Self::Node(_) => None,
         }
     }
@@ -321,11 +337,12 @@ impl Identity {
             agents: match self {
                 Self::Agent(_, agent) => vec![AgentPattern::Exact(agent.clone())],
                 Self::Sidecar { agents, .. } => agents.clone(),
-                Self::User { .. } | Self::Node(_) => Vec::new(),
+                Self::Proxy { .. } | Self::User { .. } | Self::Node(_) => Vec::new(),
             },
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: matches!(self, Self::Proxy { .. }).then(|| self.to_string()),
         }
     }
 }
@@ -335,12 +352,13 @@ impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.organization(), self) {
             (Some(organization), _) => write!(f, "org/{organization}/")?,
-            (None, Self::User { .. }) => f.write_str("cluster/")?,
+            (None, Self::Proxy { .. } | Self::User { .. }) => f.write_str("cluster/")?,
             (None, _) => {}
         }
         match self {
             Self::Agent(_, agent) => write!(f, "agent/{agent}"),
             Self::Sidecar { name, .. } => write!(f, "sidecar/{name}"),
+            Self::Proxy { name, .. } => write!(f, "proxy/{name}"),
             Self::User { role, name, .. } => write!(f, "{}/{name}", role.as_str()),
             Self::Node(id) => write!(f, "node/{id}"),
         }

@@ -95,6 +95,10 @@ fn check_not_revoked(ctx: &mut ApplyContext<'_>, command: &Command) -> ApplyResu
             }
         }
     }
+    // Without an API key, a proxy can only finish the calls that it has started.
+    if caller.is_proxy() && !matches!(command, Command::PostExec(_) | Command::RenewHolds(_)) {
+        return Err(ctx.permission_denied(caller, AccessError::Cluster));
+    }
     // A caller that used an API key or a console login also needs that credential to be valid.
     match &caller.credential {
         // Logging out twice succeeds, so that the request can be retried if its reply is lost.

@@ -428,6 +428,8 @@ decision::stored! {
         7 writes_cache: bool,
         /// Whether those entries may have a lifetime of an hour or more.
         8 writes_long_cache: bool,
+        /// Whether the call is [exclusive](crate::row::CallOwner::is_exclusive).
+        10 is_exclusive: bool,
     }
 
     /// Extends the budget holds for calls that are still running.
@@ -438,10 +440,17 @@ decision::stored! {
         1 session: SessionId,
         /// The request IDs of the calls.
         2 calls: Vec<RequestId>,
+        /// The attempt token of the calls, which exclusive calls require.
+        3 attempt: Option<AttemptToken>,
     }
 }
 
 impl PreExec {
+    /// Returns whether the call is [exclusive](crate::row::CallOwner::is_exclusive).
+    pub fn is_exclusive(&self) -> bool {
+        self.model_call.as_ref().is_some_and(|call| call.is_exclusive)
+    }
+
     /// Returns a call with inspectable parameters and no optional fields. Its nonce is its number.
     pub fn new(
         by: Principal,

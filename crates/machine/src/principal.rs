@@ -26,6 +26,9 @@ decision::stored! {
         /// number and its public key. It is `None` for agents, whose commands must stay small.
         /// For a service token, these are all keys of its issuer and a key for the token itself.
         5 certificate_keys: Option<Vec<String>>,
+        /// The identity of the LLM proxy that sent the command. It equals `name` if the proxy acts
+        /// for itself, and not for the holder of an API key.
+        6 proxy: Option<String>,
     }
 
     /// A set of agents within one organization.
@@ -72,6 +75,7 @@ impl Principal {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         }
     }
 
@@ -84,6 +88,7 @@ impl Principal {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         }
     }
 
@@ -97,7 +102,14 @@ impl Principal {
 
     /// Iterates over the keys whose revocation applies to this principal.
     pub fn revocation_keys(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.name).chain(self.certificate_keys.iter().flatten())
+        std::iter::once(&self.name)
+            .chain(self.certificate_keys.iter().flatten())
+            .chain(&self.proxy)
+    }
+
+    /// Returns whether the caller is an LLM proxy that acts for itself.
+    pub fn is_proxy(&self) -> bool {
+        self.proxy.as_ref() == Some(&self.name)
     }
 
     /// Returns the delegated session whose credential the caller presented, if it did.

@@ -156,6 +156,8 @@ decision::stored! {
              budget_usd, policy_keys, ticket_ttl_seconds, tools, workspace, polling_tools and ignore_subagents unchanged"
         )]
         132 OperatorSetting(GuardScope),
+        #[error("call {1} of session/{0}: only the party that made the call can report it or renew its hold")]
+        133 NotCallOwner(SessionId, u64),
     }
 
     /// The reason why an admin command has no valid proof that its user signed it.

@@ -52,7 +52,7 @@ use audit::signed_command::TrustStore;
 use audit::{KeyRing, Seal};
 pub use audit_usage::AuditUsage;
 pub use budget_hold::Hold;
-pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, LISTED_REPORTS_MAX, Phase};
+pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, CallOwner, LISTED_REPORTS_MAX, Phase};
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};

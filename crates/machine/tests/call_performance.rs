@@ -126,6 +126,7 @@ fn bot() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 
@@ -137,6 +138,7 @@ fn root() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

@@ -85,6 +85,7 @@ fn principal(name: &str, agents: &[&str]) -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

@@ -52,6 +52,7 @@ fn principal(organization: Option<&str>) -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

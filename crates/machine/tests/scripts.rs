@@ -503,6 +503,7 @@ impl Script {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         })
     }
 }

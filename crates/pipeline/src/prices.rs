@@ -46,6 +46,8 @@ const KNOWN_TIERS: [&str; 11] = [
 /// The cost of a web search by a model that is not in the table. It is the highest common price.
 const FALLBACK_SEARCH_USD: f64 = 0.035;
 const MILLION: u64 = 1_000_000;
+/// The largest common context window in tokens, which the table often rounds down to a million.
+const LARGE_CONTEXT_WINDOW: u64 = 1_050_000;
 
 /// The list prices of language models.
 #[derive(Debug)]
@@ -139,6 +141,28 @@ impl PriceTable {
             (!cost.is_zero() || entry.is_free()).then_some(cost)
         });
         self.to_quote(model, entry.as_ref(), cost, &options)
+    }
+
+    /// Returns the most input tokens that a model accepts. A model whose context window the table
+    /// does not list is assumed to have a large one.
+    pub fn context_window(&self, model: &str, provider: &str) -> u64 {
+        // A request header can extend the listed window of Claude Sonnet 4.
+        let entry = self
+            .find(model, provider)
+            .filter(|entry| !entry.id.contains("sonnet-4"));
+        let listed = entry.and_then(|entry| {
+            let provider = entry
+                .calculator
+                .providers()
+                .find(|provider| provider.id() == entry.provider)?;
+            provider
+                .models()
+                .find(|model| model.id() == entry.id)?
+                .context_window()
+        });
+        listed
+            .filter(|window| *window != MILLION)
+            .unwrap_or(LARGE_CONTEXT_WINDOW)
     }
 
     fn to_quote(

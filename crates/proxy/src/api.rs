@@ -18,6 +18,7 @@ mod messages;
 mod request;
 mod responses;
 mod sse;
+mod stored_objects;
 #[cfg(test)]
 mod tests;
 mod tool;
@@ -31,7 +32,7 @@ pub use self::json::{InvalidJson, Json};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
 pub use self::responses::add_missing_tool_result;
 pub use self::tool::{ToolCall, ToolResult, ToolVerdict};
-pub use self::usage::Usage;
+pub use self::usage::{Ending, Usage};
 
 /// An API whose requests the proxy can meter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,6 +102,14 @@ pub fn route(method: &str, path: &str) -> Route {
         },
         _ => Route::Unsupported,
     }
+}
+
+/// Returns the value of [`Request::stored_objects`] for the body of a free request.
+///
+/// # Errors
+/// Fails if the body is not an acceptable JSON object.
+pub fn stored_objects(body: &[u8]) -> Result<Vec<decision::Digest>, InvalidRequest> {
+    Ok(stored_objects::referenced(&Json::parse(body)?))
 }
 
 impl Api {

@@ -7,5 +7,6 @@ pub mod hold;
 pub mod interrupts;
 pub mod reports;
 pub mod sessions;
+pub mod tenants;
 pub mod tool_calls;
 mod verdicts;

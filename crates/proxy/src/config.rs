@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use decision::OrganizationId;
 use serde::Deserialize;
 
 use crate::api::Provider;
@@ -12,7 +13,7 @@ use crate::api::Provider;
 /// The names that an upstream cannot have, because they are the first segment of other paths.
 const RESERVED_NAMES: [&str; 6] = ["v1", "v1alpha", "v1beta", "livez", "readyz", "metrics"];
 /// The highest value of `max_request_bytes`. Several such requests must fit in memory.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
+const REQUEST_BYTES_MAX: usize = 128 << 20;
 
 /// The settings of a proxy.
 #[derive(Debug, Clone)]
@@ -21,6 +22,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The certificate with which the proxy serves HTTPS instead of HTTP.
     pub tls: Option<TlsFiles>,
+    /// Whether the proxy presents its own certificate to the cluster.
+    pub has_certificate: bool,
     /// The servers that requests are forwarded to. The first one of each API is its default.
     pub upstreams: Vec<Upstream>,
     /// Whether each tool call in a response needs a verdict before the client receives it.
@@ -66,6 +69,8 @@ pub struct Upstream {
     pub url: String,
     /// The provider key to substitute. If it is `None`, the client's own credential is forwarded.
     pub api_key: Option<Secret>,
+    /// The organizations that may use this upstream, or `None` for all.
+    pub organizations: Option<Vec<OrganizationId>>,
     /// The provider's ID in the price table.
     pub price_provider: String,
     /// The CA certificates for verifying the server, instead of the system's.
@@ -73,7 +78,7 @@ pub struct Upstream {
 }
 
 /// A credential. `Debug` does not show it.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 /// The reason why a proxy cannot start.
@@ -108,6 +113,7 @@ impl Default for Config {
         Self {
             listen: (Ipv4Addr::LOCALHOST, 4000).into(),
             tls: None,
+            has_certificate: false,
             upstreams: PROVIDERS.map(upstream).into(),
             check_tool_calls: true,
             default_max_output_tokens: 16_384,
@@ -161,6 +167,17 @@ impl Config {
                     .find_map(|name| Secret::from_trimmed(&read_env(name)?));
             }
         }
+        let organizations = file
+            .organizations
+            .as_deref()
+            .map(parse_organizations)
+            .transpose()?;
+        for upstream in upstreams
+            .iter_mut()
+            .filter(|upstream| upstream.organizations.is_none())
+        {
+            upstream.organizations.clone_from(&organizations);
+        }
         let shutdown_timeout = match file.shutdown_timeout {
             Some(text) => humantime::parse_duration(&text)
                 .map_err(|_| StartError::invalid("shutdown_timeout", "must be a duration such as \"25s\""))?,
@@ -172,6 +189,7 @@ impl Config {
                 cert: directory.join(tls.cert),
                 key: directory.join(tls.key),
             }),
+            has_certificate: false,
             upstreams,
             check_tool_calls: file.check_tool_calls.unwrap_or(defaults.check_tool_calls),
             default_max_output_tokens: file
@@ -181,6 +199,18 @@ impl Config {
             shutdown_timeout,
             traces: file.traces,
         })
+    }
+
+    /// Returns whether several organizations use the provider key of an upstream, through that
+    /// upstream or through others with the same key.
+    pub(crate) fn shares_key(&self, upstream: &Upstream) -> bool {
+        let mut same_key = self
+            .upstreams
+            .iter()
+            .filter(|other| other.api_key == upstream.api_key);
+        let has_one_user = upstream.organizations.as_ref().is_some_and(|ids| ids.len() == 1)
+            && same_key.all(|other| other.organizations == upstream.organizations);
+        upstream.api_key.is_some() && !has_one_user
     }
 
     /// Checks the limits and the names. URLs and certificates are checked when they are loaded.
@@ -244,9 +274,16 @@ impl Upstream {
             provider,
             url: url.to_owned(),
             api_key: None,
+            organizations: None,
             price_provider: price_provider.to_owned(),
             ca: None,
         }
+    }
+
+    /// Returns whether an organization may use this upstream.
+    pub(crate) fn serves(&self, organization: &str) -> bool {
+        let listed = self.organizations.as_ref();
+        listed.is_none_or(|ids| ids.iter().any(|id| id.as_str() == organization))
     }
 
     /// Returns the base URL of the provider's own service.
@@ -294,6 +331,7 @@ struct ConfigFile {
     max_request_bytes: Option<usize>,
     shutdown_timeout: Option<String>,
     traces: Option<Traces>,
+    organizations: Option<Vec<String>>,
     upstreams: Option<Vec<UpstreamSection>>,
 }
 
@@ -305,6 +343,7 @@ struct UpstreamSection {
     url: Option<String>,
     api_key_env: Option<String>,
     api_key_file: Option<PathBuf>,
+    organizations: Option<Vec<String>>,
     price_provider: Option<String>,
     ca: Option<PathBuf>,
 }
@@ -344,11 +383,29 @@ impl UpstreamSection {
         let defaults = Upstream::new(&self.name, provider, url);
         Ok(Upstream {
             api_key,
+            organizations: self
+                .organizations
+                .as_deref()
+                .map(parse_organizations)
+                .transpose()?,
             price_provider: self.price_provider.unwrap_or(defaults.price_provider),
             ca: self.ca.map(|ca| directory.join(ca)),
             ..defaults
         })
     }
+}
+
+fn parse_organizations(names: &[String]) -> Result<Vec<OrganizationId>, StartError> {
+    let ids: Option<Vec<_>> = names
+        .iter()
+        .map(|name| OrganizationId::parse(name).ok())
+        .collect();
+    ids.filter(|ids| !ids.is_empty()).ok_or_else(|| {
+        StartError::invalid(
+            "organizations",
+            "must list the IDs of one or more organizations, such as [\"acme\"]",
+        )
+    })
 }
 
 #[cfg(test)]

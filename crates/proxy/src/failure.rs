@@ -10,6 +10,8 @@ use hyper::StatusCode;
 use tonic::{Code, Status};
 use wire::proto::shackle::v1 as sp;
 
+use crate::api::Ending;
+
 /// The suggested delay before a retry if the cluster does not suggest one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -23,6 +25,8 @@ pub struct Failure {
     pub message: String,
     /// The time after which a retry may succeed, or `None` if the client should not retry.
     pub retry_after: Option<Duration>,
+    /// Who is responsible if this failure cuts a response. It is the caller unless that is ruled out.
+    pub ending: Ending,
 }
 
 impl Failure {
@@ -34,7 +38,12 @@ impl Failure {
             code: code.to_owned(),
             message: message.into(),
             retry_after: is_temporary.then_some(RETRY_AFTER),
+            ending: Ending::ByCaller,
         }
+    }
+
+    pub fn with_ending(self, ending: Ending) -> Self {
+        Self { ending, ..self }
     }
 
     pub fn invalid_request(reason: impl std::fmt::Display) -> Self {
@@ -50,11 +59,12 @@ impl Failure {
     pub fn upstream(name: &str, code: &str, reason: impl std::fmt::Display) -> Self {
         tracing::warn!(upstream = name, code, %reason, "the upstream request failed");
         let message = format!("Haltgate's request to the upstream `{name}` failed: {reason}.");
-        Self::new(StatusCode::BAD_GATEWAY, code, message)
+        Self::new(StatusCode::BAD_GATEWAY, code, message).with_ending(Ending::ByProvider)
     }
 
     pub fn overloaded() -> Self {
-        let message = "The Haltgate proxy is overloaded. Try again later.";
+        let message = "This API key or its organization has used up its share of the Haltgate proxy's capacity. \
+                       Try again when its other requests have finished.";
         Self::unavailable("proxy_unavailable", message)
     }
 
@@ -116,7 +126,8 @@ impl From<Status> for Failure {
         let status = match error.code() {
             Code::Unauthenticated => {
                 let message = format!("Haltgate rejected the API key: {}.", error.message());
-                return Self::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message);
+                return Self::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
+                    .with_ending(Ending::ByOperator);
             }
             _ if detail.code == "MESSAGE_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
             Code::PermissionDenied => StatusCode::FORBIDDEN,

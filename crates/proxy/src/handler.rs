@@ -11,6 +11,7 @@ use hyper::{Method, Request, StatusCode};
 use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
+use crate::api;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
@@ -94,15 +95,50 @@ async fn forward<'a>(
         shutdown_deadline: state.shutdown_deadline.child_token(),
         stop: None,
     };
+    let pending = state
+        .pending_work
+        .reserve(state.sessions.key(&caller)?.consumer(), 1)?;
     // The session comes first, so that a caller without a valid key cannot use up the memory.
-    let session = interrupts.guard(state.sessions.get(&caller, None)).await?;
+    let session = interrupts
+        .guard(Box::pin(state.sessions.get(&caller, None)))
+        .await?;
+    // The key's organization may not have been known before.
+    drop(pending);
+    let _pending = state.pending_work.reserve(session.key.consumer(), 1)?;
+    let (upstream, organization) = (&forwarder.upstream, &session.organization);
+    if !upstream.serves(&organization.id) {
+        let message = format!(
+            "The organization {} may not use the upstream `{}`. Ask the operator of this Haltgate proxy for access.",
+            organization.id, upstream.name
+        );
+        return Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            "upstream_not_allowed",
+            message,
+        ));
+    }
     let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
-    let memory = state.body_memory.pools(session.identity);
+    // For a small metered request, the verdict is early enough to reveal a halt.
+    if target.api.is_none() || !inbound::is_small(unread) {
+        // A disconnect does not cancel this, because a node closes a connection with many resets.
+        let checked = Box::pin(check_not_halted(&session)).await;
+        if let (Some(_), Err(failure)) = (target.api, &checked) {
+            state.totals.record_failure(&failure.code);
+        }
+        checked?;
+    }
+    let memory = state.body_memory.reserve(session.key.consumer(), 0)?;
     let read = inbound::read_body(unread, state.config.max_request_bytes, memory);
     let body = interrupts.guard(read).await?;
     *incoming = None;
     let Some(api) = target.api else {
-        let work = forward_free(forwarder, &session, (head, body), &target.path, reply);
+        if head.method == Method::POST && state.config.shares_key(upstream) {
+            let objects = body
+                .parse(&organization.parsers, |bytes| api::stored_objects(&bytes))
+                .await?;
+            organization.check_stored_objects(&upstream.name, &objects)?;
+        }
+        let work = forward_free(forwarder, (head, body), &target.path, reply);
         return interrupts.guard(Box::pin(work)).await;
     };
     let call = ModelCall {
@@ -114,6 +150,7 @@ async fn forward<'a>(
         reply,
         interrupts,
         is_denied: false,
+        client_delay: Duration::ZERO,
     };
     Box::pin(call.run(api, session, (head, body), &target.path)).await
 }
@@ -142,15 +179,9 @@ fn route(state: &State, head: &Parts, reply: &mut Reply) -> Result<(Target, Call
     Ok((target, caller))
 }
 
-/// Forwards a request that the provider does not bill, such as one that counts tokens.
-async fn forward_free(
-    forwarder: &Forwarder,
-    session: &Session,
-    (head, body): (Parts, RequestBody),
-    path: &str,
-    reply: &mut Reply,
-) -> Result<(), Failure> {
-    // The session may come from the cache. A heartbeat checks the key again and reveals a halt.
+/// Fails if the session is halted. This also checks the key again, because the session may come from
+/// the cache.
+async fn check_not_halted(session: &Session) -> Result<(), Failure> {
     let heartbeat = sp::Heartbeat {
         session_id: session.id.clone(),
         ..sp::Heartbeat::default()
@@ -159,6 +190,16 @@ async fn forward_free(
     if status.halted {
         return Err(Failure::stopped("run_halted", &status.halt_reason));
     }
+    Ok(())
+}
+
+/// Forwards a request that the provider does not bill, such as one that counts tokens.
+async fn forward_free(
+    forwarder: &Forwarder,
+    (head, body): (Parts, RequestBody),
+    path: &str,
+    reply: &mut Reply,
+) -> Result<(), Failure> {
     let response = forwarder.send(head, path, &PendingBody::new(body)).await?;
     forwarder.copy_head(&response, reply);
     reply.finish(forwarder.read_unmetered(response).await?);

@@ -11,6 +11,7 @@
 #![deny(missing_docs)]
 
 pub mod api;
+mod capacity;
 mod cluster;
 mod config;
 mod failure;

@@ -1,6 +1,9 @@
 //! Takes a metered request from its hold to its settlement.
 //!
 //! Every path through this module that has obtained a hold reports exactly one outcome for it.
+//!
+//! Once the provider has a request, the proxy reads the response to its end even if the client
+//! disconnects, because only the provider's usage is certain to match the bill.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,11 +16,11 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{self, Api, InvalidRequest, ResponseFilter, ToolCall, ToolVerdict, Usage};
+use crate::api::{self, Api, Ending, ResponseFilter, ToolCall, ToolVerdict};
 use crate::cluster::hold::{self, Hold, Holds};
 use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::sessions::Session;
-use crate::cluster::tool_calls::{AllowedCall, ToolCalls};
+use crate::cluster::tool_calls::{AllowedCall, RESULTS_MAX, ToolCalls};
 use crate::failure::Failure;
 use crate::http::forwarder::{Forwarder, PendingBody};
 use crate::http::inbound::{Caller, RequestBody};
@@ -32,8 +35,9 @@ const CLIENT_STALL_MAX: Duration = Duration::from_secs(300);
 /// How long the proxy waits for the end of a stream after its final event, so that it can reuse the
 /// connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size above which a body is parsed on another thread, so that it does not delay streams.
-const INLINE_PARSE_BYTES_MAX: usize = 128 << 10;
+/// The total wait for a client after which it counts as slow. The provider may then be far ahead of
+/// the proxy, or may drop the connection because of the client.
+const SLOW_CLIENT_DELAY: Duration = Duration::from_secs(2);
 /// The most results of denied tool calls that the proxy adds to one request. Each one takes another
 /// request to the provider.
 const ADDED_RESULTS_MAX: usize = 32;
@@ -50,6 +54,8 @@ pub struct ModelCall<'a> {
     pub span: Span,
     /// Whether the request was counted as a denial, so that it does not also count as a failure.
     pub is_denied: bool,
+    /// The total time for which the proxy has waited for the client to read.
+    pub client_delay: Duration,
 }
 
 impl<'a> ModelCall<'a> {
@@ -81,16 +87,27 @@ impl<'a> ModelCall<'a> {
         (head, mut body): (Parts, RequestBody),
         path: &str,
     ) -> Result<(), Failure> {
-        let (bytes, owned_path) = (body.bytes.clone(), path.to_owned());
+        let (organization, owned_path) = (Arc::clone(&session.organization), path.to_owned());
         let query = head.uri.query().unwrap_or_default().to_owned();
-        let mut request = parse(bytes.len(), move || {
-            api::Request::parse(api, &owned_path, &query, &bytes)
-        })
-        .await?;
+        let mut request = body
+            .parse(&organization.parsers, move |bytes| {
+                api::Request::parse(api, &owned_path, &query, &bytes)
+            })
+            .await?;
+        let upstream = &self.forwarder.upstream;
+        let shares_key = self.state.config.shares_key(upstream);
+        if shares_key {
+            organization.check_stored_objects(&upstream.name, &request.stored_objects)?;
+        }
         let hold = Box::pin(self.reserve(session, &mut request)).await?;
 
-        let (bytes, limit, original) = (body.bytes.clone(), hold.max_output_tokens, request.clone());
-        match parse(bytes.len(), move || original.upstream_body(bytes, limit)).await {
+        let (limit, original) = (hold.max_output_tokens, request.clone());
+        match body
+            .parse(&organization.parsers, move |bytes| {
+                original.upstream_body(bytes, limit)
+            })
+            .await
+        {
             Ok(bytes) => body.bytes = bytes,
             Err(failure) => {
                 self.release(&hold).await;
@@ -112,27 +129,24 @@ impl<'a> ModelCall<'a> {
         self.reply
             .headers
             .insert("x-haltgate-max-output-tokens", limit.into());
-        // An estimate of hidden output is far too high for most streams, so the proxy reads such a
-        // stream to its end even if the client has gone.
-        let needs_usage = is_event_stream && request.may_hide_output();
         let relay = Box::pin(relay(
             self.forwarder,
             response,
             is_event_stream,
-            needs_usage,
+            &mut self.client_delay,
             &mut filter,
             self.reply,
         ));
-        let relayed = match needs_usage {
-            true => renewing(&hold, self.interrupts.guard_without_client(relay)).await,
-            false => renewing(&hold, self.interrupts.guard(relay)).await,
-        };
+        let relayed = renewing(&hold, self.interrupts.guard_without_client(relay)).await;
+        if shares_key {
+            organization.add_stored_objects(&upstream.name, filter.stored_objects());
+        }
         let calls = match relayed {
             Ok(calls) => calls,
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
         // The client's next request must see the new balance, so this precedes the last byte.
-        self.settle(&hold, filter.usage(hold.age()), true).await;
+        self.settle(&hold, &filter, None).await;
         Box::pin(self.deliver(&hold.session, filter, &calls)).await
     }
 
@@ -141,6 +155,9 @@ impl<'a> ModelCall<'a> {
         let state = self.state;
         let results = std::mem::take(&mut request.tool_results);
         if state.config.check_tool_calls {
+            let _pending = state
+                .pending_work
+                .reserve(session.key.consumer(), results.len().min(RESULTS_MAX))?;
             self.tool_calls(&session).report_results(results).await;
         }
         let default_limit = state.config.default_max_output_tokens;
@@ -189,8 +206,12 @@ impl<'a> ModelCall<'a> {
             let may_resend = may_lack_results && added_results < ADDED_RESULTS_MAX;
             let copy = may_resend.then(|| (head.clone(), body.clone()));
             let pending = PendingBody::new(body);
-            let send = self.forwarder.send(head, path, &pending);
-            let response = match renewing(hold, self.interrupts.guard(send)).await {
+            let is_wanted = self.interrupts.check();
+            let send = async {
+                is_wanted?;
+                self.forwarder.send(head, path, &pending).await
+            };
+            let response = match renewing(hold, self.interrupts.guard_without_client(Box::pin(send))).await {
                 Ok(response) => response,
                 Err(failure) if pending.withdraw() => {
                     self.release(hold).await;
@@ -210,9 +231,9 @@ impl<'a> ModelCall<'a> {
             let error = renewing(hold, self.interrupts.guard(read)).await;
             if let (StatusCode::BAD_REQUEST, Ok(error), Some(copy)) = (self.reply.status, &error, copy) {
                 (head, body) = copy;
-                let (bytes, error) = (body.bytes.clone(), error.clone());
-                let add_result = move || Ok(api::add_missing_tool_result(&bytes, &error));
-                if let Ok(Some(bytes)) = parse(body.bytes.len(), add_result).await {
+                let error = error.clone();
+                let add_result = move |bytes: Bytes| Ok(api::add_missing_tool_result(&bytes, &error));
+                if let Ok(Some(bytes)) = body.parse(&hold.session.organization.parsers, add_result).await {
                     body.bytes = bytes;
                     added_results += 1;
                     continue;
@@ -254,7 +275,14 @@ impl<'a> ModelCall<'a> {
         let failure = match verdicts {
             Ok(verdicts) => {
                 tool_calls.expect_results(&allowed);
-                if self.reply.finish(filter.release(&verdicts)) {
+                let rest = filter.release(&verdicts);
+                // A tool call must not change after its verdict.
+                let rest = if calls.is_empty() {
+                    self.forwarder.mask_key(rest)
+                } else {
+                    rest
+                };
+                if self.reply.finish(rest) {
                     return Ok(());
                 }
                 interrupts::disconnected()
@@ -271,7 +299,7 @@ impl<'a> ModelCall<'a> {
 
     /// Cuts the response to a request that the provider has received, and charges its usage so far.
     async fn abort(&mut self, hold: &Hold, filter: &ResponseFilter, failure: Failure) -> Failure {
-        let settled = self.settle(hold, filter.usage(hold.age()), false);
+        let settled = self.settle(hold, filter, Some(&failure));
         // A client retries after a failure of the upstream, and must then see the new balance. A
         // stop must not wait for the cluster.
         if failure.status == StatusCode::BAD_GATEWAY {
@@ -283,12 +311,22 @@ impl<'a> ModelCall<'a> {
     }
 
     /// Starts to report the usage. The returned future waits for the report.
-    fn settle(&mut self, hold: &Hold, usage: Usage, is_complete: bool) -> impl Future<Output = ()> + use<> {
+    fn settle(
+        &mut self,
+        hold: &Hold,
+        filter: &ResponseFilter,
+        failure: Option<&Failure>,
+    ) -> impl Future<Output = ()> + use<> {
+        let ending = match self.client_delay < SLOW_CLIENT_DELAY {
+            true => failure.map_or(Ending::ByProvider, |failure| failure.ending),
+            false => Ending::ByCaller,
+        };
+        let usage = filter.usage(hold.age(), ending, hold.context_window);
         self.span.record_usage(&usage);
         if hold.has_shortened(&usage) {
             self.state.totals.record_shortened();
         }
-        let report = hold.used(&usage, is_complete);
+        let report = hold.used(&usage, failure.is_none());
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
@@ -300,12 +338,14 @@ impl<'a> ModelCall<'a> {
         };
         self.state
             .reporter
-            .send_then(&hold.session.client, report, record)
+            .send_then(&hold.session.settlement_client, report, record)
     }
 
     /// Releases the hold of a request that the provider has rejected or never received.
     fn release(&self, hold: &Hold) -> impl Future<Output = ()> + use<> {
-        self.state.reporter.send(&hold.session.client, hold.not_started())
+        self.state
+            .reporter
+            .send(&hold.session.settlement_client, hold.not_started())
     }
 
     fn tool_calls<'b>(&self, session: &'b Session) -> ToolCalls<'b>
@@ -322,20 +362,6 @@ impl<'a> ModelCall<'a> {
     }
 }
 
-/// Runs a function that parses a request body of `length` bytes.
-async fn parse<T: Send + 'static>(
-    length: usize,
-    work: impl FnOnce() -> Result<T, InvalidRequest> + Send + 'static,
-) -> Result<T, Failure> {
-    let result = match length <= INLINE_PARSE_BYTES_MAX {
-        true => work(),
-        false => tokio::task::spawn_blocking(work)
-            .await
-            .map_err(|_| Failure::internal())?,
-    };
-    result.map_err(Failure::invalid_request)
-}
-
 /// Renews `hold` until `work` completes.
 async fn renewing<T>(hold: &Hold, work: impl Future<Output = T>) -> T {
     tokio::select! {
@@ -350,7 +376,7 @@ async fn relay(
     forwarder: &Forwarder,
     mut response: reqwest::Response,
     is_event_stream: bool,
-    needs_usage: bool,
+    client_delay: &mut Duration,
     filter: &mut ResponseFilter,
     reply: &mut Reply,
 ) -> Result<Vec<ToolCall>, Failure> {
@@ -367,16 +393,18 @@ async fn relay(
     while let Some(chunk) = response.chunk().await.map_err(|error| forwarder.failure(error))? {
         let mut output = filter
             .feed(&chunk)
-            .map_err(|error| forwarder.invalid_response(error))?;
+            .map_err(|error| forwarder.rejected_response(error))?;
         if output.is_empty() && is_event_stream && last_write.elapsed() >= KEEP_ALIVE_INTERVAL {
             output = filter.keep_alive();
         }
         if !output.is_empty() {
-            if timeout(CLIENT_STALL_MAX, reply.send(output)).await.is_err() {
+            // If the request is cut during this wait, the client counts as slow.
+            let (earlier_delay, started) =
+                (std::mem::replace(client_delay, SLOW_CLIENT_DELAY), Instant::now());
+            let sent = timeout(CLIENT_STALL_MAX, reply.send(forwarder.mask_key(output))).await;
+            *client_delay = earlier_delay + started.elapsed();
+            if sent.is_err() {
                 let failure = interrupts::disconnected();
-                if !needs_usage {
-                    return Err(failure);
-                }
                 reply.cut(&failure, filter.error_event(&failure.code, &failure.message));
                 reply.disconnected.cancel();
             }
@@ -388,7 +416,9 @@ async fn relay(
             break;
         }
     }
-    filter.finish().map_err(|error| forwarder.invalid_response(error))
+    filter
+        .finish()
+        .map_err(|error| forwarder.rejected_response(error))
 }
 
 /// Obtains the verdicts for `calls` in order, and adds the allowed ones to `allowed`.

@@ -5,19 +5,21 @@ use decision::Digest;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::capacity::Pool;
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::{Delegation, Sessions, SingleRun};
 use crate::cluster::tool_calls::DeliveredCalls;
 use crate::config::{Config, StartError};
 use crate::http::forwarder::Forwarder;
-use crate::http::inbound::BodyMemory;
+use crate::http::inbound::BODY_MEMORY_BYTES;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::spans::Spans;
 use crate::telemetry::totals::TotalsHandle;
 
-/// The total size of the request bodies that have not been forwarded yet.
-const BODY_MEMORY_BYTES: usize = 1 << 30;
+/// The total number of open requests, and of the tool results in them that are being reported. It
+/// equals the number of client connections, so that one organization's requests cannot occupy all.
+const PENDING_WORK_MAX: usize = 8_192;
 
 pub struct State {
     pub config: Config,
@@ -34,7 +36,8 @@ pub struct State {
     pub halt_watch: HaltWatch,
     pub reporter: Reporter,
     pub delivered_calls: DeliveredCalls,
-    pub body_memory: BodyMemory,
+    pub body_memory: Pool,
+    pub pending_work: Pool,
     pub metrics: Metrics,
     pub spans: Spans,
     pub totals: TotalsHandle,
@@ -64,8 +67,12 @@ impl State {
                 .map(|run| run.project_dir.clone())
                 .unwrap_or_default(),
             delegation: single_run.as_ref().and_then(|run| run.delegation.clone()),
-            sessions: Sessions::new(client.clone(), single_run.map(|run| run.registration))
-                .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
+            sessions: Sessions::new(
+                client.clone(),
+                config.has_certificate,
+                single_run.map(|run| run.registration),
+            )
+            .map_err(|error| StartError::invalid("the cluster's credentials", error))?,
             halt_watch: HaltWatch::default(),
             reporter: Reporter::new(
                 tasks.clone(),
@@ -73,7 +80,8 @@ impl State {
                 metrics.lost_reports.clone(),
             ),
             delivered_calls: DeliveredCalls::default(),
-            body_memory: BodyMemory::new(BODY_MEMORY_BYTES),
+            body_memory: Pool::new(BODY_MEMORY_BYTES),
+            pending_work: Pool::new(PENDING_WORK_MAX),
             spans: Spans::new(config.traces.as_ref())?,
             totals: TotalsHandle::default(),
             config,

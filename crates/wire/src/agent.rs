@@ -407,6 +407,8 @@ pub struct ParsedHeartbeat {
     pub reported_remaining: NanoUsd,
     /// The request IDs of the calls whose holds are to be renewed.
     pub renew_holds: Vec<RequestId>,
+    /// The attempt token of those calls.
+    pub attempt: Option<AttemptToken>,
 }
 
 /// Parses a tool name, and rejects names that could be confused with another name.
@@ -477,6 +479,7 @@ pub fn heartbeat(message: &proto::Heartbeat) -> Result<ParsedHeartbeat, Validati
         session: session_id(&message.session_id)?,
         reported_remaining: money::signed("local_budget_remaining", message.local_budget_remaining)?,
         renew_holds: renewed.collect::<Result<_, _>>()?,
+        attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
     })
 }
 
@@ -506,6 +509,7 @@ pub fn session_id(text: &str) -> Result<SessionId, ValidationError> {
 
 /// Builds the response to a Register request.
 pub fn register_response(
+    register: &Register,
     registered: &Registered,
     negotiated: Version,
     daemon_version: &str,
@@ -516,6 +520,8 @@ pub fn register_response(
         negotiated_protocol: negotiated.to_string(),
         active_config: Some(effective_config(&registered.guard)),
         daemon_time_ns: nanoseconds(registered.position.time),
+        organization_id: register.organization.to_string(),
+        proxy: register.by.proxy.clone().unwrap_or_default(),
     }
 }
 
@@ -572,6 +578,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         audit_sequence: reply.position.sequence,
         request_id: String::new(),
         approval_expires_at_ns: 0,
+        context_window: 0,
         max_output_tokens: reply.max_output_tokens.unwrap_or(0),
         hold_ttl_ms: reply.hold_ttl.map_or(0, DurationNs::millis_rounded_up),
         await_report: reply.is_prerequisite.is_some(),

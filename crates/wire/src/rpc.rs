@@ -37,9 +37,9 @@ macro_rules! rpcs {
                 Register              Register            register(RegisterRequest)                        RegisterResponse              AGENTS          one
                 PreExec               PreExec             pre_exec(PreExecRequest)                         PreExecResponse               AGENTS          one
                 PreExecStream         PreExecStream       pre_exec_stream(PreExecRequest)                  PreExecResponse               AGENTS          both(PreExecStreamStream)
-                Multiplex             Multiplex           multiplex(MultiplexRequest)                      MultiplexResponse             AGENTS          both(MultiplexStream)
-                PostExec              PostExec            post_exec(PostExecNotification)                  Empty                         AGENTS          one
-                Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  AGENTS          one
+                Multiplex             Multiplex           multiplex(MultiplexRequest)                      MultiplexResponse             SETTLE          both(MultiplexStream)
+                PostExec              PostExec            post_exec(PostExecNotification)                  Empty                         SETTLE          one
+                Heartbeat             Heartbeat           heartbeat(Heartbeat)                             HeartbeatAck                  SETTLE          one
                 GetSessionState       GetSessionState     get_session_state(GetSessionStateRequest)        SessionState                  AGENTS          one
                 EndSession            EndSession          end_session(EndSessionRequest)                   EndSessionResponse            AGENTS          one
                 Delegate              Delegate            delegate(DelegateRequest)                        DelegateResponse              AGENTS          one

@@ -58,6 +58,7 @@ fn caller() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

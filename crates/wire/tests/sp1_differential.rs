@@ -493,6 +493,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         labels_added: false,
         attempt: None,
         allowed_under: None,
+        owner: None,
         succeeded: None,
         supervision: None,
     };
@@ -556,6 +557,7 @@ fn bot() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

@@ -86,7 +86,11 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
         extraEnv=[{"name": "HALTGATE_NODE_NAME", "value": "custom-name"}],
         podSecurityContext={"runAsUser": 1234, "runAsGroup": 1234, "fsGroup": 1234},
         provisioning={"organizations": {"acme": {"budget": 123}}},
-        proxy={"enabled": True},
+        proxy={
+            "enabled": True,
+            "config": '[[upstreams]]\nname = "openai"\napi = "openai"\nurl = "http://127.0.0.1:1"\napi_key_env = "KEY"',
+            "extraEnv": [{"name": "KEY", "value": "sk-provider"}],
+        },
     )
     pod = release.get("pod/gate-1")
     assert (pod["metadata"]["labels"]["team"], pod["metadata"]["annotations"]["owner"]) == ("a", "b")
@@ -95,6 +99,9 @@ def test_custom_values_with_provisioning_and_the_proxy(release):
     release.wait_for_log("gate-1", "custom-name")
     assert "123.00" in release.run("kubectl exec deploy/gate-controller -- haltgate budget show org/acme")
     release.run(f"curl -fsS http://{release.address('gate-proxy')}:4000/readyz")
+    # The proxy tries its upstream only after the cluster has accepted its certificate and the key.
+    key = "$(kubectl exec deploy/gate-controller -- haltgate api-key issue org/acme/agent/a)"
+    assert "upstream_unavailable" in release.run(f'curl -sS -H "x-api-key: {key}" http://{release.address("gate-proxy")}:4000/v1/models')
 
 
 def test_own_certificates(release):

@@ -105,6 +105,8 @@ class Reply:
     fault: Fault | None = None
     """`disconnect` drops the connection, `truncate` ends the body early but properly, and `stall`
     waits until the client disconnects."""
+    error: str = "scripted error"
+    """The message of the fault `error_event`."""
     fault_after: int | None = None
     """The number of events before the fault or the gate. The default is after the first text."""
 
@@ -480,8 +482,8 @@ class _Answer:
 
     def error_event(self) -> bytes:
         if self.request.api != "responses":
-            return self._event(_error(self.request.api, 500, "scripted error"))
-        error = {"code": "server_error", "message": "scripted error"}
+            return self._event(_error(self.request.api, 500, self.reply.error))
+        error = {"code": "server_error", "message": self.reply.error}
         response: Json = {**self._responses_body(), "status": "failed", "output": [], "usage": None}
         return self._event({"type": "response.failed", "response": {**response, "error": error}})
 

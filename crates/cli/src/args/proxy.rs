@@ -23,4 +23,11 @@ pub struct Proxy {
     /// CA certificates for verifying the nodes (PEM). Not needed for a Unix socket.
     #[arg(long, env = "HALTGATE_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
+    /// The proxy's own certificate (PEM), which it needs if it has a provider key. That of a
+    /// development node is found automatically.
+    #[arg(long, env = "HALTGATE_PROXY_CERT", value_name = "FILE", requires = "key")]
+    pub cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM).
+    #[arg(long, env = "HALTGATE_PROXY_KEY", value_name = "FILE", requires = "cert")]
+    pub key: Option<PathBuf>,
 }

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use client::Client;
+use client::{Client, Credentials};
+use daemon::identity::Identity;
 use logging::LogFormat;
 use proxy::{Config, Proxy, StartError};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args;
+use crate::command::development::dev_node::client_credentials;
 use crate::error::CliError;
 use crate::output;
 
 /// The timeout of a request to the cluster, including its retries. It covers a leader election.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+const CERTIFICATE_HINT: &str = "issue one with `haltgate pki issue org/ORG/proxy/NAME --dir CA_DIR --name llm-proxy`, \
+    or for `cluster/proxy/NAME` to serve several organizations, and pass it with `--cert` and `--key`";
 
 /// Serves requests until SIGINT or SIGTERM.
 pub async fn run(args: args::Proxy) -> Result<(), CliError> {
@@ -28,8 +32,7 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
             "set HALTGATE_URL and HALTGATE_CA; for a node created by `haltgate dev`, run `. DIR/agent-env`";
         return Err(CliError::usage("the proxy needs the URL and the CA file of a cluster").with_hint(hint));
     }
-    let client = Client::connect(&args.url, &args.ca.unwrap_or_default()).map_err(CliError::usage)?;
-    let client = client.timeout(CLUSTER_TIMEOUT);
+    let client = connect(&args, &mut config)?.timeout(CLUSTER_TIMEOUT);
     // Only the proxy's own messages are logged, because those of the HTTP libraries contain URLs.
     logging::init("proxy=info", LogFormat::Text).map_err(CliError::failure)?;
     logging::capture_diagnostics(LogFormat::Text);
@@ -50,6 +53,52 @@ pub async fn run(args: args::Proxy) -> Result<(), CliError> {
     };
     proxy.serve(shutdown).await;
     Ok(())
+}
+
+/// Creates the client for the cluster, and limits the upstreams to the organizations that the
+/// proxy's certificate permits.
+fn connect(args: &args::Proxy, config: &mut Config) -> Result<Client, CliError> {
+    let invalid = |message: &str| CliError::usage(message).with_hint(CERTIFICATE_HINT);
+    let ca = args.ca.clone().unwrap_or_default();
+    let has_provider_key = config.upstreams.iter().any(|upstream| upstream.api_key.is_some());
+    let credentials = match args.cert.clone().zip(args.key.clone()) {
+        Some((cert, key)) => Credentials { ca, cert, key },
+        // The directory of a development node contains both the CA file and a proxy certificate.
+        None if has_provider_key => ca
+            .parent()
+            .map(|dir| client_credentials(dir, "proxy"))
+            .filter(|credentials| credentials.cert.exists())
+            .ok_or_else(|| invalid("a proxy that has a provider key needs its own certificate"))?,
+        None => return Client::connect(&args.url, &ca).map_err(CliError::usage),
+    };
+    if let Some(url) = args.url.iter().find(|url| url.starts_with("unix://")) {
+        let message = format!("the proxy cannot present its certificate to {url}");
+        return Err(CliError::usage(message).with_hint("use the node's https:// URL"));
+    }
+    let (domain, name) = credentials.name()?;
+    let identity = Identity::from_uris(&domain, [&*format!("spiffe://{domain}/{name}")].into_iter());
+    let Ok(Identity::Proxy { organization, .. }) = identity else {
+        return Err(invalid(&format!(
+            "the certificate of {name} is not a proxy certificate"
+        )));
+    };
+    for upstream in &mut config.upstreams {
+        let (label, listed) = (&upstream.name, &mut upstream.organizations);
+        match &organization {
+            Some(own) if let Some(other) = listed.iter().flatten().find(|id| *id != own) => {
+                return Err(invalid(&format!(
+                    "the upstream `{label}` lists the organization {other}, which needs another certificate than {name}"
+                )));
+            }
+            Some(own) => *listed = Some(vec![own.clone()]),
+            None if listed.is_none() && upstream.api_key.is_some() => output::warning(&format!(
+                "every organization can use the provider key of the upstream `{label}`; to limit that, set `organizations`"
+            )),
+            None => {}
+        }
+    }
+    config.has_certificate = true;
+    Client::connect_as_proxy(&args.url, &credentials).map_err(CliError::usage)
 }
 
 fn start_error(error: StartError) -> CliError {

@@ -199,7 +199,9 @@ fn command(words: &[OsString], variables: Vec<(&str, String)>) -> Command {
     command.args(words).envs(variables);
     command
         .env_remove(APPROVER_CERT_VARIABLE)
-        .env_remove(APPROVER_KEY_VARIABLE);
+        .env_remove(APPROVER_KEY_VARIABLE)
+        .env_remove("HALTGATE_PROXY_CERT")
+        .env_remove("HALTGATE_PROXY_KEY");
     let certificate = Credentials {
         ca: PathBuf::new(),
         cert: variable("HALTGATE_CERT").unwrap_or_default().into(),

@@ -195,6 +195,7 @@ mod tests {
                 credential: None,
                 signature: None,
                 certificate_keys: None,
+                proxy: None,
             },
             session: session(agent),
         })

@@ -92,6 +92,7 @@ impl RequestContext {
             PresentedCredential::Token(id, token) | PresentedCredential::Delegation(id, token) => {
                 return Principal {
                     credential: Some(id.clone()),
+                    proxy: self.caller.proxy.clone(),
                     ..token.holder.clone()
                 };
             }
@@ -110,6 +111,7 @@ impl RequestContext {
             credential,
             signature: self.signature.clone(),
             certificate_keys: matches!(self.identity, Identity::User { .. }).then(|| keys.cloned().collect()),
+            proxy: principal.proxy.or_else(|| self.caller.proxy.clone()),
             ..principal
         }
     }

@@ -30,6 +30,7 @@ pub fn permits(identity: &Identity, rpc: Rpc, target: Target<'_>) -> bool {
     let allowed = allowed_roles(rpc);
     let has_role = match identity {
         Identity::Agent(..) | Identity::Sidecar { .. } => allowed.agents,
+        Identity::Proxy { .. } => allowed.proxies,
         Identity::User {
             organization, role, ..
         } => match organization {
@@ -67,6 +68,7 @@ pub fn describe_allowed(rpc: Rpc) -> String {
 /// The callers that may use an RPC. Agents and sidecars are limited to their own sessions.
 struct AllowedRoles {
     agents: bool,
+    proxies: bool,
     organization: &'static [Role],
     cluster: &'static [Role],
     nodes: bool,
@@ -76,6 +78,7 @@ use Role::{Admin, Approver, Auditor, Detector, Operator};
 
 const DENY_ALL: AllowedRoles = AllowedRoles {
     agents: false,
+    proxies: false,
     organization: &[],
     cluster: &[],
     nodes: false,
@@ -98,6 +101,11 @@ const fn cluster_users(cluster: &'static [Role]) -> AllowedRoles {
 const AGENTS: AllowedRoles = AllowedRoles {
     agents: true,
     ..DENY_ALL
+};
+/// Reporting calls and renewing holds, which an LLM proxy can also do without its caller's key.
+const SETTLE: AllowedRoles = AllowedRoles {
+    proxies: true,
+    ..AGENTS
 };
 /// Routine operations, such as engaging a halt (the kill switch).
 const OPERATE: AllowedRoles = all_users(&[Operator, Admin]);
@@ -203,7 +211,9 @@ mod tests {
     use super::{Target, permits};
     use crate::identity::{Identity, Role};
 
-    const CALLERS: [&str; 12] = [
+    const CALLERS: [&str; 14] = [
+        "org/acme/proxy/p",
+        "cluster/proxy/p",
         "org/acme/agent/bot-1",
         "org/acme/sidecar/s",
         "org/acme/approver/p",

@@ -146,6 +146,7 @@ async fn token_holder(
     let stored =
         stored.ok_or_else(|| reject("unknown service token: it has expired or was copied incorrectly"))?;
     Ok(Caller {
+        proxy: None,
         identity: Identity::for_token(&stored.holder.name),
         address: connection.address,
         quota_key: quota_key(&stored),

@@ -198,21 +198,34 @@ impl HttpState {
         })?;
         let identity =
             Identity::from_holder(&credential.holder).map_err(|reason| reject(&reason.to_string()))?;
-        let certificate = connection.identity.as_ref();
-        if certificate.is_ok_and(|presented| presented.to_string() != credential.holder.name) {
-            return Err(reject(
-                "the client certificate and the API key belong to different identities; present only one of them",
-            ));
+        let holder = credential.holder.clone();
+        let presented = match holder.delegated_session() {
+            Some(_) => PresentedCredential::Delegation(key.id, Box::new(credential)),
+            None => PresentedCredential::ApiKey(key.id),
+        };
+        let mut caller = Caller {
+            revocation_keys: holder.revocation_keys().cloned().collect(),
+            ..Caller::new(identity, connection.address, presented)
+        };
+        match &connection.identity {
+            Ok(proxy @ Identity::Proxy { organization, .. }) => {
+                self.state.admission.authenticate(connection)?;
+                if organization.is_some() && *organization != holder.organization {
+                    let reason = "this proxy does not serve the organization of the API key";
+                    return Err(RpcError::new(Code::PermissionDenied, reason));
+                }
+                caller
+                    .revocation_keys
+                    .extend_from_slice(&connection.revocation_keys);
+                caller.proxy = Some(proxy.to_string());
+            }
+            Ok(other) if other.to_string() != holder.name => {
+                return Err(reject(
+                    "the client certificate and the API key belong to different identities; present only one of them",
+                ));
+            }
+            Ok(_) | Err(_) => {}
         }
-        if credential.holder.delegated_session().is_some() {
-            let revocation_keys = credential.holder.revocation_keys().cloned().collect();
-            let credential = PresentedCredential::Delegation(key.id, Box::new(credential));
-            return Ok(Arc::new(Caller {
-                revocation_keys,
-                ..Caller::new(identity, connection.address, credential)
-            }));
-        }
-        let credential = PresentedCredential::ApiKey(key.id);
-        Ok(Arc::new(Caller::new(identity, connection.address, credential)))
+        Ok(Arc::new(caller))
     }
 }

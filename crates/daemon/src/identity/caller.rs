@@ -22,6 +22,8 @@ pub struct Caller {
     /// All identifiers by which the caller can be revoked: its identity path and, for a
     /// certificate, the serial number and the public key hash.
     pub revocation_keys: Vec<String>,
+    /// The identity of the LLM proxy through which the caller presented its API key.
+    pub proxy: Option<String>,
 }
 
 /// The credential that establishes a caller's identity.
@@ -64,10 +66,14 @@ impl Caller {
             credential,
             revocation_keys: vec![identity.to_string()],
             identity: Ok(identity),
+            proxy: None,
         }
     }
 
     pub fn is_agent(&self) -> bool {
-        matches!(self.identity, Ok(Identity::Agent(..) | Identity::Sidecar { .. }))
+        matches!(
+            self.identity,
+            Ok(Identity::Agent(..) | Identity::Sidecar { .. } | Identity::Proxy { .. })
+        )
     }
 }

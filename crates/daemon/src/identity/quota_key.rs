@@ -9,7 +9,11 @@ use crate::identity::Identity;
 /// Returns the key of an authenticated caller, which counts against both its identity and its
 /// organization.
 pub fn for_identity(identity: &Identity) -> QuotaKey {
-    let organization = identity.organization().map(|id| id.as_str());
+    let organization = match identity {
+        // Agents that use up their organization's share must not block the proxy's reports.
+        Identity::Proxy { .. } => None,
+        _ => identity.organization().map(|id| id.as_str()),
+    };
     QuotaKey::new(organization, &identity.to_string())
 }
 

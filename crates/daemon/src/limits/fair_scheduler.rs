@@ -79,7 +79,7 @@ impl FairQueues {
     /// - An agent waits in both its own queue and its organization's queue.
     pub fn for_caller(&self, caller: &Caller) -> FairQueue {
         match &caller.identity {
-            Ok(identity) if identity.organization().is_none() => FairQueue::default(),
+            Ok(identity) if identity.organization().is_none() && !caller.is_agent() => FairQueue::default(),
             Ok(_) if !caller.is_agent() => self.for_key(&QuotaKey::new(None, &caller.quota_key.name())),
             Ok(_) | Err(_) => self.for_key(&caller.quota_key),
         }

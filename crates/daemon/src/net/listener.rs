@@ -311,7 +311,7 @@ impl ConnectionQuotas {
     /// exhausted.
     fn permit(&self, identity: &Identity) -> Option<Permit> {
         let pool = match identity {
-            Identity::Agent(..) | Identity::Sidecar { .. } => &self.agents,
+            Identity::Agent(..) | Identity::Sidecar { .. } | Identity::Proxy { .. } => &self.agents,
             Identity::User { .. } if identity.organization().is_some() => &self.users,
             Identity::User { .. } | Identity::Node(_) => &self.cluster,
         };
@@ -381,6 +381,7 @@ async fn handshake(
     };
     revocation_keys.extend(identity.as_ref().ok().map(ToString::to_string));
     let caller = Arc::new(Caller {
+        proxy: None,
         quota_key: match &identity {
             Ok(identity) => quota_key::for_identity(identity),
             Err(_) => quota_key::for_address(address),

@@ -16,6 +16,7 @@ use wire::rpc::Rpc;
 
 use crate::auth::admission::RequestContext;
 use crate::config::LimitsSection;
+use crate::identity::Identity;
 use crate::identity::caller::Caller;
 use crate::limits::admin_rate::AdminRateLimiter;
 use crate::limits::load_shed::LoadShedder;
@@ -81,6 +82,10 @@ impl RateLimits {
 
     /// Charges an agent request to the caller's identity.
     pub fn check_identity(&self, ctx: &RequestContext) -> Result<(), RpcError> {
+        // A proxy reports the calls of many identities, and each call has already been counted.
+        if matches!(ctx.identity, Identity::Proxy { .. }) {
+            return Ok(());
+        }
         let subject = "this identity (`limits.calls_per_second_per_identity`)";
         let key = ctx.caller.quota_key.name();
         self.take(ctx, "identity", subject, &self.identities, key)

@@ -240,6 +240,7 @@ impl From<ModelCall> for proto::ModelCall {
             price_context: call.price_context,
             hosted_tools: call.hosted_tools,
             usage_details: usage_details.map(|(unit, count)| (unit, count.0)).collect(),
+            exclusive: false,
         }
     }
 }

@@ -40,7 +40,7 @@ use crate::step::accounts::{Settle, own_available, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
-use crate::step::dedup::{close_call, find_allowed_in_predecessors, find_call_by_request};
+use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
 use crate::step::{labels, meters, outcomes, tree_counters, usage};
@@ -63,6 +63,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResul
     let request = report.request.clone();
     ctx.idempotent(requester, request.as_ref(), |ctx| {
         let call = find_call(ctx, &report)?;
+        check_owner(ctx, &call, &report.by, report.attempt.as_ref())?;
         // A call's ID is the pair of its session ID and its number.
         report.call_number = call.id.1;
         let path = GuardPath::for_session(&*ctx.rows, &session)?;
@@ -315,7 +316,11 @@ fn charge_accounts_and_meters<'r>(
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
     // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
     // `uncharged`.
-    let amount = charge.amount.min(max_charge(path, hold));
+    let amount = match report.by.is_proxy() {
+        // A proxy reports what the provider bills, so its report needs no limit.
+        true => charge.amount,
+        false => charge.amount.min(max_charge(path, hold)),
+    };
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let (account_settlement, meter_settlement) = match report.partial {
         // The meters keep what they were charged at expiry until the final report replaces it.

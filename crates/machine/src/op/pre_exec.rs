@@ -40,7 +40,9 @@ use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::reply::{Reply, VerdictReply, Warning};
-use crate::row::{Approval, Authorization, Call, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy};
+use crate::row::{
+    Approval, Authorization, Call, CallOwner, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy,
+};
 use crate::step::accounts::{Accounts, Demand};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
@@ -316,6 +318,7 @@ impl UnappliedDecision<'_> {
                 },
                 ticket: outcome.ticket,
                 labels_added,
+                owner: CallOwner::new(&call.by, call.is_exclusive()),
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,

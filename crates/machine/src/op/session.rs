@@ -23,7 +23,7 @@ use crate::row::{Fault, Phase, Record, Requester, RunPause, ScopeState, Session,
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
-use crate::step::dedup::find_call_by_request;
+use crate::step::dedup::{check_owner, find_call_by_request};
 use crate::step::hold_expiry;
 use crate::step::runs::Target;
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
@@ -49,11 +49,16 @@ pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordH
 pub(crate) fn renew_holds(ctx: &mut ApplyContext<'_>, renew: &RenewHolds) -> ApplyResult {
     let session = ctx.session_for_agent(&renew.by, &renew.session)?;
     let ttl = GuardPath::for_session(&*ctx.rows, &session)?.effective().hold_ttl;
+    let mut open = Vec::new();
     for request in &renew.calls {
         let call = find_call_by_request(ctx, &session.id, request)?;
         if let Some(call) = call.filter(|call| call.phase == Phase::Allowed) {
-            hold_expiry::renew(ctx, &call, ttl)?;
+            check_owner(ctx, &call, &renew.by, renew.attempt.as_ref())?;
+            open.push(call);
         }
+    }
+    for call in &open {
+        hold_expiry::renew(ctx, call, ttl)?;
     }
     Ok(Reply::Done(ctx.position(0)))
 }

@@ -238,6 +238,7 @@ pub(super) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreE
                 quote: Quote::default(),
                 writes_cache: false,
                 writes_long_cache: false,
+                is_exclusive: false,
             })),
         ),
     };

@@ -9,6 +9,7 @@
 
 use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
+use crate::principal::Principal;
 use crate::row::outcome::{CallState, Supervision};
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
@@ -50,6 +51,8 @@ decision::stored! {
         9 labels_added: bool,
         /// The token of the attempt that received the ALLOW, if it sent one.
         10 attempt: Option<AttemptToken>,
+        /// The party that took the hold, or `None` if it is the session's agent.
+        16 owner: Option<Box<CallOwner>>,
         /// The digest of the guards that allowed the call. A retry is checked against the policy
         /// rules again if the guards have changed. It is set only while the hold is open.
         11 allowed_under: Option<Digest>,
@@ -57,6 +60,15 @@ decision::stored! {
         12 succeeded: Option<bool>,
         /// The call's tracking, deadline and abort, if it has any of them.
         13 supervision: Option<Box<Supervision>>,
+    }
+
+    /// The only party that may report a call or renew its hold.
+    pub struct CallOwner {
+        /// The identity of the LLM proxy that made the call, if it has a certificate.
+        0 proxy: Option<String>,
+        /// Whether the party must also present the call's attempt token. This protects a model call
+        /// from others who have the same credential, such as the command of `haltgate run`.
+        1 is_exclusive: bool,
     }
 
     /// The stage of a call's life cycle.
@@ -99,7 +111,26 @@ impl Phase {
     }
 }
 
+impl CallOwner {
+    /// Returns the value of [`Call::owner`] for a call from `by`.
+    pub(crate) fn new(by: &Principal, is_exclusive: bool) -> Option<Box<Self>> {
+        let proxy = by.proxy.clone();
+        (is_exclusive || proxy.is_some()).then(|| Box::new(Self { proxy, is_exclusive }))
+    }
+}
+
 impl Call {
+    /// Returns whether a caller who may use the session is also the party that took the hold.
+    pub(crate) fn is_owned_by(&self, by: &Principal, attempt: Option<&AttemptToken>) -> bool {
+        let proxy = self.owner.as_ref().and_then(|owner| owner.proxy.as_ref());
+        proxy == by.proxy.as_ref() && (!self.is_exclusive() || attempt == self.attempt.as_ref())
+    }
+
+    /// Returns whether the call is [exclusive](CallOwner::is_exclusive).
+    pub fn is_exclusive(&self) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.is_exclusive)
+    }
+
     /// Returns the cause of the abort, if the call was aborted.
     pub fn aborted(&self) -> Option<CallState> {
         self.supervision.as_ref()?.aborted

@@ -130,6 +130,8 @@ decision::stored! {
         /// Whether an operator terminated the session, so that its key opens no new session until
         /// this one is deleted.
         32 blocks_key: bool,
+        /// After the session has ended, the call number below which no hold is open.
+        41 settled_below: Option<u64>,
         /// The latest sessions of the same run that still existed when this one was opened, newest
         /// first. Their calls are not allowed again, and can be reported through this session.
         33 predecessors: Option<Vec<SessionId>>,
@@ -192,6 +194,7 @@ impl Session {
             children: None,
             successes: None,
             blocks_key: false,
+            settled_below: None,
             key: None,
             rejected: None,
             shared_by: None,
@@ -314,6 +317,7 @@ impl Session {
     pub fn is_usable_by(&self, id: &SessionId, by: &Principal) -> bool {
         match by.delegated_session() {
             Some(own) => own == id || self.ancestors().contains(own),
+            None if by.is_proxy() => by.may_access(&self.organization),
             None => by.may_act_as(&self.organization, &self.agent),
         }
     }

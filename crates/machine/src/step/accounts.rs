@@ -384,7 +384,9 @@ impl Accounts {
         // `unsettled` determines whether an expired hold is charged or released. If calls must cost
         // at least their hold, an agent must not avoid that by letting holds expire.
         let ids = self.accounts.iter().map(|account| &account.id);
-        let must_charge = guard.settle_at_least_hold || !path.may_reduce_charges(&Setting::unsettled, ids);
+        let must_charge = call.is_exclusive()
+            || guard.settle_at_least_hold
+            || !path.may_reduce_charges(&Setting::unsettled, ids);
         let unsettled = match must_charge {
             true => Unsettled::Charge,
             false => guard.unsettled,

@@ -10,11 +10,11 @@
 
 use std::borrow::Cow;
 
-use decision::{Digest, RequestId, SessionId};
+use decision::{AttemptToken, Digest, RequestId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult, request_id_reused};
-use crate::command::PreExec;
-use crate::refusal::{ConflictError, InvalidError};
+use crate::command::{PreExec, Principal};
+use crate::refusal::{AccessError, ConflictError, InvalidError};
 use crate::row::{
     CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
     Row, Session, StoredReply,
@@ -155,6 +155,20 @@ pub(crate) fn find_call_by_request(
     }
 }
 
+/// Refuses a caller other than the [owner](crate::row::CallOwner) of an allowed call.
+pub(crate) fn check_owner(
+    ctx: &mut ApplyContext<'_>,
+    call: &Record<Call>,
+    by: &Principal,
+    attempt: Option<&AttemptToken>,
+) -> ApplyResult<()> {
+    if !call.phase.was_allowed() || call.is_owned_by(by, attempt) {
+        return Ok(());
+    }
+    let (session, number) = call.id.clone();
+    Err(ctx.permission_denied(by, AccessError::NotCallOwner(session, number)))
+}
+
 /// Returns the call that was allowed under this request ID in an earlier session of the same run.
 pub(crate) fn find_allowed_in_predecessors(
     ctx: &ApplyContext<'_>,
@@ -262,10 +276,21 @@ pub(crate) fn move_window(
     Ok(())
 }
 
-/// Deletes a call and its idempotency records. A call that is still running or waiting for approval
-/// is kept, and `close_call` deletes it later.
+/// Returns whether a call must be stored even if it is below the window.
+fn outlasts_window(call: &Call) -> bool {
+    match call.phase {
+        Phase::Allowed | Phase::AwaitingApproval => true,
+        // Anyone who may use the session can move its window and end it. That must not prevent the
+        // owner's late report, which can be higher than the hold.
+        Phase::Expired(_) => call.is_exclusive(),
+        Phase::Denied | Phase::DeniedRetryable | Phase::Cancelled | Phase::Settled { .. } => false,
+    }
+}
+
+/// Deletes a call and its idempotency records. A call that outlasts the window is kept, and is
+/// deleted by `close_call` or with its session.
 fn forget_call(ctx: &mut ApplyContext<'_>, call: Record<Call>) {
-    if matches!(call.phase, Phase::Allowed | Phase::AwaitingApproval) {
+    if outlasts_window(&call) {
         return;
     }
     let Record { id, row } = call;
@@ -282,7 +307,7 @@ pub(crate) fn forget_request(ctx: &mut ApplyContext<'_>, session: &SessionId, re
 
 /// Saves a call that has closed, or deletes it if it has fallen below the window.
 pub(crate) fn close_call(ctx: &mut ApplyContext<'_>, session: &Session, call: Record<Call>) {
-    if is_below_window(session.highest_call, call.id.1) {
+    if is_below_window(session.highest_call, call.id.1) && !outlasts_window(&call) {
         forget_call(ctx, call);
     } else {
         ctx.save(call);

@@ -185,36 +185,33 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
     Ok(1)
 }
 
-/// Settles up to `limit` holds of an ended session, and returns how many it settled.
+/// Settles the next `limit` holds of an ended session, and returns how many it processed. Those that
+/// had already expired count too.
 pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: usize) -> Result<usize, Fault> {
-    if ctx.find::<Session>(id)?.is_none() {
+    let Some(session) = ctx.find::<Session>(id)? else {
         return Ok(0);
+    };
+    let [from, until] =
+        [session.settled_below.unwrap_or(0), u64::MAX].map(|number| Key::Hold(id.clone(), number));
+    let holds = ctx.scan(&from, &until, limit.saturating_add(1))?;
+    if holds.len() > limit {
+        ctx.schedule(ctx.now().just_after(), Timer::SessionEnd(id.clone()));
     }
-    let mut settled = 0_usize;
-    let mut from = 0_u64;
-    loop {
-        // The scan also returns expired holds, but no more than fit in the call window.
-        let until = Key::Hold(id.clone(), u64::MAX);
-        let max = WORK_PER_COMMAND_MAX.min(limit.saturating_add(1));
-        let page = ctx.scan(&Key::Hold(id.clone(), from), &until, max)?;
-        let is_last_page = page.len() < max;
-        for (key, _) in page {
-            let Key::Hold(_, number) = key else {
-                return Err(Fault::WrongRow(key));
-            };
-            if settled == limit {
-                ctx.schedule(ctx.now().just_after(), Timer::SessionEnd(id.clone()));
-                return Ok(settled);
-            }
-            if expire_hold(ctx, id, number, "session ended")? {
-                settled = settled.saturating_add(1);
-            }
-            from = number.saturating_add(1);
-        }
-        if is_last_page {
-            return Ok(settled);
-        }
+    let (processed, mut settled_below) = (holds.len().min(limit), None);
+    for (key, _) in holds.into_iter().take(limit) {
+        let Key::Hold(_, number) = key else {
+            return Err(Fault::WrongRow(key));
+        };
+        expire_hold(ctx, id, number, "session ended")?;
+        settled_below = Some(number.saturating_add(1));
     }
+    if settled_below.is_some() {
+        // Settling a hold has changed the session's row.
+        let mut session = ctx.require::<Session>(id)?;
+        session.settled_below = settled_below;
+        ctx.save(session);
+    }
+    Ok(processed)
 }
 
 /// Deletes up to `limit` rows of an ended session, and returns how many it processed. The session's

@@ -85,6 +85,7 @@ pub(crate) fn root() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

@@ -48,6 +48,7 @@ fn model_call(world: &World, number: u64, [min, preferred, max]: [u64; 3]) -> Pr
             quote,
             writes_cache: false,
             writes_long_cache: false,
+            is_exclusive: false,
         })),
         ..world.default_call(number)
     }
@@ -358,6 +359,7 @@ fn renewed_hold_expires_later() {
         world.now = DurationNs::from_secs(seconds).nanos();
         world.apply(Command::FireTimers);
         world.apply(Command::RenewHolds(RenewHolds {
+            attempt: None,
             by: world.default_call(1).by,
             session: world.session.clone(),
             calls: renewed.iter().map(|id| request(id).id).collect(),

@@ -31,6 +31,7 @@ fn principal_acts_only_as_listed_agents_of_its_organization() {
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         };
         let (organization, agent) = (
             OrganizationId::parse(organization).unwrap(),

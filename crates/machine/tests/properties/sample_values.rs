@@ -71,6 +71,7 @@ fn principal(name: &str, organization: Option<&str>) -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

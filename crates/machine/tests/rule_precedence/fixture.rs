@@ -233,6 +233,7 @@ impl World {
                 credential: None,
                 signature: None,
                 certificate_keys: None,
+                proxy: None,
             },
             approval: id.clone(),
             decision: ApprovalDecision::Approve,
@@ -282,6 +283,7 @@ pub fn root() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 
@@ -293,6 +295,7 @@ pub fn bot() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

@@ -142,6 +142,7 @@ pub fn console_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Co
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         })
     };
     let user_organization = args.take_key("user_org").unwrap_or("acme");

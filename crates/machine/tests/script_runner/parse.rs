@@ -84,6 +84,7 @@ pub fn root() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 
@@ -100,6 +101,7 @@ pub fn operator(args: &mut ArgumentConsumer<'_>) -> Result<Principal, ScriptErro
             credential: None,
             signature: None,
             certificate_keys: None,
+            proxy: None,
         },
     };
     Ok(Principal {

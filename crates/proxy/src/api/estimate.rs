@@ -125,6 +125,14 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
     }
 }
 
+/// Returns whether a request contains an image, a recording or a file.
+pub(super) fn has_media(json: &Json) -> bool {
+    json.items().iter().any(has_media)
+        || json
+            .members()
+            .any(|(key, member)| media(json, key).is_some() || has_media(member))
+}
+
 /// Estimates a member of `part` that is an image, a recording or a file. The allowance replaces
 /// only the payload, and everything next to the payload counts as text.
 fn media(part: &Json, key: &str) -> Option<u64> {

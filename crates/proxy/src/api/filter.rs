@@ -4,12 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use decision::Digest;
 
 use super::json::{InvalidJson, Json};
 use super::request::Request;
 use super::sse::{Codec, Event};
 use super::tool::{Review, ToolCall, ToolVerdict};
-use super::usage::{Meter, Usage};
+use super::usage::{Ending, Meter, Usage};
 use super::{Api, chat_completions, embeddings, generate_content, messages, responses};
 
 /// The most bytes in a body, in one event, or in the events that are held back. It leaves room for
@@ -209,13 +210,21 @@ impl ResponseFilter {
     }
 
     /// Returns the reported usage, or an estimate that is never zero. It may be called at any time.
-    /// `elapsed` is the time for which the provider has worked on the request.
-    pub fn usage(&self, elapsed: Duration) -> Usage {
+    /// `elapsed` is the time for which the provider has worked on the request. `context_window` is
+    /// the number of tokens that is charged for an input of unknown size.
+    pub fn usage(&self, elapsed: Duration, ending: Ending, context_window: u64) -> Usage {
         self.meter.usage(
             self.progress.stage > Stage::Generating,
             self.codec.is_some(),
             elapsed,
+            ending,
+            context_window,
         )
+    }
+
+    /// Returns the digests of the IDs of the objects that the provider may have stored.
+    pub fn stored_objects(&self) -> impl Iterator<Item = Digest> {
+        self.meter.stored_objects.iter().copied()
     }
 
     /// Returns the rest of the response. There is one verdict for each call from `finish`, and a

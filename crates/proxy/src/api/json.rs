@@ -16,6 +16,10 @@ use serde_json::value::RawValue;
 const DEPTH_MAX: usize = 64;
 /// The most values in one document. It bounds the memory of a tree.
 const VALUES_MAX: usize = 2_000_000;
+/// The memory of an object with one member.
+const OBJECT_BYTES: usize = 448;
+/// The memory of an element or a further member, including the spare capacity of its container.
+const ELEMENT_BYTES: usize = 160;
 
 static NULL: Json<'static> = Json::Null;
 
@@ -72,6 +76,22 @@ impl<'a> Json<'a> {
         parser
             .value(text)
             .map_err(|_| parser.error.unwrap_or(InvalidJson::Syntax))
+    }
+
+    /// Returns an upper estimate of the memory that parsing `bytes` takes, without allocating any.
+    pub fn parsed_size(bytes: &[u8]) -> usize {
+        // The tree copies the keys, and its users copy the strings.
+        let (mut size, mut in_string, mut bytes) = (bytes.len(), false, bytes.iter());
+        while let Some(byte) = bytes.next() {
+            match byte {
+                b'"' => in_string = !in_string,
+                b'\\' => _ = bytes.next(),
+                b'{' if !in_string => size += OBJECT_BYTES,
+                b'[' | b',' if !in_string => size += ELEMENT_BYTES,
+                _ => {}
+            }
+        }
+        size
     }
 
     /// Creates an empty object.

@@ -201,6 +201,7 @@ impl Reader {
 impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
         meter.record_model(&body["model"]);
+        meter.record_stored_objects(body);
         for block in body["content"].items() {
             read_block(block, meter);
         }

@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use decision::Digest;
 
 use super::json::{InvalidJson, Json};
 use super::tool::{self, ToolResult};
-use super::{Api, chat_completions, embeddings, estimate, generate_content, messages, responses};
+use super::{
+    Api, chat_completions, embeddings, estimate, generate_content, messages, responses, stored_objects,
+};
 
 /// The longest name of a model, in bytes.
 pub(super) const MODEL_MAX: usize = 256;
@@ -74,6 +77,11 @@ pub struct Request {
     pub is_streamed: bool,
     /// A conservative estimate, including an allowance for input that is stored at the provider.
     pub input_tokens: u64,
+    /// The most input tokens that any tokenizer can count. It is `None` if the request does not show
+    /// the size of its input, because it has media, stored objects or hosted tools.
+    pub input_tokens_max: Option<u64>,
+    /// The digests of the IDs of the objects at the provider that the request refers to.
+    pub stored_objects: Vec<Digest>,
     /// The client's own limit, if it sent one. `Some(0)` for embeddings.
     pub max_output_tokens: Option<u64>,
     /// The lowest limit with which the request is valid and useful. Never above the client's limit.
@@ -102,12 +110,15 @@ pub struct Request {
 impl Request {
     /// Reads a request. `path` is the provider's own path, and `query` has no question mark.
     pub fn parse(api: Api, path: &str, query: &str, body: &[u8]) -> Result<Self, InvalidRequest> {
+        let body_bytes = u64::try_from(body.len()).unwrap_or(u64::MAX);
         let body = Json::parse(body)?;
         let mut request = Request {
             api,
             model: body["model"].text().into_owned(),
             is_streamed: false,
             input_tokens: 0,
+            input_tokens_max: None,
+            stored_objects: stored_objects::referenced(&body),
             max_output_tokens: None,
             min_output_tokens: USEFUL_OUTPUT,
             candidates: 1,
@@ -139,14 +150,19 @@ impl Request {
                 "the hold covers only one model; remove `models`",
             ));
         }
-        if api != Api::Embeddings {
-            request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
-        }
         if !body["tools"].items().is_empty() {
             request.input_tokens += estimate::TOOL_INSTRUCTIONS;
         }
         if !request.hosted_tools.is_empty() {
             request.input_tokens += estimate::HOSTED_TOOL_INPUT;
+        }
+        if request.stored_objects.is_empty() && request.hosted_tools.is_empty() && !estimate::has_media(&body)
+        {
+            // The provider adds the allowances above to the text, and no token is shorter than a byte.
+            request.input_tokens_max = Some(request.input_tokens + estimate::TEMPLATE + body_bytes);
+        }
+        if api != Api::Embeddings {
+            request.input_tokens += estimate::TEMPLATE + estimate::value(&body);
         }
         if request.may_reason {
             request.min_output_tokens = request.min_output_tokens.max(USEFUL_OUTPUT_WITH_REASONING);
@@ -179,12 +195,6 @@ impl Request {
             chat_completions::ask_for_usage(&mut json);
         }
         Ok(json.to_string().into())
-    }
-
-    /// Returns whether only the reported usage can show how much output the provider bills, which
-    /// is the case for reasoning, audio and images.
-    pub fn may_hide_output(&self) -> bool {
-        self.may_reason || self.media_output_unit().is_some()
     }
 
     /// Returns the unit of the image or audio output that the request asks for. Images take

@@ -208,6 +208,7 @@ impl Format for Reader {
             self.response_id = id;
         }
         meter.record_model(&body["model"]);
+        meter.record_stored_objects(body);
         if body["service_tier"].text() != "auto" {
             meter.record_price_option("service_tier", &body["service_tier"]);
         }

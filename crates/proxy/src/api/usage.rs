@@ -1,11 +1,13 @@
 //! The usage of a response in one convention for all APIs, and the estimate that replaces it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+use decision::Digest;
 
 use super::json::Json;
 use super::request::{self, CacheWrite, MODEL_MAX, Request};
-use super::{Api, estimate};
+use super::{Api, estimate, stored_objects};
 
 /// The highest count that is plausible. It also keeps sums of counts from overflowing.
 const COUNT_MAX: u64 = 1_000_000_000;
@@ -17,6 +19,18 @@ const HIDDEN_OUTPUT_MIN: u64 = 8192;
 const HIDDEN_OUTPUT_PER_SECOND: u64 = 500;
 /// The estimated number of tokens that a provider generates before it detects a closed stream.
 const UNDELIVERED_OUTPUT: u64 = 128;
+
+/// Who ended a response. This determines what is charged if its usage has not arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// The provider completed the response or failed. The usage is estimated.
+    ByProvider,
+    /// An operator had the response cut, for example with the kill switch. The usage is estimated.
+    ByOperator,
+    /// The caller may have caused the cut. The highest possible usage is charged, because a caller
+    /// can choose a text for which the estimate is too low.
+    ByCaller,
+}
 
 /// The billed units of a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -91,6 +105,11 @@ pub(super) fn count(value: &Json) -> Option<u64> {
 pub(super) struct Meter {
     /// The usage that the hold was computed for.
     held: Usage,
+    /// See [`Request::input_tokens_max`].
+    input_tokens_max: Option<u64>,
+    has_hosted_tools: bool,
+    /// The digests of the IDs of the objects that the provider may have stored for this response.
+    pub stored_objects: BTreeSet<Digest>,
     model: String,
     price_context: BTreeMap<String, String>,
     reported: Option<Usage>,
@@ -129,6 +148,9 @@ impl Meter {
         }
         Meter {
             held,
+            input_tokens_max: request.input_tokens_max,
+            has_hosted_tools: !request.hosted_tools.is_empty(),
+            stored_objects: BTreeSet::new(),
             model: request.model.clone(),
             price_context: request.price_context.clone(),
             reported: None,
@@ -152,6 +174,10 @@ impl Meter {
         {
             self.model = model.into_owned();
         }
+    }
+
+    pub fn record_stored_objects(&mut self, response: &Json) {
+        self.stored_objects.extend(stored_objects::created(response));
     }
 
     pub fn record_price_option(&mut self, key: &str, value: &Json) {
@@ -190,18 +216,38 @@ impl Meter {
 
     /// Returns the reported usage, with an estimate for each part that is missing or out of date.
     /// `elapsed` is the time for which the provider has worked on the request.
-    pub fn usage(&self, has_ended: bool, is_event_stream: bool, elapsed: Duration) -> Usage {
+    pub fn usage(
+        &self,
+        has_ended: bool,
+        is_event_stream: bool,
+        elapsed: Duration,
+        ending: Ending,
+        context_window: u64,
+    ) -> Usage {
         let reported = self.reported.clone().unwrap_or_default();
         let reported_output = reported.output_tokens;
         let has_input = reported.input_tokens > 0;
         let is_plausible = reported_output > 0 || (has_input && self.output_seen == 0);
         let has_output = has_ended && self.is_report_current && is_plausible;
-        let mut usage = if has_input { reported } else { self.held.clone() };
+        let mut usage = match has_input {
+            true => reported,
+            false => self.estimate_input(has_ended, ending, context_window),
+        };
+        // Hosted tools add to the input after the provider has first reported it.
+        if self.has_hosted_tools && !has_output && ending == Ending::ByCaller {
+            usage.input_tokens = usage.input_tokens.max(context_window);
+        }
         usage.output_tokens = if has_output {
             reported_output
         } else {
+            let limit = if ending == Ending::ByCaller {
+                self.held.output_tokens
+            } else {
+                0
+            };
             self.estimate_output(has_ended, is_event_stream, elapsed)
                 .max(reported_output)
+                .max(limit)
         };
         if let Some(unit) = self.media_unit.filter(|_| !has_output) {
             let reasoning = usage.details.get("output_reasoning_tokens").copied().unwrap_or(0);
@@ -214,6 +260,27 @@ impl Meter {
         usage.price_context.clone_from(&self.price_context);
         for (unit, count) in self.hosted_tool_uses.iter().filter(|(_, count)| **count > 0) {
             usage.details.entry((*unit).to_owned()).or_insert(*count);
+        }
+        usage
+    }
+
+    fn estimate_input(&self, has_ended: bool, ending: Ending, context_window: u64) -> Usage {
+        let mut usage = self.held.clone();
+        let tokens = match (self.input_tokens_max, ending) {
+            (Some(max), Ending::ByCaller) => max,
+            (Some(_), _) => return usage,
+            // The server never reports usage, or it failed before it had answered.
+            (None, Ending::ByProvider) if has_ended || self.output_seen == 0 => return usage,
+            (None, _) => context_window,
+        };
+        // Each of these counts is either zero or the whole input.
+        let counts = [&mut usage.input_tokens, &mut usage.cache_write_tokens];
+        for count in counts
+            .into_iter()
+            .chain(usage.details.values_mut())
+            .filter(|count| **count > 0)
+        {
+            *count = tokens.max(*count);
         }
         usage
     }

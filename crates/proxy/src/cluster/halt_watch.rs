@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as sp;
 
+use crate::api::Ending;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 
@@ -103,7 +104,7 @@ impl HaltWatch {
     /// Watches a session for as long as the signal exists.
     pub fn subscribe(&self, session: &Session) -> StopSignal {
         let mut identities = self.0.lock();
-        let groups = identities.entry(session.identity).or_default();
+        let groups = identities.entry(session.key.digest).or_default();
         let existing = groups
             .iter()
             .find(|group| group.members.lock().contains_key(&session.id));
@@ -116,7 +117,7 @@ impl HaltWatch {
             let group = Arc::new(Group::default());
             groups.push(Arc::clone(&group));
             tokio::spawn(self.clone().run(
-                session.identity,
+                session.key.digest,
                 Arc::clone(&group),
                 session.watch_client.clone(),
             ));
@@ -244,7 +245,11 @@ impl Group {
                     .as_ref()
                     .is_none_or(|(index, _)| *index < event.log_index)
                 {
-                    control.stop = Some((event.log_index, Failure::stopped(&event.reason, &event.note)));
+                    let mut failure = Failure::stopped(&event.reason, &event.note);
+                    if event.kind() == sp::ControlKind::Halt {
+                        failure.ending = Ending::ByOperator;
+                    }
+                    control.stop = Some((event.log_index, failure));
                 }
             });
         }

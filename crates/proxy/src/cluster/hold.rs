@@ -33,6 +33,8 @@ pub struct Hold {
     pub session: Arc<Session>,
     /// The output limit that the hold covers.
     pub max_output_tokens: u64,
+    /// The most input tokens that the model accepts.
+    pub context_window: u64,
     /// Whether the model is missing from the price table.
     pub has_fallback_price: bool,
     call: sp::PreExecRequest,
@@ -55,6 +57,7 @@ pub fn model_call(request: &api::Request, price_provider: &str, default_limit: u
         min_output_tokens: request.min_output_tokens,
         preferred_output_tokens: max_output_tokens.min(PREFERRED_OUTPUT_TOKENS_MAX),
         candidates: request.candidates,
+        exclusive: true,
         cache_write: cache_write.into(),
         provider: price_provider.to_owned(),
         price_context: request.price_context.clone().into_iter().collect(),
@@ -105,6 +108,7 @@ impl Holds<'_> {
                     return Ok(Hold {
                         session,
                         max_output_tokens: verdict.max_output_tokens,
+                        context_window: verdict.context_window,
                         has_fallback_price: verdict
                             .warnings
                             .iter()
@@ -174,9 +178,10 @@ impl Hold {
             let heartbeat = sp::Heartbeat {
                 session_id: self.session.id.clone(),
                 renew_holds: vec![self.call.request_id.clone()],
+                attempt: self.call.attempt.clone(),
                 ..sp::Heartbeat::default()
             };
-            let result = Box::pin(self.session.client.heartbeat(&heartbeat)).await;
+            let result = Box::pin(self.session.settlement_client.heartbeat(&heartbeat)).await;
             delay = if result.is_ok() {
                 interval
             } else {

@@ -23,7 +23,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long a report is retried.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// The number of reports that may be waiting for a retry.
+/// The number of reports that may be waiting for a retry. Usage reports are exempt, so that a caller
+/// cannot displace them with tool results. The number of open holds bounds them.
 const RETRIES_MAX: usize = 8_192;
 
 /// Sends reports in tasks that a shutdown waits for.
@@ -73,6 +74,7 @@ impl Reporter {
 
     async fn deliver(&self, client: &Client, report: &sp::PostExecNotification) -> Option<Settlement> {
         let (started, mut backoff, mut permit) = (Instant::now(), Backoff::up_to(RETRY_DELAY_MAX), None);
+        let is_usage_report = !report.model_used.is_empty();
         let failure = loop {
             let failure = match client.post_exec(report).await {
                 Ok(settlement) => return Some(settlement),
@@ -81,14 +83,15 @@ impl Reporter {
             if failure.retry_after.is_none() {
                 // A client can send the result of a tool call that the cluster has never seen, so
                 // only the rejection of a usage report or of the API key counts as a loss.
-                let is_usage_report = !report.model_used.is_empty();
                 if !is_usage_report && failure.status != StatusCode::UNAUTHORIZED {
                     return None;
                 }
                 break failure;
             }
             permit = permit.or_else(|| self.retries.try_acquire().ok());
-            if permit.is_none() || started.elapsed() >= RETRY_PERIOD || self.shutdown_deadline.is_cancelled()
+            if (permit.is_none() && !is_usage_report)
+                || started.elapsed() >= RETRY_PERIOD
+                || self.shutdown_deadline.is_cancelled()
             {
                 break failure;
             }

@@ -13,12 +13,13 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout};
 use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::backoff::Backoff;
 use crate::cluster::bounded_map::{self, BoundedMap};
+use crate::cluster::tenants::{Key, Organization, Tenants};
 use crate::failure::Failure;
 use crate::http::inbound::Caller;
 
@@ -32,8 +33,6 @@ const AGE_MAX: Duration = Duration::from_secs(3_600);
 /// The number of connections over which open streams are spread. Each API key needs its own
 /// streams, and verdicts would have to wait if streams filled their connection.
 const WATCH_CONNECTIONS: usize = 8;
-/// The number of registrations that may be in progress.
-const REGISTRATIONS_MAX: usize = 4_096;
 /// How long a registration is retried while the node's rate limit rejects it.
 const RATE_LIMIT_WAIT_MAX: Duration = Duration::from_secs(60);
 const RATE_LIMIT_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -70,8 +69,12 @@ pub struct Session {
     pub client: Client,
     /// The same client on other connections, for the streams that stay open.
     pub watch_client: Client,
-    /// Identifies those credentials.
-    pub identity: Digest,
+    /// The client that reports model calls and renews their holds. If the proxy has a certificate,
+    /// this does not use the caller's key, which can be revoked or rate limited.
+    pub settlement_client: Client,
+    /// The caller's key. A single run has an empty one.
+    pub key: Arc<Key>,
+    pub organization: Arc<Organization>,
     /// Identifies the run, and stays the same if its session is replaced.
     pub run: Digest,
 }
@@ -82,7 +85,8 @@ pub struct Sessions {
     watch_clients: Vec<Client>,
     single_run: Option<sp::RegisterRequest>,
     cache: Mutex<BoundedMap<Entry>>,
-    registrations: Arc<Semaphore>,
+    tenants: Arc<Tenants>,
+    has_certificate: bool,
 }
 
 /// A registration whose result all concurrent requests of a run share.
@@ -95,14 +99,19 @@ struct Entry {
 }
 
 impl Sessions {
-    pub fn new(client: Client, single_run: Option<sp::RegisterRequest>) -> Result<Self, OpenError> {
+    pub fn new(
+        client: Client,
+        has_certificate: bool,
+        single_run: Option<sp::RegisterRequest>,
+    ) -> Result<Self, OpenError> {
         let watch_clients = (0..WATCH_CONNECTIONS).map(|_| client.with_own_connections());
         Ok(Self {
             watch_clients: watch_clients.collect::<Result<_, _>>()?,
             client,
             single_run,
             cache: Mutex::new(BoundedMap::new(CACHE_GENERATION_SIZE)),
-            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
+            tenants: Arc::default(),
+            has_certificate,
         })
     }
 
@@ -113,36 +122,68 @@ impl Sessions {
         caller: &Caller,
         outdated: Option<&Arc<Session>>,
     ) -> Result<Arc<Session>, Failure> {
-        self.find_or_register(caller, outdated)?.await
+        let api_key = self.api_key(caller)?;
+        let run = match self.single_run {
+            Some(_) => bounded_map::key(&[]),
+            None => {
+                let session_key = caller.run.as_deref().unwrap_or_default();
+                bounded_map::key(&[api_key, &caller.agent, &caller.guard, session_key])
+            }
+        };
+        let cached = find(&mut self.cache.lock(), run, outdated);
+        if let Some(registration) = cached {
+            return registration.await;
+        }
+        let key = self.tenants.key(api_key);
+        let permit = Arc::clone(&key.registrations).acquire_owned();
+        let permit = timeout(RATE_LIMIT_WAIT_MAX, permit)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        let permit = permit.ok_or_else(Failure::overloaded)?;
+        let registration = {
+            // Another request of the run may have registered it during the wait.
+            let mut cache = self.cache.lock();
+            find(&mut cache, run, outdated).unwrap_or_else(|| {
+                let registration = self.start_registration(caller, api_key, key, run, permit);
+                let entry = Entry {
+                    registration: registration.clone(),
+                    created: Instant::now(),
+                    used: Instant::now(),
+                };
+                cache.insert(run, entry);
+                registration
+            })
+        };
+        registration.await
     }
 
-    fn find_or_register(
-        &self,
-        caller: &Caller,
-        outdated: Option<&Arc<Session>>,
-    ) -> Result<Registration, Failure> {
-        let (api_key, run) = match (&self.single_run, &caller.api_key) {
-            (Some(_), _) => ("", bounded_map::key(&[])),
-            (None, Some(key)) => {
-                let session_key = caller.run.as_deref().unwrap_or_default();
-                let parts = [key.expose(), &caller.agent, &caller.guard, session_key];
-                (key.expose(), bounded_map::key(&parts))
-            }
+    /// Returns what the proxy knows about the caller's key, without asking the cluster.
+    pub fn key(&self, caller: &Caller) -> Result<Arc<Key>, Failure> {
+        Ok(self.tenants.key(self.api_key(caller)?))
+    }
+
+    fn api_key<'c>(&self, caller: &'c Caller) -> Result<&'c str, Failure> {
+        match (&self.single_run, &caller.api_key) {
+            (Some(_), _) => Ok(""),
+            (None, Some(key)) => Ok(key.expose()),
             (None, None) => {
                 let message = "The request has no Haltgate API key (hg_...). Send it in place of the \
                                provider's key, or in the header x-haltgate-key.";
-                return Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+                Err(Failure::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message))
             }
-        };
-        let mut cache = self.cache.lock();
-        if let Some(entry) = cache.get(run)
-            && entry.is_usable(outdated)
-        {
-            entry.used = Instant::now();
-            return Ok(entry.registration.clone());
         }
-        let identity = bounded_map::key(&[api_key]);
-        let index = usize::from(identity.as_bytes()[0]) % WATCH_CONNECTIONS;
+    }
+
+    fn start_registration(
+        &self,
+        caller: &Caller,
+        api_key: &str,
+        key: Arc<Key>,
+        run: Digest,
+        permit: OwnedSemaphorePermit,
+    ) -> Registration {
+        let index = usize::from(key.digest.as_bytes()[0]) % WATCH_CONNECTIONS;
         let watch_client = self.watch_clients.get(index).unwrap_or(&self.client);
         let (client, watch_client, request) = match &self.single_run {
             Some(registration) => (self.client.clone(), watch_client.clone(), registration.clone()),
@@ -152,30 +193,42 @@ impl Sessions {
                 register_request(caller, api_key),
             ),
         };
-        let permit = Arc::clone(&self.registrations).try_acquire_owned();
-        let permit = permit.map_err(|_| Failure::overloaded())?;
+        let (tenants, own_client) = (
+            Arc::clone(&self.tenants),
+            self.has_certificate.then(|| self.client.clone()),
+        );
         // A task continues even if the request that started it is canceled.
         let task = tokio::spawn(async move {
-            let id = register(&client, request).await?;
+            let response = register(&client, &key, request).await?;
             drop(permit);
+            if own_client.is_some() && response.proxy.is_empty() {
+                let message = "The cluster did not receive the Haltgate proxy's certificate. Connect the \
+                               proxy to the nodes without a load balancer that terminates TLS.";
+                tracing::error!("{message}");
+                return Err(Failure::unavailable("proxy_unavailable", message));
+            }
+            let organization = key
+                .organization
+                .get_or_init(|| tenants.organization(response.organization_id));
             Ok(Arc::new(Session {
-                id,
+                id: response.session_id,
+                settlement_client: own_client.unwrap_or_else(|| client.clone()),
                 client,
                 watch_client,
-                identity,
+                organization: Arc::clone(organization),
+                key,
                 run,
             }))
         });
         let registration = task.map(|result| result.unwrap_or_else(|_| Err(Failure::internal())));
-        let registration = registration.boxed().shared();
-        let entry = Entry {
-            registration: registration.clone(),
-            created: Instant::now(),
-            used: Instant::now(),
-        };
-        cache.insert(run, entry);
-        Ok(registration)
+        registration.boxed().shared()
     }
+}
+
+fn find(cache: &mut BoundedMap<Entry>, run: Digest, outdated: Option<&Arc<Session>>) -> Option<Registration> {
+    let entry = cache.get(run).filter(|entry| entry.is_usable(outdated))?;
+    entry.used = Instant::now();
+    Some(entry.registration.clone())
 }
 
 impl Entry {
@@ -207,21 +260,31 @@ fn register_request(caller: &Caller, api_key: &str) -> sp::RegisterRequest {
     }
 }
 
-async fn register(client: &Client, mut request: sp::RegisterRequest) -> Result<String, Failure> {
+async fn register(
+    client: &Client,
+    key: &Key,
+    mut request: sp::RegisterRequest,
+) -> Result<sp::RegisterResponse, Failure> {
     // With the request ID of an earlier registration, the cluster would replay that response
     // instead of resuming a stale session.
     request.request_id.clear();
     let (started, mut backoff) = (Instant::now(), Backoff::up_to(RATE_LIMIT_DELAY_MAX));
+    // Anyone can invent keys, so a key that the cluster has never accepted waits only briefly.
+    let wait_max = || {
+        key.organization
+            .get()
+            .map_or(RATE_LIMIT_DELAY_MAX, |_| RATE_LIMIT_WAIT_MAX)
+    };
     loop {
         match client
             .register_request(request.clone())
             .await
             .map_err(Failure::from)
         {
-            Err(failure) if failure.code == "rate_limited" && started.elapsed() < RATE_LIMIT_WAIT_MAX => {
+            Err(failure) if failure.code == "rate_limited" && started.elapsed() < wait_max() => {
                 backoff.wait().await;
             }
-            result => return result.map(|response| response.session_id),
+            result => return result,
         }
     }
 }

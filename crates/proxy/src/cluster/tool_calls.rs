@@ -24,7 +24,7 @@ use crate::failure::Failure;
 /// The proxy remembers at most twice this number of call IDs.
 const GENERATION_SIZE: usize = 16_384;
 /// The number of tool results that are reported from one request.
-const RESULTS_MAX: usize = 256;
+pub const RESULTS_MAX: usize = 256;
 /// The reasons with which the cluster denies a call whose request ID has been used.
 const REUSED_ID_REASONS: [&str; 3] = [
     "policy_violation:duplicate_nonce",

@@ -16,7 +16,7 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::api::Provider;
+use crate::api::{Ending, InvalidJson, InvalidResponse, Provider};
 use crate::config::{StartError, Upstream};
 use crate::failure::Failure;
 use crate::http::inbound::{KEY_HEADERS, RequestBody, is_api_key};
@@ -65,6 +65,49 @@ pub const REMOVED_REQUEST_HEADERS: [&str; 9] = [
 /// the proxy, and would send its Haltgate key to the upstream.
 pub const REMOVED_RESPONSE_HEADERS: [&str; 4] =
     ["alt-svc", "location", "set-cookie", "strict-transport-security"];
+
+/// The request headers that are forwarded with the proxy's provider key. Any other header could
+/// select a project, an account to bill or a gateway's route, as `OpenAI-Project` does.
+const MANAGED_KEY_HEADERS: [&str; 17] = [
+    "accept",
+    "anthropic-beta",
+    "anthropic-version",
+    "content-type",
+    "http-referer",
+    "openai-beta",
+    "originator",
+    "session-id",
+    "session_id",
+    "traceparent",
+    "tracestate",
+    "user-agent",
+    "x-app",
+    "x-claude-code-session-id",
+    "x-client-request-id",
+    "x-goog-api-client",
+    "x-title",
+];
+/// The query parameters that are forwarded with the proxy's provider key.
+const MANAGED_KEY_PARAMETERS: [&str; 12] = [
+    "$alt",
+    "after_id",
+    "alt",
+    "api-version",
+    "before_id",
+    "beta",
+    "client_version",
+    "limit",
+    "pageSize",
+    "pageToken",
+    "page_size",
+    "page_token",
+];
+/// The response headers that identify the account of a provider key.
+const ACCOUNT_HEADERS: [&str; 3] = [
+    "anthropic-organization-id",
+    "openai-organization",
+    "openai-project",
+];
 
 /// The HTTP client for one upstream.
 pub struct Forwarder {
@@ -162,8 +205,9 @@ impl Forwarder {
             form_urlencoded::parse(pair.as_bytes())
                 .next()
                 .is_some_and(|(name, value)| {
-                    let is_replaced = self.credential.is_some() && ["key", "access_token"].contains(&&*name);
-                    !is_replaced && (self.forwards_api_key || !contains_api_key(value.as_bytes()))
+                    let is_permitted = self.credential.is_none()
+                        || (MANAGED_KEY_PARAMETERS.contains(&&*name) && !pair.contains(';'));
+                    is_permitted && (self.forwards_api_key || !contains_api_key(value.as_bytes()))
                 })
         };
         let pairs = query.split('&').filter(is_forwarded);
@@ -182,7 +226,6 @@ impl Forwarder {
 
     fn request_headers(&self, received: &HeaderMap) -> HeaderMap {
         let mut headers = forwarded_headers(received, &REMOVED_REQUEST_HEADERS);
-        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         if self.forwards_api_key {
             for name in KEY_HEADERS.into_iter().chain(["x-haltgate-key"]) {
                 if let Some(value) = received.get(name) {
@@ -191,11 +234,15 @@ impl Forwarder {
             }
         }
         if let Some((name, value)) = &self.credential {
-            for name in KEY_HEADERS {
+            for name in received
+                .keys()
+                .filter(|name| !MANAGED_KEY_HEADERS.contains(&name.as_str()))
+            {
                 headers.remove(name);
             }
             headers.insert(name, value.clone());
         }
+        headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers
     }
 
@@ -205,7 +252,9 @@ impl Forwarder {
         reply.headers = forwarded_headers(response.headers(), &REMOVED_RESPONSE_HEADERS);
         if let Some(key) = self.secret_key() {
             for (name, value) in response.headers() {
-                if String::from_utf8_lossy(value.as_bytes()).contains(key) {
+                if ACCOUNT_HEADERS.contains(&name.as_str())
+                    || String::from_utf8_lossy(value.as_bytes()).contains(key)
+                {
                     reply.headers.remove(name);
                 }
             }
@@ -218,8 +267,22 @@ impl Forwarder {
         (key.len() >= MASKED_KEY_BYTES_MIN).then_some(key)
     }
 
-    /// Reads an error, or the response to a free request. The provider key is masked, because some
-    /// servers quote a key that they reject.
+    /// Masks the provider key in a body or in whole events, because some servers quote it in errors.
+    pub fn mask_key(&self, mut bytes: Bytes) -> Bytes {
+        let Some(key) = self.secret_key() else {
+            return bytes;
+        };
+        // Some JSON encoders escape slashes.
+        for spelling in [key, &key.replace('/', "\\/")] {
+            let text = String::from_utf8_lossy(&bytes);
+            if text.contains(spelling) {
+                bytes = text.replace(spelling, "[masked]").into();
+            }
+        }
+        bytes
+    }
+
+    /// Reads an error, or the response to a free request, and masks the provider key in it.
     pub async fn read_unmetered(&self, mut response: reqwest::Response) -> Result<Bytes, Failure> {
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| self.failure(error))? {
@@ -228,14 +291,23 @@ impl Forwarder {
             }
             body.extend_from_slice(&chunk);
         }
-        Ok(match (self.secret_key(), std::str::from_utf8(&body)) {
-            (Some(key), Ok(text)) => text.replace(key, "[masked]").into(),
-            _ => body.into(),
-        })
+        Ok(self.mask_key(body.into()))
     }
 
     pub fn failure(&self, error: reqwest::Error) -> Failure {
         Failure::upstream(&self.upstream.name, "upstream_unavailable", describe(error))
+    }
+
+    /// Describes a response that the filter has rejected.
+    pub fn rejected_response(&self, error: InvalidResponse) -> Failure {
+        let ending = match error {
+            InvalidResponse::Truncated | InvalidResponse::Json(InvalidJson::Syntax) => Ending::ByProvider,
+            // A prompt can make the model produce output that is too large or that hides a call.
+            InvalidResponse::Json(_) | InvalidResponse::Malformed(_) | InvalidResponse::TooLarge => {
+                Ending::ByCaller
+            }
+        };
+        self.invalid_response(error).with_ending(ending)
     }
 
     pub fn invalid_response(&self, reason: impl std::fmt::Display) -> Failure {

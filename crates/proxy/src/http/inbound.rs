@@ -1,6 +1,5 @@
 //! Reads the destination and the caller of a request from its path and headers, and reads its body.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
-use crate::api::{self, Api, Provider, Route};
+use crate::api::{self, Api, InvalidRequest, Json, Provider, Route};
+use crate::capacity::Reservation;
 use crate::config::{Secret, Upstream};
 use crate::failure::Failure;
 
@@ -29,6 +28,12 @@ const RUN_HEADERS: [&str; 4] = [
 ];
 /// The length limit of a session key in the cluster.
 const SESSION_KEY_BYTES_MAX: usize = 128;
+/// The memory for the request bodies that have not been forwarded yet, and for their parsed form.
+pub const BODY_MEMORY_BYTES: usize = 768 << 20;
+/// The memory for one of them, which is all that one API key can have.
+const ONE_BODY_MEMORY_BYTES: usize = BODY_MEMORY_BYTES / 2;
+/// The size up to which a body is cheap to read and parse.
+const SMALL_BODY_BYTES: usize = 64 << 10;
 /// The time in which a client must send its request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the proxy keeps reading the body of a request that it has refused.
@@ -217,7 +222,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 #[derive(Clone)]
 pub struct RequestBody {
     pub bytes: Bytes,
-    _memory: Arc<[OwnedSemaphorePermit; 2]>,
+    _memory: Arc<Reservation>,
 }
 
 impl AsRef<[u8]> for RequestBody {
@@ -226,50 +231,44 @@ impl AsRef<[u8]> for RequestBody {
     }
 }
 
-/// The memory for request bodies, of which one identity can use at most a quarter.
-pub struct BodyMemory {
-    total: Arc<Semaphore>,
-    share_bytes: usize,
-    /// The shares of the identities. An entry is removed once no request uses it.
-    shares: Mutex<BTreeMap<Digest, Arc<Semaphore>>>,
-}
-
-impl BodyMemory {
-    pub fn new(bytes: usize) -> Self {
-        Self {
-            total: Arc::new(Semaphore::new(bytes)),
-            share_bytes: bytes / 4,
-            shares: Mutex::default(),
+impl RequestBody {
+    /// Runs a function that parses the body. A large body is parsed on another thread, so that it
+    /// does not delay streams. `threads` limits the number of those.
+    pub async fn parse<T: Send + 'static>(
+        &self,
+        threads: &Semaphore,
+        work: impl FnOnce(Bytes) -> Result<T, InvalidRequest> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let bytes = self.bytes.clone();
+        if bytes.len() <= SMALL_BODY_BYTES {
+            return work(bytes).map_err(Failure::invalid_request);
         }
-    }
-
-    /// Returns the pools from which `identity` takes its memory.
-    pub fn pools(&self, identity: Digest) -> [Arc<Semaphore>; 2] {
-        let mut shares = self.shares.lock();
-        if !shares.contains_key(&identity) {
-            shares.retain(|_, share| Arc::strong_count(share) > 1);
-        }
-        let share = shares
-            .entry(identity)
-            .or_insert_with(|| Arc::new(Semaphore::new(self.share_bytes)));
-        [Arc::clone(share), Arc::clone(&self.total)]
+        let _thread = threads.acquire().await;
+        let result = tokio::task::spawn_blocking(|| work(bytes)).await;
+        result
+            .map_err(|_| Failure::internal())?
+            .map_err(Failure::invalid_request)
     }
 }
 
-/// Reads a body of at most `limit` bytes. Each byte takes one permit of both pools.
+/// Returns whether a body that has not been read yet is known to be small.
+pub fn is_small(body: &Incoming) -> bool {
+    let length = body
+        .size_hint()
+        .upper()
+        .and_then(|length| usize::try_from(length).ok());
+    length.is_some_and(|length| length <= SMALL_BODY_BYTES)
+}
+
+/// Reads a body of at most `limit` bytes, and extends `memory` by its size and its parsed size.
 pub async fn read_body(
     body: &mut Incoming,
     limit: usize,
-    [share, total]: [Arc<Semaphore>; 2],
+    mut memory: Reservation,
 ) -> Result<RequestBody, Failure> {
     let too_large = || {
         let message = format!("The request is larger than the Haltgate proxy's limit of {limit} bytes.");
         Failure::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", message)
-    };
-    let reserve = |memory: &Arc<Semaphore>, length: usize| {
-        let permits = u32::try_from(length).map_err(|_| too_large())?;
-        let permit = Arc::clone(memory).try_acquire_many_owned(permits);
-        permit.map_err(|_| Failure::overloaded())
     };
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     if declared > limit {
@@ -277,20 +276,28 @@ pub async fn read_body(
     }
     let read = async {
         let mut bytes = Vec::new();
-        let (mut from_share, mut from_total) = (reserve(&share, 0)?, reserve(&total, 0)?);
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| Failure::invalid_request("its body is incomplete"))?;
             let chunk = frame.into_data().unwrap_or_default();
             if bytes.len() + chunk.len() > limit {
                 return Err(too_large());
             }
-            from_share.merge(reserve(&share, chunk.len())?);
-            from_total.merge(reserve(&total, chunk.len())?);
+            memory.grow(chunk.len())?;
             bytes.extend_from_slice(&chunk);
         }
+        let parsed_size = Json::parsed_size(&bytes);
+        if bytes.len() + parsed_size > ONE_BODY_MEMORY_BYTES {
+            let message = "The request has too many JSON values for the Haltgate proxy. Send a smaller one.";
+            return Err(Failure::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "request_too_large",
+                message,
+            ));
+        }
+        memory.grow(parsed_size)?;
         Ok(RequestBody {
             bytes: bytes.into(),
-            _memory: Arc::new([from_share, from_total]),
+            _memory: Arc::new(memory),
         })
     };
     tokio::time::timeout(BODY_TIMEOUT, read)
@@ -317,7 +324,7 @@ mod tests {
     use hyper::Request;
     use hyper::http::request::Parts;
 
-    use super::{BodyMemory, Caller, Digest, Target};
+    use super::{Caller, Target};
     use crate::config::Config;
 
     fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
@@ -401,17 +408,5 @@ mod tests {
                 "{rest}"
             );
         }
-    }
-
-    #[test]
-    fn identity_has_a_quarter_of_the_body_memory() {
-        let memory = BodyMemory::new(400);
-        let share = |name: &[u8]| {
-            let [share, _] = memory.pools(Digest::sha256(name));
-            share
-        };
-        let _used = share(b"a").try_acquire_many_owned(100).unwrap();
-        assert_eq!(share(b"b").available_permits(), 100);
-        assert_eq!(share(b"a").available_permits(), 0);
     }
 }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{HeaderMap, Response, StatusCode};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -104,6 +104,8 @@ impl Reply {
         }
         self.status = failure.status;
         self.headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+        // Otherwise a refused client could fill the proxy with idle connections.
+        self.headers.insert(CONNECTION, HeaderValue::from_static("close"));
         match failure.retry_after {
             Some(wait) => self.headers.insert(RETRY_AFTER, wait.as_secs().into()),
             None => self

@@ -167,6 +167,7 @@ fn sidecar_identity() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 
@@ -339,6 +340,7 @@ fn operator_identity() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 
@@ -350,6 +352,7 @@ fn agent_identity() -> Principal {
         credential: None,
         signature: None,
         certificate_keys: None,
+        proxy: None,
     }
 }
 

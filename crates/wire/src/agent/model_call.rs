@@ -36,6 +36,9 @@ pub(super) fn parse(message: &proto::PreExecRequest) -> Result<Option<Box<ModelC
     if message.model.is_empty() {
         return reject("model", "is required for a model call");
     }
+    if call.exclusive && message.attempt.is_empty() {
+        return reject("attempt", "is required for an exclusive model call");
+    }
     for (field, is_set) in [
         ("tool_name", !message.tool_name.is_empty()),
         ("params_json", !message.params_json.is_empty()),
@@ -99,6 +102,7 @@ fn parse_details(call: &proto::ModelCall) -> Result<ModelCall, ValidationError> 
         quote: Quote::default(),
         writes_cache: cache_write != proto::CacheWrite::None,
         writes_long_cache: cache_write == proto::CacheWrite::Long,
+        is_exclusive: call.exclusive,
     })
 }
 
@@ -115,6 +119,9 @@ pub(super) fn fingerprint(fingerprint: Fingerprint, call: Option<&proto::ModelCa
         .text(call.cache_write().as_str_name())
         .text(&call.provider)
         .pairs(&call.price_context);
+    if call.exclusive {
+        fingerprint = fingerprint.text("exclusive");
+    }
     for tool in &call.hosted_tools {
         fingerprint = fingerprint.optional_text("hosted_tool", tool);
     }

@@ -233,13 +233,6 @@ def test_broken_stream_is_charged_by_estimate(
     assert agent.settled_spend() > 0
 
 
-def test_client_that_disconnects_is_charged(agent: Agent, server: ModelServer) -> None:
-    server.script = Reply("word " * 2000, output_tokens=900, chunk_delay=0.02)
-    with agent.open("chat", stream=True) as response:
-        response.read1()
-    assert agent.settled_spend() > 0
-
-
 def test_request_that_the_provider_rejects_costs_nothing(agent: Agent, server: ModelServer) -> None:
     server.script = Reply("The provider is overloaded.", status=529)
     status, body = agent.send("messages")

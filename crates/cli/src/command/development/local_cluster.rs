@@ -192,6 +192,7 @@ fn clients(authority: &CertificateAuthority, dir: &Path) -> Result<BTreeMap<&'st
     issue("agent", "org/acme/agent/bot-1", Some("acme"), Some("bot-1"))?;
     issue("agent2", "org/acme/agent/bot-2", Some("acme"), Some("bot-2"))?;
     issue("other", "org/globex/agent/bot-1", Some("globex"), Some("bot-1"))?;
+    issue("proxy", "org/acme/proxy/llm", Some("acme"), None)?;
     issue("operator", "org/acme/operator/olga", Some("acme"), None)?;
     issue("approver", "org/acme/approver/ada", Some("acme"), None)?;
     issue("auditor", "org/acme/auditor/aki", Some("acme"), None)?;

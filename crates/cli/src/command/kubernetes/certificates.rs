@@ -77,8 +77,12 @@ pub async fn renew(args: &ReleaseCertificates) -> Result<(), CliError> {
     let (api, release) = (Api::in_cluster()?, &args.release);
     let ca = api.secret(&release.ca_secret()).await?.unwrap_or_default();
     let current = api.secret(&release.nodes_secret()).await?.unwrap_or_default();
-    let (nodes, admin) = issue_all(args, &ca, &current)?;
-    for (name, data) in [(release.nodes_secret(), nodes), (release.admin_secret(), admin)] {
+    let names = [
+        release.nodes_secret(),
+        release.admin_secret(),
+        release.proxy_secret(),
+    ];
+    for (name, data) in names.into_iter().zip(issue_all(args, &ca, &current)?) {
         api.upsert(Kind::Secret, &name, json!({ "stringData": data }))
             .await?;
         outln!("issued the certificates in the Secret {name}");
@@ -88,7 +92,7 @@ pub async fn renew(args: &ReleaseCertificates) -> Result<(), CliError> {
         .await
 }
 
-/// Returns the new contents of the nodes' Secret and of the admin's Secret.
+/// Returns the new contents of the Secrets of the nodes, the admin and the LLM proxy.
 ///
 /// A node keeps its key. Its container mounts only that one file, through a `subPath`, and
 /// Kubernetes does not update such a mount.
@@ -96,7 +100,7 @@ fn issue_all(
     args: &ReleaseCertificates,
     ca: &SecretData,
     current: &SecretData,
-) -> Result<(SecretData, SecretData), CliError> {
+) -> Result<[SecretData; 3], CliError> {
     let release = &args.release;
     let (bundle, issuer) = open_ca(ca).map_err(|error| {
         error
@@ -123,7 +127,8 @@ fn issue_all(
         nodes.extend(issue(&format!("node-{node}"), &format!("node/{node}"), &hosts)?);
     }
     let admin = issue("tls", &format!("cluster/admin/{}", release.name), &[])?;
-    Ok((nodes, admin.into()))
+    let proxy = issue("tls", &format!("cluster/proxy/{}", release.name), &[])?;
+    Ok([nodes, admin.into(), proxy.into()])
 }
 
 /// Returns the trusted CA certificates and the issuer, which is the first of them.
@@ -172,8 +177,8 @@ mod tests {
             ttl: std::time::Duration::from_secs(60),
         };
         let ca = new_ca().unwrap();
-        let (nodes, admin) = issue_all(&args, &ca, &SecretData::new()).unwrap();
-        let (new_nodes, new_admin) = issue_all(&args, &ca, &nodes).unwrap();
+        let [nodes, admin, _] = issue_all(&args, &ca, &SecretData::new()).unwrap();
+        let [new_nodes, new_admin, _] = issue_all(&args, &ca, &nodes).unwrap();
         assert_ne!(nodes["node-1.key"], nodes["node-7.key"]);
         assert_eq!(nodes["node-7.key"], new_nodes["node-7.key"]);
         assert_ne!(nodes["node-7.crt"], new_nodes["node-7.crt"]);

@@ -27,6 +27,11 @@ impl Release {
         format!("{}-nodes", self.name)
     }
 
+    /// Returns the name of the Secret with the LLM proxy's certificate and key.
+    pub fn proxy_secret(&self) -> String {
+        format!("{}-proxy-tls", self.name)
+    }
+
     /// Returns the name of the Secret with the admin's certificate and key.
     pub fn admin_secret(&self) -> String {
         format!("{}-admin", self.name)

@@ -64,11 +64,16 @@ pub async fn register(
         None if message.lookup_only => return Err(Refusal::SessionNotFound.into()),
         None => {
             state.limits.check_registration(ctx)?;
-            state.propose(ctx, register).await?
+            state.propose(ctx, register.clone()).await?
         }
     };
     let version = env!("CARGO_PKG_VERSION");
-    Ok(wire::agent::register_response(&registered, protocol, version))
+    Ok(wire::agent::register_response(
+        &register,
+        &registered,
+        protocol,
+        version,
+    ))
 }
 
 /// Looks up an existing session by its session key, which is a name that the client has chosen for
@@ -168,6 +173,7 @@ pub async fn heartbeat(
             by: ctx.principal(),
             session: id.clone(),
             calls: heartbeat.renew_holds.clone(),
+            attempt: heartbeat.attempt.clone(),
         };
         state.propose(ctx, renew).await?;
     }

@@ -61,11 +61,14 @@ pub(super) async fn register_worker(
         .ok_or(Refusal::SessionNotFound)?;
     let session = &found.session;
     // This command is never proposed. The principal only supplies the defaults for omitted fields.
-    let agent = Principal::agent(&session.organization, &session.agent);
+    let agent = Principal {
+        proxy: ctx.caller.proxy.clone(),
+        ..Principal::agent(&session.organization, &session.agent)
+    };
     let (register, protocol) = wire::agent::register(message, agent)?;
     if register.organization != session.organization
         || register.agent != session.agent
-        || register.resume.is_some_and(|resumed| resumed != *id)
+        || register.resume.as_ref().is_some_and(|resumed| resumed != id)
         || register.guard.is_some() && register.guard != session.guard
     {
         let reason =
@@ -87,6 +90,7 @@ pub(super) async fn register_worker(
         },
     };
     Ok(wire::agent::register_response(
+        &register,
         &registered,
         protocol,
         env!("CARGO_PKG_VERSION"),

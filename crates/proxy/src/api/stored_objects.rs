@@ -1,0 +1,155 @@
+//! Finds the references to *stored objects*: the responses, conversations, files, prompts, caches
+//! and containers that a provider keeps. Anyone who uses the same provider key can read them.
+
+use decision::Digest;
+
+use super::json::Json;
+
+/// The members that name a stored object. Here and below, keys are in the form that [`fold`] returns.
+const REFERENCE_KEYS: [&str; 16] = [
+    "cachedcontent",
+    "container",
+    "containerid",
+    "conversation",
+    "datastore",
+    "fileid",
+    "fileids",
+    "filesearchstorenames",
+    "fileuri",
+    "previousmessageid",
+    "previousresponseid",
+    "ragcorpora",
+    "ragcorpus",
+    "skillid",
+    "threadid",
+    "vectorstoreids",
+];
+/// The members whose value is an object with the `id` of a stored object.
+const KEYS_WITH_ID: [&str; 6] = ["audio", "container", "conversation", "prompt", "thread", "voice"];
+/// The members that contain the caller's own data, in which any key can occur.
+const DATA_KEYS: [&str; 12] = [
+    "args",
+    "clientmetadata",
+    "inputexamples",
+    "inputschema",
+    "metadata",
+    "outputschema",
+    "parameters",
+    "parametersjsonschema",
+    "response",
+    "responsejsonschema",
+    "responseschema",
+    "schema",
+];
+
+/// Returns the digests of the IDs of the stored objects that a request refers to.
+pub(super) fn referenced(body: &Json) -> Vec<Digest> {
+    let mut ids = Vec::new();
+    collect(body, &mut ids);
+    let input = body["input"].items().iter().chain([&body["input"]]);
+    ids.extend(
+        input
+            .filter(|item| !has_content(item))
+            .filter_map(|item| digest(&item["id"])),
+    );
+    ids
+}
+
+/// Returns the digests of the IDs of the objects that the provider may have stored for a response.
+pub(super) fn created<'a>(response: &'a Json) -> impl Iterator<Item = Digest> + 'a {
+    let items = response["output"].items().iter();
+    items
+        .flat_map(|item| [&item["id"], &item["container_id"]])
+        .chain([&response["id"], &response["container"]["id"]])
+        .filter_map(digest)
+}
+
+fn collect(json: &Json, ids: &mut Vec<Digest>) {
+    json.items().iter().for_each(|item| collect(item, ids));
+    for (key, value) in json.members() {
+        let key = fold(key);
+        let is_tool_input = key == "input" && value.is_object() && json["type"].text().ends_with("tool_use");
+        if is_tool_input || DATA_KEYS.contains(&key.as_str()) {
+            continue;
+        }
+        if REFERENCE_KEYS.contains(&key.as_str()) {
+            ids.extend(value.items().iter().chain([value]).filter_map(digest));
+        }
+        if KEYS_WITH_ID.contains(&key.as_str()) {
+            ids.extend(digest(&value["id"]));
+        }
+        collect(value, ids);
+    }
+}
+
+/// Returns whether an input item of the Responses API is complete, so that the provider does not
+/// load it by its ID.
+fn has_content(item: &Json) -> bool {
+    match &*item["type"].text() {
+        "" | "message" => item.has("role") && item.has("content"),
+        "reasoning" | "compaction" => !item["encrypted_content"].text().is_empty(),
+        "function_call" | "custom_tool_call" => item.has("call_id"),
+        kind => kind.ends_with("_call_output"),
+    }
+}
+
+/// Removes the differences in spelling that some servers ignore.
+fn fold(key: &str) -> String {
+    key.to_uppercase().to_lowercase().replace('_', "")
+}
+
+fn digest(id: &Json) -> Option<Digest> {
+    let id = id.escaped().filter(|id| !id.is_empty())?;
+    Some(Digest::sha256(id.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Digest, Json, referenced};
+
+    #[test]
+    fn references_are_found_in_every_api_but_not_in_the_callers_data() {
+        for (body, is_reference) in [
+            (r#"{"previous_response_id":"X"}"#, true),
+            (r#"{"conversation":{"id":"X"}}"#, true),
+            (r#"{"prompt":{"id":"X"}}"#, true),
+            (r#"{"input":[{"id":"X"}]}"#, true),
+            (
+                r#"{"input":[{"type":"item_reference","id":"X","role":"user","content":""}]}"#,
+                true,
+            ),
+            (r#"{"input":[{"type":"reasoning","id":"X","summary":[]}]}"#, true),
+            (
+                r#"{"tools":[{"type":"file_search","vector_store_ids":["X"]}]}"#,
+                true,
+            ),
+            (
+                r#"{"tools":[{"container":{"type":"auto","file_ids":["X"]}}]}"#,
+                true,
+            ),
+            (r#"{"messages":[{"content":[{"source":{"File_ID":"X"}}]}]}"#, true),
+            (r#"{"messages":[{"audio":{"id":"X"}}]}"#, true),
+            (r#"{"contents":{"parts":{"file_data":{"file_uri":"X"}}}}"#, true),
+            (r#"{"generateContentRequest":{"cachedContent":"X"}}"#, true),
+            (
+                r#"{"input":[{"id":"X","role":"assistant","content":"Hello."}]}"#,
+                false,
+            ),
+            (
+                r#"{"messages":[{"content":[{"type":"tool_use","input":{"file_id":"X"}}]}]}"#,
+                false,
+            ),
+            (
+                r#"{"contents":[{"parts":[{"functionCall":{"args":{"container":"X"}}}]}]}"#,
+                false,
+            ),
+        ] {
+            let expected = Vec::from_iter(is_reference.then(|| Digest::sha256(b"X")));
+            assert_eq!(
+                referenced(&Json::parse(body.as_bytes()).unwrap()),
+                expected,
+                "{body}"
+            );
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Divides the proxy's capacity, so that no API key and no organization can take all of it.
+//!
+//! A key may use as much as remains free, and an organization three times as much. A single key can
+//! therefore have half of a pool and a single organization three quarters. As a pool fills, the
+//! heaviest users are refused first.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use decision::Digest;
+use parking_lot::Mutex;
+
+use crate::failure::Failure;
+
+const ORGANIZATION_FACTOR: usize = 3;
+
+/// An amount of memory or pending work.
+#[derive(Clone)]
+pub struct Pool(Arc<Mutex<Usage>>);
+
+struct Usage {
+    free: usize,
+    /// The amount that each key and each organization uses, if it is not zero.
+    used: HashMap<Digest, usize>,
+}
+
+/// The digests of the API key and the organization that a reservation counts against.
+#[derive(Clone, Copy)]
+pub struct Consumer {
+    pub key: Digest,
+    pub organization: Digest,
+}
+
+/// A part of a pool, which is returned when this value is dropped.
+pub struct Reservation {
+    pool: Pool,
+    consumer: Consumer,
+    amount: usize,
+}
+
+impl Pool {
+    pub fn new(size: usize) -> Self {
+        let used = HashMap::new();
+        Self(Arc::new(Mutex::new(Usage { free: size, used })))
+    }
+
+    /// Reserves `amount` units, or fails if that would exceed the consumer's share.
+    pub fn reserve(&self, consumer: Consumer, amount: usize) -> Result<Reservation, Failure> {
+        let mut reservation = Reservation {
+            pool: self.clone(),
+            consumer,
+            amount: 0,
+        };
+        reservation.grow(amount)?;
+        Ok(reservation)
+    }
+}
+
+impl Reservation {
+    /// Reserves `amount` more units, or fails if that would exceed the consumer's share.
+    pub fn grow(&mut self, amount: usize) -> Result<(), Failure> {
+        let Consumer { key, organization } = self.consumer;
+        let mut usage = self.pool.0.lock();
+        let free = usage.free.checked_sub(amount).ok_or_else(Failure::overloaded)?;
+        let [by_key, by_organization] =
+            [key, organization].map(|id| usage.used.get(&id).unwrap_or(&0) + amount);
+        if by_key > free || by_organization > free * ORGANIZATION_FACTOR {
+            return Err(Failure::overloaded());
+        }
+        usage.free = free;
+        usage
+            .used
+            .extend([(key, by_key), (organization, by_organization)]);
+        self.amount += amount;
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut usage = self.pool.0.lock();
+        usage.free += self.amount;
+        for id in [self.consumer.key, self.consumer.organization] {
+            if let Some(used) = usage.used.remove(&id).filter(|used| *used > self.amount) {
+                usage.used.insert(id, used - self.amount);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Consumer, Digest, Pool};
+
+    #[test]
+    fn organization_with_many_keys_leaves_room_for_others() {
+        let pool = Pool::new(400);
+        let take_all = |organization: &[u8], key: u8| {
+            let (key, organization) = (Digest::sha256(&[key]), Digest::sha256(organization));
+            Vec::from_iter(std::iter::from_fn(|| {
+                pool.reserve(Consumer { key, organization }, 1).ok()
+            }))
+        };
+        let taken = [1, 2, 3].map(|key| take_all(b"acme", key));
+        assert_eq!(taken.each_ref().map(Vec::len), [200, 100, 0]);
+        assert_eq!(take_all(b"globex", 4).len(), 50);
+        drop(taken);
+        assert!(pool.0.lock().used.is_empty());
+        assert_eq!(take_all(b"acme", 1).len(), 200);
+    }
+}

@@ -1,0 +1,129 @@
+//! What the proxy remembers about each API key and each organization.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+
+use decision::Digest;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::capacity::Consumer;
+use crate::cluster::bounded_map::{self, BoundedMap};
+use crate::failure::Failure;
+
+/// The proxy remembers at most twice this number of keys.
+const KEYS_GENERATION_SIZE: usize = 16_384;
+/// The proxy remembers at most twice this number of stored objects for each organization.
+const OBJECTS_GENERATION_SIZE: usize = 50_000;
+/// The registrations that one key may have in progress. Its further ones wait, so that they do not
+/// fill the connection to the cluster, which all keys share.
+const REGISTRATIONS_MAX: usize = 8;
+/// The threads on which one organization's large requests are parsed.
+const PARSERS_MAX: usize = 2;
+
+/// The keys that callers have presented recently, and their organizations.
+pub struct Tenants {
+    keys: Mutex<BoundedMap<Arc<Key>>>,
+    /// This has only organizations that exist in the cluster, which bounds its size.
+    organizations: Mutex<HashMap<String, Arc<Organization>>>,
+}
+
+/// An API key, which may be invalid.
+pub struct Key {
+    pub digest: Digest,
+    /// Set when the cluster first accepts the key.
+    pub organization: OnceLock<Arc<Organization>>,
+    pub registrations: Arc<Semaphore>,
+}
+
+pub struct Organization {
+    pub id: String,
+    pub parsers: Semaphore,
+    /// The objects that providers have stored for this organization's responses.
+    stored_objects: Mutex<BoundedMap<()>>,
+}
+
+impl Default for Tenants {
+    fn default() -> Self {
+        Self {
+            keys: Mutex::new(BoundedMap::new(KEYS_GENERATION_SIZE)),
+            organizations: Mutex::default(),
+        }
+    }
+}
+
+impl Tenants {
+    pub fn key(&self, api_key: &str) -> Arc<Key> {
+        let (digest, mut keys) = (bounded_map::key(&[api_key]), self.keys.lock());
+        if let Some(key) = keys.get(digest) {
+            return Arc::clone(key);
+        }
+        let key = Arc::new(Key {
+            digest,
+            organization: OnceLock::new(),
+            registrations: Arc::new(Semaphore::new(REGISTRATIONS_MAX)),
+        });
+        keys.insert(digest, Arc::clone(&key));
+        key
+    }
+
+    pub fn organization(&self, id: String) -> Arc<Organization> {
+        let create = |id: &String| {
+            Arc::new(Organization {
+                id: id.clone(),
+                parsers: Semaphore::new(PARSERS_MAX),
+                stored_objects: Mutex::new(BoundedMap::new(OBJECTS_GENERATION_SIZE)),
+            })
+        };
+        Arc::clone(self.organizations.lock().entry(id).or_insert_with_key(create))
+    }
+}
+
+impl Key {
+    /// Returns the key as a consumer of capacity. All keys that the cluster has not accepted count
+    /// as one organization.
+    pub fn consumer(&self) -> Consumer {
+        let id = self
+            .organization
+            .get()
+            .map_or("", |organization| &organization.id);
+        Consumer {
+            key: self.digest,
+            organization: bounded_map::key(&["organization", id]),
+        }
+    }
+}
+
+impl Organization {
+    /// Records that an upstream has stored objects for this organization.
+    pub fn add_stored_objects(&self, upstream: &str, ids: impl Iterator<Item = Digest>) {
+        let mut known = self.stored_objects.lock();
+        ids.for_each(|id| known.insert(object_key(upstream, id), ()));
+    }
+
+    /// Fails unless all of the objects are known to belong to this organization.
+    pub fn check_stored_objects(&self, upstream: &str, ids: &[Digest]) -> Result<(), Failure> {
+        let mut known = self.stored_objects.lock();
+        if ids
+            .iter()
+            .all(|id| known.get(object_key(upstream, *id)).is_some())
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "The request refers to a stored response, file or other object that this Haltgate proxy does not \
+             know to be yours. Send the content itself, or ask the operator to limit the upstream \
+             `{upstream}` to your organization."
+        );
+        Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            "unknown_stored_object",
+            message,
+        ))
+    }
+}
+
+fn object_key(upstream: &str, id: Digest) -> Digest {
+    Digest::sha256_all([Digest::sha256(upstream.as_bytes()), id].into_iter())
+}
