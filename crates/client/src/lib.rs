@@ -78,8 +78,9 @@ pub use client::{Client, Settlement};
 pub use connection_pool::{Pool, error_detail};
 pub use decision::NanoUsd;
 pub use session::{
-    ALREADY_ALLOWED, AllowedCall, Call, GuardedSession, Registration, RunError, ToolOutput, UNAVAILABLE,
-    attempt_token, nonce, request_id,
+    ALREADY_ALLOWED, AllowedCall, Attempt, Call, Denial, GuardedSession, OutcomeReport, Registration,
+    RunError, Step, ToolOutput, UNAVAILABLE, Wait, attempt_token, needs_registration, nonce, relay_token,
+    request_id,
 };
 pub use tls::{Credentials, OpenError};
 pub use wire::RpcError;

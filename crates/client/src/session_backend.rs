@@ -32,11 +32,12 @@ impl Client {
                 () = run_watch_loop(&client, id.clone(), &sender) => {}
             }
         });
-        Ok(GuardedSession::new(
-            Arc::new(ClusterBackend(self.clone())),
-            session_id,
-            stop,
-        ))
+        Ok(GuardedSession::new(self.backend(), session_id, stop))
+    }
+
+    /// Returns this client as the source of verdicts for [`OutcomeReport::ask`](session::OutcomeReport::ask).
+    pub fn backend(&self) -> Arc<dyn Backend> {
+        Arc::new(ClusterBackend(self.clone()))
     }
 }
 

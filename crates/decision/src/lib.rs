@@ -131,4 +131,4 @@ pub use value::money::{Limit, NanoUsd, PerBillion};
 pub use value::time::{DurationNs, Timestamp};
 pub use value::time_zone::TimeZone;
 pub use value::wildcard_pattern::{Pattern, ToolPattern};
-pub use verdict::{DenyReason, HaltScope, Reason, Verdict};
+pub use verdict::{DenyReason, HaltScope, Reason, ReasonClass, Verdict};

@@ -1,7 +1,7 @@
 //! Verdicts and the reasons for them.
 //!
-//! A response describes its reason in three ways: a precise, stable reason code for programs, the
-//! coarse [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
+//! A response describes its reason with a precise, stable reason code, a [`ReasonClass`], the coarse
+//! [`DenyReason`] category that SP/1.0 defines, and an explanation for users and models.
 //! `docs/reference/denial-reasons.md` describes each reason and its remedy.
 //!
 //! SP/1.0 is the published protocol that Haltgate implements. A guard is a set of limits and policy
@@ -26,6 +26,29 @@ crate::string_enum! {
         2 Deny "DENY",
         /// The call must not run until an approver has approved it ("human in the loop").
         3 Hitl "HITL",
+    }
+
+    /// What a [`Reason`] means for a client. Clients act on the class, so that they need no lists of
+    /// reason codes.
+    pub enum ReasonClass {
+        /// The call may run.
+        1 Allowed "allowed",
+        /// The call needs a decision by an approver.
+        2 Pending "pending",
+        /// The session is stopped. End the run, and do not start calls that were allowed earlier.
+        3 Stopped "stopped",
+        /// The run has used up its budget, its calls or its time.
+        4 Exhausted "exhausted",
+        /// A budget cannot cover this call. A cheaper call may succeed.
+        5 Unaffordable "unaffordable",
+        /// The same request can succeed when the condition has cleared.
+        6 Temporary "temporary",
+        /// The call's ID, nonce or approval can no longer be used.
+        7 Duplicate "duplicate",
+        /// A guard's permissions or policy rules do not let the call run.
+        8 Forbidden "forbidden",
+        /// The call is denied for any other reason.
+        9 Refused "refused",
     }
 }
 
@@ -110,9 +133,9 @@ impl FromStr for HaltScope {
 
 /// Declares the reasons. Each entry has the stored number, the variant with its optional payload,
 /// the reason code (or its prefix, if there is a payload), the category if the reason is used for a
-/// denial, and the explanation.
+/// denial, the class, and the explanation.
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $number:literal $name:ident $(($($payload:tt)+))?: $code:expr, $category:ident, $text:literal;)*) => {
+    ($($(#[$doc:meta])* $number:literal $name:ident $(($($payload:tt)+))?: $code:expr, $category:ident, $class:ident, $text:literal;)*) => {
         /// The precise reason for a verdict. Programs can rely on its [code](Reason::code).
         #[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
@@ -126,6 +149,14 @@ macro_rules! reasons {
             /// Returns the reason code (or its prefix), the category and the explanation.
             const fn properties(&self) -> (&'static str, DenyReason, &'static str) {
                 match self { $(Reason::$name { .. } => ($code, DenyReason::$category, $text),)* }
+            }
+
+            /// Returns the class of this reason. A dry run has the class of the reason that it wraps.
+            pub fn class(&self) -> ReasonClass {
+                if let Reason::DryRun(inner) = self {
+                    return inner.class();
+                }
+                match self { $(Reason::$name { .. } => ReasonClass::$class,)* }
             }
 
             /// Parses a reason code that has no `observe:` or `dry_run:` prefix.
@@ -152,125 +183,135 @@ const DRY_RUN: &str = "dry_run:";
 
 reasons! {
     // The kill switch and the session's status
-    0 RunHalted(HaltScope): "run_halted:", RunHalted, "The kill switch is engaged.";
-    1 SessionTerminated: "session_terminated", PolicyViolation, "The session has ended.";
-    2 SessionStale: "session_stale", PolicyViolation,
+    0 RunHalted(HaltScope): "run_halted:", RunHalted, Stopped, "The kill switch is engaged.";
+    1 SessionTerminated: "session_terminated", PolicyViolation, Stopped, "The session has ended.";
+    2 SessionStale: "session_stale", PolicyViolation, Temporary,
         "The session is stale because it missed its heartbeats. Register it again to continue.";
     // Malformed arguments, the circuit breaker and replayed nonces
-    3 MalformedInput: "policy_violation:malformed_input", PolicyViolation,
+    3 MalformedInput: "policy_violation:malformed_input", PolicyViolation, Refused,
         "The call's arguments are not a valid JSON object or do not match the digest in the request.";
-    4 CircuitOpen: "circuit_open", CircuitOpen,
+    4 CircuitOpen: "circuit_open", CircuitOpen, Stopped,
         "The session's circuit breaker is open. All calls are denied until an operator resets it.";
-    5 DuplicateNonce: "policy_violation:duplicate_nonce", PolicyViolation,
+    5 DuplicateNonce: "policy_violation:duplicate_nonce", PolicyViolation, Duplicate,
         "This nonce has already been used in this session.";
-    6 DuplicateResumeNoEffect: "policy_violation:duplicate_resume_no_effect", PolicyViolation,
+    6 DuplicateResumeNoEffect: "policy_violation:duplicate_resume_no_effect", PolicyViolation, Duplicate,
         "The approval has already been used or is no longer valid, so the call cannot be resumed.";
     // Approvals
-    7 HitlPending: "hitl_pending", Unspecified, "The call is waiting for approval.";
-    8 SessionPaused: "session_paused", PolicyViolation,
+    7 HitlPending: "hitl_pending", Unspecified, Pending, "The call is waiting for approval.";
+    8 SessionPaused: "session_paused", PolicyViolation, Temporary,
         "The session is paused because another call is waiting for approval or an operator paused it.";
-    9 UnknownDecision: "hitl_transition:unknown_decision", PolicyViolation,
+    9 UnknownDecision: "hitl_transition:unknown_decision", PolicyViolation, Refused,
         "The recorded approval decision is not recognized.";
-    10 Rejected: "hitl_transition:reject", PolicyViolation, "An approver rejected the call.";
-    11 DeferredOrEscalated: "hitl_transition:defer_escalate", Unspecified,
+    10 Rejected: "hitl_transition:reject", PolicyViolation, Refused, "An approver rejected the call.";
+    11 DeferredOrEscalated: "hitl_transition:defer_escalate", Unspecified, Pending,
         "An approver deferred or escalated the decision. The call is still waiting for approval.";
-    12 SupersededOriginal: "hitl_transition:superseded_original", PolicyViolation,
+    12 SupersededOriginal: "hitl_transition:superseded_original", PolicyViolation, Refused,
         "An approver replaced this call with a modified one.";
-    13 TerminalNoEffect: "hitl_transition:terminal_no_effect", PolicyViolation,
+    13 TerminalNoEffect: "hitl_transition:terminal_no_effect", PolicyViolation, Duplicate,
         "The approval request has expired, was canceled, or has already been used.";
-    14 UnboundAuthorization: "hitl_transition:unbound_authorization", PolicyViolation,
+    14 UnboundAuthorization: "hitl_transition:unbound_authorization", PolicyViolation, Refused,
         "The approval is not bound to a specific call.";
-    15 NonceMismatch: "hitl_transition:nonce_mismatch", PolicyViolation,
+    15 NonceMismatch: "hitl_transition:nonce_mismatch", PolicyViolation, Refused,
         "The approval is for a call with a different nonce.";
-    16 DigestMismatch: "hitl_transition:digest_mismatch", PolicyViolation,
+    16 DigestMismatch: "hitl_transition:digest_mismatch", PolicyViolation, Refused,
         "The approval is for a call with different arguments, a different tool, model, subagent or tags, or a lower estimate.";
-    17 Approved: "hitl_transition:approve", Unspecified, "An approver approved the call.";
-    18 ModifiedSuccessor: "hitl_transition:modify_successor", Unspecified,
+    17 Approved: "hitl_transition:approve", Unspecified, Allowed, "An approver approved the call.";
+    18 ModifiedSuccessor: "hitl_transition:modify_successor", Unspecified, Allowed,
         "An approver approved the call with these modified arguments.";
     // Permissions and policy rules
     /// The payload is the name of the check that failed.
-    19 Delegation(String): "delegation:", AuthFailed, "The delegation or ticket is not valid for this call.";
-    20 ToolNotAllowed: "escalation:tool_not_allowed", PolicyViolation, "The guard does not allow this tool.";
+    19 Delegation(String): "delegation:", AuthFailed, Refused,
+        "The delegation or ticket is not valid for this call.";
+    20 ToolNotAllowed: "escalation:tool_not_allowed", PolicyViolation, Forbidden,
+        "The guard does not allow this tool.";
     /// The payload is the ID of the policy rule.
-    21 Policy(String): "policy:", PolicyViolation, "A policy rule matched the call.";
-    22 ParamsRequired: "policy_violation:params_required", PolicyViolation,
+    21 Policy(String): "policy:", PolicyViolation, Forbidden, "A policy rule matched the call.";
+    22 ParamsRequired: "policy_violation:params_required", PolicyViolation, Refused,
         "The guard needs to inspect the call's arguments, but the request does not include them.";
     // Budgets
-    23 BudgetExhausted: "budget_exhausted", BudgetExhausted, "The budget is exhausted.";
-    24 BudgetOverrun: "budget_overrun", BudgetOverrun, "The estimated cost exceeds the remaining budget.";
+    23 BudgetExhausted: "budget_exhausted", BudgetExhausted, Exhausted, "The budget is exhausted.";
+    24 BudgetOverrun: "budget_overrun", BudgetOverrun, Unaffordable,
+        "The estimated cost exceeds the remaining budget.";
     /// The payload is the name of the account or guard that blocked the call.
-    25 ParentGuardDenied(String): "parent_guard_denied:", ParentGuardDenied,
+    25 ParentGuardDenied(String): "parent_guard_denied:", ParentGuardDenied, Unaffordable,
         "A parent account has insufficient budget, or another session has tripped the circuit breaker of a \
          parent guard.";
-    26 OrganizationQuotaExceeded: "organization_quota_exceeded", OrganizationQuotaExceeded,
+    26 OrganizationQuotaExceeded: "organization_quota_exceeded", OrganizationQuotaExceeded, Unaffordable,
         "The organization has insufficient budget or no account. The cluster operator can add funds with \
          `haltgate budget grant` or create the account with `haltgate budget set`.";
     // Time limits and call limits
-    27 Timeout: "timeout", GlobalLimit, "The session has reached its time limit.";
-    28 RateExceeded: "rate_exceeded", WindowExceeded, "The session has reached its rate limit.";
-    29 WindowExceeded: "window_exceeded", WindowExceeded,
+    27 Timeout: "timeout", GlobalLimit, Exhausted, "The session has reached its time limit.";
+    28 RateExceeded: "rate_exceeded", WindowExceeded, Temporary, "The session has reached its rate limit.";
+    29 WindowExceeded: "window_exceeded", WindowExceeded, Temporary,
         "The call limit for this tool has been reached in the current time window.";
-    30 GlobalLimit: "global_limit", GlobalLimit, "The session has reached its limit on the total number of calls.";
+    30 GlobalLimit: "global_limit", GlobalLimit, Exhausted,
+        "The session has reached its limit on the total number of calls.";
     // Repeated calls and loops
-    31 MaxRepeatExceeded: "max_repeat_exceeded", MaxRepeatExceeded,
+    31 MaxRepeatExceeded: "max_repeat_exceeded", MaxRepeatExceeded, Refused,
         "The same tool was called with the same arguments too many times in a row.";
-    32 NameRepeatExceeded: "name_repeat_exceeded", MaxRepeatExceeded,
+    32 NameRepeatExceeded: "name_repeat_exceeded", MaxRepeatExceeded, Refused,
         "This tool was called too many times in a row. Review the results and take a different step. The \
          application that runs the tool must report the outcome of each call (PostExec). If this pattern \
          continues, the session will be stopped.";
-    33 RetryStorm: "retry_storm", MaxRepeatExceeded,
+    33 RetryStorm: "retry_storm", MaxRepeatExceeded, Refused,
         "Far more of the recent calls failed than succeeded. Read the errors and change your approach before \
          you try again, or report what is blocking you. If this pattern continues, the session will be stopped.";
-    34 LoopDetected: "loop_detected", MaxRepeatExceeded,
+    34 LoopDetected: "loop_detected", MaxRepeatExceeded, Refused,
         "The recent calls only repeat earlier ones. Use the results that you already have, try a different \
          step, or finish and report what is missing. If you are waiting for something, wait longer between \
          calls. If this pattern continues, the session will be stopped.";
     // Approval modes, probabilistic denial and the default
-    35 HitlAllCalls: "hitl_all_calls", Unspecified, "The guard requires approval for every call.";
-    36 BudgetThreshold: "budget_threshold", Unspecified,
+    35 HitlAllCalls: "hitl_all_calls", Unspecified, Pending, "The guard requires approval for every call.";
+    36 BudgetThreshold: "budget_threshold", Unspecified, Pending,
         "The remaining budget has fallen to the threshold at which calls require approval.";
-    37 OpaqueContext: "fail_closed:opaque_context", Unspecified,
+    37 OpaqueContext: "fail_closed:opaque_context", Unspecified, Pending,
         "The call depends on a context that cannot be inspected.";
-    38 Probabilistic: "probabilistic", BudgetExhausted, "The budget is nearly exhausted.";
-    39 WithinThresholds: "within_thresholds", Unspecified, "The call is within all limits.";
+    38 Probabilistic: "probabilistic", BudgetExhausted, Exhausted, "The budget is nearly exhausted.";
+    39 WithinThresholds: "within_thresholds", Unspecified, Allowed, "The call is within all limits.";
     // Reasons that wrap another reason
-    40 Observed(Box<Reason>): OBSERVED, Unspecified,
+    40 Observed(Box<Reason>): OBSERVED, Unspecified, Allowed,
         "The guard is in observe mode. In enforce mode, it would have stopped this call.";
-    41 DryRun(Box<Reason>): DRY_RUN, PolicyViolation, "This was a dry run, which never authorizes a call.";
+    41 DryRun(Box<Reason>): DRY_RUN, PolicyViolation, Refused,
+        "This was a dry run, which never authorizes a call.";
     // Reasons for tripping the circuit breaker. Subsequent calls are denied with `circuit_open`.
-    42 ErrorRateExceeded: "error_rate_exceeded", CircuitOpen, "Too many of the recent calls failed.";
-    43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, "The session has reached its token limit.";
-    44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, "The session has reached its cost limit.";
-    45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, "Too many consecutive calls were denied.";
+    42 ErrorRateExceeded: "error_rate_exceeded", CircuitOpen, Stopped, "Too many of the recent calls failed.";
+    43 TokenCeiling: "token_ceiling_reached", BudgetExhausted, Stopped,
+        "The session has reached its token limit.";
+    44 CostCeiling: "cost_ceiling_reached", BudgetExhausted, Stopped, "The session has reached its cost limit.";
+    45 ConsecutiveDenials: "consecutive_denials", CircuitOpen, Stopped,
+        "Too many consecutive calls were denied.";
     // Unknown outcomes and aborts
-    64 UnresolvedExecution: "unresolved_execution", PolicyViolation,
+    64 UnresolvedExecution: "unresolved_execution", PolicyViolation, Temporary,
         "The outcome of an earlier call is unknown, so only read-only tools can run until an operator \
          reconciles it. The operator can find it with `haltgate session unresolved`.";
-    65 OutcomePending: "outcome_pending", PolicyViolation,
+    65 OutcomePending: "outcome_pending", PolicyViolation, Temporary,
         "This call must wait until the outcome of an earlier call has been reported.";
-    66 CallAborted: "call_aborted", PolicyViolation, "The call was aborted by an operator or by its deadline.";
+    66 CallAborted: "call_aborted", PolicyViolation, Refused,
+        "The call was aborted by an operator or by its deadline.";
     // The per-call cost limit
-    46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun,
+    46 CallLimitExceeded: "call_limit_exceeded", BudgetOverrun, Refused,
         "The estimated cost exceeds the limit for a single call.";
     /// The payload is the path of the argument.
-    70 InvalidAmount(String): "invalid_amount:", PolicyViolation,
+    70 InvalidAmount(String): "invalid_amount:", PolicyViolation, Refused,
         "An argument that counts toward a total is missing or is not a number between 0 and one trillion.";
     // The tool catalog
-    47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, "The guard does not allow tools of this type.";
-    48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation,
+    47 TypeNotAllowed: "escalation:type_not_allowed", PolicyViolation, Forbidden,
+        "The guard does not allow tools of this type.";
+    48 OperationNotAllowed: "escalation:operation_not_allowed", PolicyViolation, Forbidden,
         "The guard does not allow this operation for tools of this type.";
     // Model calls
-    49 ModelNotAllowed: "escalation:model_not_allowed", PolicyViolation, "The guard does not allow this model.";
+    49 ModelNotAllowed: "escalation:model_not_allowed", PolicyViolation, Forbidden,
+        "The guard does not allow this model.";
     // Approval levels
     /// The payload is the call's level.
-    50 Level(u32): "level:", Unspecified, "The risk level of the call requires approval.";
+    50 Level(u32): "level:", Unspecified, Pending, "The risk level of the call requires approval.";
     /// The payload is the call's level.
-    51 LevelExceeded(u32): "level_exceeded:", PolicyViolation,
+    51 LevelExceeded(u32): "level_exceeded:", PolicyViolation, Forbidden,
         "The risk level of the call is higher than the guard allows.";
-    52 EvidenceMissing: "evidence_missing", PolicyViolation,
+    52 EvidenceMissing: "evidence_missing", PolicyViolation, Refused,
         "The risk level of the call requires more evidence. Send a proposal that cites successful calls of \
          different tools in this session, or signed statements.";
-    53 ApprovalVoid: "approval_void", PolicyViolation,
+    53 ApprovalVoid: "approval_void", PolicyViolation, Refused,
         "The call needs a new approval, because its guard has changed or its risk level has risen. Make a new \
          call to request one.";
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use decision::inspect::Context;
 use decision::params::json::Value;
 use decision::tool_catalog::{Access, Dialect, Kind};
-use decision::{DenyReason, Reason, Signal, Signals};
+use decision::{DenyReason, Reason, ReasonClass, Signal, Signals};
 
 const DENIAL_REASONS: &str = include_str!("../../../docs/reference/denial-reasons.md");
 const SIGNALS: &str = include_str!("../../../docs/reference/signals.md");
@@ -42,6 +42,13 @@ fn every_reason_code_is_documented_with_its_category() {
             continue;
         };
         documented.insert(reason.kind());
+        if !matches!(reason, Reason::DryRun(_)) {
+            assert_eq!(
+                documented_class(&reason),
+                reason.class(),
+                "wrong class for {code}"
+            );
+        }
         // Only the tables of denials have five columns.
         if let [_, category, _meaning, _retry, _remedy] = row.as_slice() {
             assert_eq!(
@@ -56,6 +63,13 @@ fn every_reason_code_is_documented_with_its_category() {
         Reason::COUNT,
         "a reason is missing from docs/reference/denial-reasons.md, which has {documented:?}"
     );
+}
+
+fn documented_class(reason: &Reason) -> ReasonClass {
+    let name = format!("`{}`", reason.kind());
+    let mut rows = DENIAL_REASONS.lines().filter(|line| line.contains(&name));
+    rows.find_map(|row| ReasonClass::from_name(row.strip_prefix("| `")?.split('`').next()?))
+        .unwrap_or(ReasonClass::Refused)
 }
 
 #[test]

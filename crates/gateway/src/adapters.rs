@@ -23,6 +23,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use decision::{Digest, Reason};
 use futures::FutureExt as _;
+use session::{Attempt, Step};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError};
 
@@ -193,30 +194,14 @@ async fn would_use_approval(client: &CallerClient, tool_call: ToolCall) -> Resul
     Ok([Reason::Approved, Reason::ModifiedSuccessor].iter().any(matches))
 }
 
-/// Returns a message for the model if the session is halted or terminated.
+/// Repeats the request of an allowed call, and returns the denial if the call may no longer start.
 ///
-/// An adapter that responds to several calls at once checks this last, because a halt may have been
-/// engaged after the first call was allowed.
-async fn halt_message(client: &CallerClient, session: &str) -> Result<Option<String>, RpcError> {
-    // Send a dry run for a placeholder tool. It changes no state, and its reason has the form
-    // `dry_run:<reason>`.
-    let probe = proto::PreExecRequest {
-        session_id: session.to_owned(),
-        request_id: derive_id("look", &[session]),
-        tool_name: "haltgate.look".to_owned(),
-        params_json: b"{}".to_vec(),
-        dry_run: true,
-        ..proto::PreExecRequest::default()
-    };
-    let reason = client.call(probe).await?.reason;
-    let has_reason = |expected| {
-        reason
-            .strip_prefix("dry_run:")
-            .is_some_and(|actual| actual.starts_with(expected))
-    };
-    Ok(["run_halted", "session_terminated"].into_iter().any(has_reason).then(|| {
-        format!("Haltgate stopped this run ({reason}), so none of these calls will run. Do not retry them. Tell the user what happened.")
-    }))
+/// An adapter that responds to several calls at once checks this last, because a call may have been
+/// stopped while the later ones were being decided.
+async fn recheck(client: &CallerClient, allowed: &Attempt) -> Result<Option<Decision>, RpcError> {
+    let decision = calls::decide(client, Duration::ZERO, allowed.request().clone()).await?;
+    // These requests have no attempt token, so a valid ALLOW is marked as replayed.
+    Ok((decision.verdict != "ALLOW").then_some(decision))
 }
 
 /// Returns the message for the model when an error prevented a verdict.
@@ -238,15 +223,9 @@ pub fn error_message(code: &str, detail: &str) -> String {
 /// Coding agents and LiteLLM run the tool on every positive answer, so a replayed ALLOW is a
 /// denial.
 pub fn denial_message(response: &Decision) -> Option<String> {
-    match (response.verdict, &response.model_message) {
-        ("ALLOW", _) if response.replayed => Some(REPLAYED_MESSAGE.to_owned()),
-        ("ALLOW", _) => None,
-        (_, Some(message)) => Some(message.clone()),
-        (_, None) => Some(error_message(
-            Code::Internal.as_str(),
-            "the response has no message",
-        )),
-    }
+    // Only an ALLOW has no message of its own.
+    let message = response.model_message.as_deref().unwrap_or(REPLAYED_MESSAGE);
+    (response.step != Step::Run).then(|| message.to_owned())
 }
 
 /// Derives a fixed-length ID by hashing client-supplied strings, which can have any length.

@@ -9,8 +9,8 @@ use decision::RequestId;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use wire::proto::haltgate::error::v1::Error;
-use wire::proto::shackle::v1::Envelope;
 use wire::proto::shackle::v1::envelope::Payload;
+use wire::proto::shackle::v1::{Envelope, Execution};
 use wire::protocol_version::{SERVER_VERSION, negotiate};
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
@@ -68,6 +68,10 @@ pub async fn handle(caller: &impl Caller, mut request: Envelope) -> Reply {
         }
         Some(Payload::PostExec(mut message)) => {
             set_if_empty(&mut message.request_id, &request.message_id);
+            // SP/1.0 has no attempt tokens, and its clients report only the tools that they ran.
+            if message.execution() == Execution::Completed {
+                set_if_empty(&mut message.attempt, &session::relay_token());
+            }
             match Box::pin(caller.call(message)).await {
                 Ok(()) => return Reply::None,
                 Err(error) => Err(error),

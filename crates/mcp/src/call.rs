@@ -47,8 +47,14 @@ impl<T: Transport> Call<T> {
         let mut running = match self.take_continuation()? {
             None => self.authorize(&definition, true).await?,
             Some(Continuation::ServerInput(running, state)) => {
-                let checked = self.proxy.check_not_stopped(&self.request.target()).await;
-                checked.map_err(|text| self.refuse(&text))?;
+                running.call.confirm().await.map_err(|denial| {
+                    self.refuse(&format!(
+                        "Haltgate did not continue the call to `{}` ({}). {}",
+                        self.request.target(),
+                        denial.reason,
+                        denial.message
+                    ))
+                })?;
                 self.set_param(&mut changed, "requestState", state);
                 *running
             }

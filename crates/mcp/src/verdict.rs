@@ -27,8 +27,6 @@ const ANNOTATIONS: [(&str, bool); 4] = [
     ("idempotentHint", false),
     ("openWorldHint", true),
 ];
-/// The reasons for a denial after which the session is opened again.
-const EXPIRED_SESSION_REASONS: [&str; 3] = ["session_stale", "session_terminated", "session_not_found"];
 
 /// A call that has been allowed. If it is dropped, the call is reported as aborted.
 pub struct Running {
@@ -96,7 +94,7 @@ impl Proxy {
             .wait_for_verdict(&connection, call.clone(), request, transport)
             .await;
         if let Err(RunError::Denied { reason, .. }) = &result
-            && EXPIRED_SESSION_REASONS.contains(&reason.as_str())
+            && client::needs_registration(reason)
         {
             // The cluster does not replace a session that an operator has terminated.
             connection = self
@@ -136,30 +134,6 @@ impl Proxy {
             ))),
             Err(error) => Err(unavailable(&error.to_string())),
         }
-    }
-
-    /// Checks that a call that was allowed earlier may continue. The error is a text for the model.
-    pub(crate) async fn check_not_stopped(&self, tool: &str) -> Result<(), String> {
-        let connection = self
-            .connection(None)
-            .await
-            .map_err(|error| outage_text(tool, &error))?;
-        let state = connection.session.state().await;
-        let state = state.map_err(|error| outage_text(tool, &error.message))?;
-        let reason = if state.paused_by_operator {
-            "the session is paused"
-        } else if !state.halted_by.is_empty() {
-            "the kill switch is engaged"
-        } else if state.circuit_tripped {
-            "the session's circuit breaker is open"
-        } else if state.status() == sp::SessionStatus::Terminated {
-            "the session has ended"
-        } else {
-            return Ok(());
-        };
-        Err(format!(
-            "Haltgate did not continue the call to `{tool}`, because {reason}. Do not retry it."
-        ))
     }
 
     fn describe_call(

@@ -92,7 +92,7 @@ impl Failure {
         if !wait.is_zero() && !message.contains(" resets at ") {
             message += &format!(" The limit resets in {}.", humantime::format_duration(wait));
         }
-        if ["rate_exceeded", "window_exceeded", "session_paused"].contains(&reason.as_str()) {
+        if verdict.reason_class() == sp::ReasonClass::Temporary {
             return Self {
                 retry_after: Some(wait.max(RETRY_AFTER)),
                 ..Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message)
@@ -148,7 +148,7 @@ impl From<Status> for Failure {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::shackle::v1::PreExecResponse;
+    use wire::proto::shackle::v1::{PreExecResponse, ReasonClass};
 
     use super::Failure;
 
@@ -164,13 +164,19 @@ mod tests {
 
     #[test]
     fn only_denials_that_end_soon_invite_a_retry() {
-        for (reason, status, retry_seconds) in [
-            ("organization_quota_exceeded", 402, None),
-            ("run_halted:global", 402, None),
-            ("rate_exceeded", 429, Some(90)),
+        for (reason, class, status, retry_seconds) in [
+            (
+                "organization_quota_exceeded",
+                ReasonClass::Unaffordable,
+                402,
+                None,
+            ),
+            ("run_halted:global", ReasonClass::Stopped, 402, None),
+            ("rate_exceeded", ReasonClass::Temporary, 429, Some(90)),
         ] {
             let failure = Failure::denied(&PreExecResponse {
                 reason: reason.to_owned(),
+                reason_class: class.into(),
                 blocked_by_scope: "org/acme#daily".to_owned(),
                 retry_after_ms: 89_001,
                 ..PreExecResponse::default()

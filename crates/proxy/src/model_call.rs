@@ -431,6 +431,8 @@ async fn check_tool_calls(
     interrupts: &mut Interrupts,
 ) -> Result<Vec<ToolVerdict>, Failure> {
     let mut verdicts = Vec::new();
+    // The position of each allowed call in `calls`, and the number of them whose ALLOW may be outdated.
+    let (mut positions, mut outdated) = (Vec::new(), 0);
     for call in calls {
         interrupts.check()?;
         if state
@@ -443,13 +445,33 @@ async fn check_tool_calls(
             verdicts.push(ToolVerdict::Allow);
             continue;
         }
-        let checked = tool_calls.check(call, interrupts).await?;
+        let checked = tokio::select! {
+            biased;
+            checked = tool_calls.check(call, interrupts) => checked?,
+            never = tool_calls.renew(allowed) => match never {},
+        };
         state.metrics.record_tool_call(&checked.verdict);
+        if !checked.was_allowed_at_once() {
+            outdated = allowed.len();
+        }
         match checked.allowed {
-            Some(call) => allowed.push(call),
+            Some(call) => {
+                positions.push(verdicts.len());
+                allowed.push(call);
+            }
             None => state.totals.record_denial(&call.name, &checked.reason),
         }
         verdicts.push(checked.verdict);
+    }
+    for (index, position) in positions.into_iter().enumerate().take(outdated).rev() {
+        if let (Some(call), Some(verdict)) = (calls.get(position), verdicts.get_mut(position))
+            && let Some(held) = allowed.get(index)
+            && let Some(denied) = Box::pin(tool_calls.confirm(call, held)).await?
+        {
+            state.totals.record_denial(&call.name, &denied.reason);
+            *verdict = denied.verdict;
+            tool_calls.withdraw(vec![allowed.remove(index)]).await;
+        }
     }
     // A response that cannot start a tool is delivered even if its own usage or denial has tripped
     // the circuit breaker.

@@ -4,6 +4,7 @@ use decision::Digest;
 use tokio::sync::watch;
 use wire::proto::shackle::v1::Execution;
 
+use crate::attempt::{Attempt, Denial};
 use crate::backend::Stop;
 use crate::outcome_report::{OutcomeReport, truncate};
 
@@ -15,7 +16,7 @@ use crate::outcome_report::{OutcomeReport, truncate};
 pub struct AllowedCall {
     /// Whether a rule depends on the call's success, so that the next call should wait for its report.
     pub await_report: bool,
-    pub(crate) edited_params: Option<Vec<u8>>,
+    pub(crate) attempt: Attempt,
     pub(crate) report: OutcomeReport,
     pub(crate) stop: watch::Receiver<Option<Stop>>,
 }
@@ -23,7 +24,17 @@ pub struct AllowedCall {
 impl AllowedCall {
     /// Returns the JSON parameters that the tool must use instead, if an approver edited them.
     pub fn edited_params(&self) -> Option<&[u8]> {
-        self.edited_params.as_deref()
+        self.attempt.edited_params()
+    }
+
+    /// Asks whether the call may still start. Use this after waiting for anything since the verdict.
+    pub async fn confirm(&self) -> Result<(), Denial> {
+        let response = self
+            .report
+            .backend
+            .pre_exec(self.attempt.request().clone())
+            .await?;
+        self.attempt.confirm(&response)
     }
 
     /// Records that the tool is starting.

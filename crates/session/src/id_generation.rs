@@ -1,5 +1,6 @@
 //! Request IDs, attempt tokens and nonces.
 
+use decision::AttemptToken;
 use uuid::Uuid;
 
 /// Generates a request ID, which is a UUIDv7. It is an idempotency key, so every retry of a request
@@ -12,6 +13,11 @@ pub fn request_id() -> String {
 /// which lets the cluster tell them from the requests of a restarted process.
 pub fn attempt_token() -> String {
     Uuid::new_v4().to_string()
+}
+
+/// Generates the attempt token of a [relay](AttemptToken::RELAY_PREFIX).
+pub fn relay_token() -> String {
+    format!("{}{}", AttemptToken::RELAY_PREFIX, Uuid::new_v4())
 }
 
 /// Generates a random nonce. It is never 0, which means "missing" in the protocol.

@@ -7,6 +7,7 @@
 #![deny(missing_docs)]
 
 mod allowed_call;
+mod attempt;
 mod backend;
 mod call;
 mod id_generation;
@@ -15,8 +16,10 @@ mod registration;
 mod session;
 
 pub use allowed_call::AllowedCall;
+pub use attempt::{ALREADY_ALLOWED, Attempt, Denial, Step, UNAVAILABLE, Wait, needs_registration};
 pub use backend::{Backend, BackendFuture, Stop};
 pub use call::{Call, RunError, ToolOutput};
-pub use id_generation::{attempt_token, nonce, request_id};
+pub use id_generation::{attempt_token, nonce, relay_token, request_id};
+pub use outcome_report::OutcomeReport;
 pub use registration::Registration;
-pub use session::{ALREADY_ALLOWED, GuardedSession, UNAVAILABLE};
+pub use session::GuardedSession;

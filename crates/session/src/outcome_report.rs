@@ -11,9 +11,10 @@ use decision::{Digest, NanoUsd};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use wire::Code;
 use wire::proto::shackle::v1 as sp;
+use wire::{Code, RpcError};
 
+use crate::attempt::Attempt;
 use crate::backend::Backend;
 use crate::id_generation::request_id;
 
@@ -32,43 +33,49 @@ pub(crate) struct Outcome {
     pub result_hash: Option<Digest>,
 }
 
-/// The report for a call that may hold budget. Until [`start`](Self::start) is called, it says that
-/// the tool never started.
+/// The report for a call that may hold budget. If it is dropped before the tool has started, it
+/// reports that the tool never started.
 #[derive(Debug)]
-pub(crate) struct OutcomeReport {
-    backend: Arc<dyn Backend>,
+pub struct OutcomeReport {
+    pub(crate) backend: Arc<dyn Backend>,
     /// The report to send, or `None` if it has been sent or discarded.
-    pub report: Option<sp::PostExecNotification>,
+    pub(crate) report: Option<sp::PostExecNotification>,
     /// Whether the request resubmits a call that was waiting for approval, and has no verdict yet.
     is_resubmitting: bool,
 }
 
 impl OutcomeReport {
-    /// Prepares the report for a request that is about to be sent.
-    pub fn new(backend: &Arc<dyn Backend>, request: &sp::PreExecRequest) -> Self {
-        let report = sp::PostExecNotification {
-            session_id: request.session_id.clone(),
-            call_request_id: request.request_id.clone(),
-            attempt: request.attempt.clone(),
-            execution: sp::Execution::NotStarted.into(),
-            request_id: request_id(),
-            ..sp::PostExecNotification::default()
-        };
-        Self {
+    /// Sends the request of an attempt, and returns the response with the call's report. If the
+    /// verdict is lost or this future is dropped, the call is reported as not started.
+    pub async fn ask(
+        backend: &Arc<dyn Backend>,
+        attempt: &Attempt,
+    ) -> Result<(sp::PreExecResponse, Self), RpcError> {
+        let mut report = Self {
             backend: Arc::clone(backend),
-            report: Some(report),
-            is_resubmitting: !request.approval_id.is_empty(),
-        }
+            report: Some(sp::PostExecNotification {
+                request_id: request_id(),
+                ..attempt.report(sp::Execution::NotStarted)
+            }),
+            is_resubmitting: attempt.has_waited(),
+        };
+        let result = backend.pre_exec(attempt.request().clone()).await;
+        let may_hold_budget = match &result {
+            Ok(response) => attempt.confirm(response).is_ok() || Attempt::may_hide_allow(response),
+            Err(error) => matches!(error.code, Code::DaemonUnavailable | Code::RateLimited),
+        };
+        report.report.take_if(|_| !may_hold_budget);
+        Ok((result?, report))
     }
 
-    /// Sends nothing, because this attempt is known to hold no budget.
+    /// Sends nothing, because the caller reports the outcome itself.
     pub fn discard(mut self) {
         self.report = None;
     }
 
     /// Records that the tool is starting. If the report is dropped from now on, it says that the
     /// call was aborted at an unknown cost.
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         self.is_resubmitting = false;
         if let Some(report) = &mut self.report {
             report.set_execution(sp::Execution::Aborted);
@@ -78,7 +85,7 @@ impl OutcomeReport {
 
     /// Reports the tool's outcome or error, and waits until the report has been delivered or has
     /// failed. Dropping this future does not cancel the delivery.
-    pub async fn finish(mut self, execution: sp::Execution, result: Result<Outcome, String>) {
+    pub(crate) async fn finish(mut self, execution: sp::Execution, result: Result<Outcome, String>) {
         if let Some(report) = &mut self.report {
             report.set_execution(execution);
             report.success = result.is_ok();
@@ -101,7 +108,7 @@ impl OutcomeReport {
     }
 
     /// Sends the report from a task, which returns whether the report was accepted.
-    pub fn send(&mut self) -> Option<JoinHandle<bool>> {
+    pub(crate) fn send(&mut self) -> Option<JoinHandle<bool>> {
         let (backend, report) = (Arc::clone(&self.backend), self.report.take()?);
         // Without a runtime, the program is exiting, and the reservation is left to expire.
         let (runtime, is_resubmitting) = (Handle::try_current().ok()?, self.is_resubmitting);

@@ -12,24 +12,15 @@ use decision::NanoUsd;
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use wire::RpcError;
 use wire::proto::shackle::v1 as sp;
-use wire::{Code, RpcError};
 
 use crate::allowed_call::AllowedCall;
+use crate::attempt::{Attempt, Denial, Step, UNAVAILABLE};
 use crate::backend::{Backend, Stop};
 use crate::call::{Call, RunError, ToolOutput};
 use crate::id_generation::{attempt_token, request_id};
 use crate::outcome_report::OutcomeReport;
-
-/// The reason for a local denial when no node could provide a verdict.
-pub const UNAVAILABLE: &str = "daemon_unavailable";
-/// The reason for a local denial when another attempt has already received the ALLOW for the same
-/// call ID, so that the tool may already have run.
-pub const ALREADY_ALLOWED: &str = "already_allowed";
-/// The reason for the denial of a call whose parameters an approver has edited.
-const SUPERSEDED: &str = "hitl_transition:superseded_original";
-/// The delay before a call is sent again if it is still waiting although it has been approved.
-const APPROVED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A session that requests a verdict before each tool call. Create one with the `guarded` method of
 /// the cluster client or of the embedded library.
@@ -150,63 +141,35 @@ impl GuardedSession {
         if request.request_id.is_empty() {
             request.request_id = request_id();
         }
-        let (mut is_edited, mut note, mut approved) = (false, String::new(), None::<Instant>);
+        let (mut attempt, started) = (Attempt::accepting_edits(request), Instant::now());
         let (report, log_index, await_report) = loop {
-            let report = OutcomeReport::new(&self.backend, &request);
-            let response = match self.backend.pre_exec(request.clone()).await {
-                Ok(response) if response.verdict() == sp::Verdict::Allow && !response.replayed => {
-                    break (report, response.log_index, response.await_report);
-                }
-                Ok(response) => response,
-                Err(error) => return Err(deny(report, local_reason(&error), &error.message)),
+            let (response, report) = OutcomeReport::ask(&self.backend, &attempt)
+                .await
+                .map_err(Denial::from)?;
+            let wait = match attempt.on_response(&response) {
+                Step::Run => break (report, response.log_index, response.await_report),
+                Step::Deny(denial) => return Err(denial.into()),
+                Step::Wait(wait) => wait,
             };
-            let (verdict, reason, approval_id) = (response.verdict(), response.reason, response.approval_id);
-            let timeout = match verdict {
-                sp::Verdict::Hitl => approval_timeout,
-                // An approver has edited an earlier call that this one repeats.
-                sp::Verdict::Deny if request.follow_approval && reason == SUPERSEDED && !is_edited => {
-                    Some(self.backend.stop_delay_max())
+            let timeout = match response.verdict() {
+                sp::Verdict::Hitl => {
+                    approval_timeout.map(|timeout| timeout.saturating_sub(started.elapsed()))
                 }
-                sp::Verdict::Allow => {
-                    let message =
-                        "Another attempt has already been allowed, so the tool may already have run.";
-                    return Err(deny(report, ALREADY_ALLOWED.to_owned(), message));
-                }
-                // Fail closed if the verdict is missing.
-                sp::Verdict::Deny | sp::Verdict::Unspecified => {
-                    return Err(deny(report, reason, &(response.human_readable_reason + &note)));
-                }
+                // The approver has already decided, so the decision only has to be read.
+                _ => Some(self.backend.stop_delay_max()),
             };
-            report.discard();
-            let Some(timeout) = timeout else {
+            let (reason, approval_id) = (response.reason, response.approval_id);
+            let Some(timeout) = timeout.and_then(|timeout| timeout.checked_sub(wait.delay)) else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
-            // A pause can keep a call waiting although it has been approved.
-            if request.approval_id == approval_id {
-                if approved.is_none_or(|time| time.elapsed() >= timeout) {
-                    return Err(RunError::Hitl { reason, approval_id });
-                }
-                tokio::time::sleep(APPROVED_RETRY_DELAY).await;
+            if !wait.delay.is_zero() {
+                tokio::time::sleep(wait.delay).await;
             }
             on_pending(&approval_id);
-            let approval = sp::WaitApprovalRequest {
-                session_id: self.session_id.clone(),
-                approval_id: approval_id.clone(),
-            };
-            let Ok(decision) = self.backend.wait_approval(approval, timeout).await else {
+            let Ok(decision) = self.backend.wait_approval(wait.approval, timeout).await else {
                 return Err(RunError::Hitl { reason, approval_id });
             };
-            if !decision.note.is_empty() {
-                note = format!(" The approver wrote: {}", decision.note);
-            }
-            approved.get_or_insert_with(Instant::now);
-            request.approval_id = approval_id;
-            let is_replaced = apply_edit(&mut request, decision);
-            if verdict == sp::Verdict::Deny && !is_replaced {
-                let message = response.human_readable_reason;
-                return Err(RunError::Denied { reason, message });
-            }
-            is_edited |= is_replaced;
+            attempt.on_decision(decision);
         };
         let mut stop = self.stop.clone();
         if let Some(reason) = stop_before_start(&mut stop, log_index, self.backend.stop_delay_max()).await {
@@ -215,38 +178,17 @@ impl GuardedSession {
         }
         Ok(AllowedCall {
             await_report,
-            edited_params: is_edited.then_some(request.params_json),
+            attempt,
             report,
             stop,
         })
     }
 }
 
-/// Returns a denial, and reports that the tool did not start if the call may nevertheless hold
-/// budget. That is the case if its ALLOW was lost and the retry got no verdict, or if the ALLOW was
-/// withheld because of a halt.
-fn deny<E>(report: OutcomeReport, reason: String, message: &str) -> RunError<E> {
-    let may_hold_budget =
-        [UNAVAILABLE, "rate_limited"].contains(&&*reason) || reason.starts_with("run_halted");
-    if !may_hold_budget {
-        report.discard();
+impl<E> From<Denial> for RunError<E> {
+    fn from(Denial { reason, message, .. }: Denial) -> Self {
+        Self::Denied { reason, message }
     }
-    let message = message.to_owned();
-    RunError::Denied { reason, message }
-}
-
-/// Replaces a call with its successor if the approver edited the parameters, and returns whether it
-/// did. Otherwise the call is unchanged, and its next verdict reflects the decision.
-fn apply_edit(request: &mut sp::PreExecRequest, decision: sp::WaitApprovalResponse) -> bool {
-    let is_modified = decision.status() == sp::ApprovalStatus::Modified;
-    let Some(successor) = decision.successor.filter(|_| is_modified) else {
-        return false;
-    };
-    request.params_json = successor.params_json;
-    request.secret_params = successor.secret_params;
-    request.nonce = successor.nonce;
-    request.request_id = request_id();
-    true
 }
 
 /// Returns the reason why a call that was allowed at `log_index` must not start, if there is one.
@@ -267,15 +209,6 @@ async fn stop_before_start(
     }
     let latest = stop.borrow_and_update().clone();
     latest.filter(|stop| !stop.is_lifted).map(|stop| stop.reason)
-}
-
-/// Maps an RPC error to a denial reason. A rejected request keeps its error code, and every kind of
-/// outage becomes [`UNAVAILABLE`].
-fn local_reason(error: &RpcError) -> String {
-    match error.code {
-        Code::DaemonUnavailable => UNAVAILABLE.to_owned(),
-        code => code.as_str().to_lowercase(),
-    }
 }
 
 #[cfg(test)]

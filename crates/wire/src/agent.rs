@@ -561,6 +561,7 @@ pub fn pre_exec_response(reply: &VerdictReply) -> proto::PreExecResponse {
         daemon_time_ns: nanoseconds(reply.position.time),
         probabilistic_deny: false,
         all_reasons: vec![reason.clone()],
+        reason_class: enum_map::reason_class(agent_reason.class()).into(),
         reason,
         approval_id: text_or_empty(reply.approval_id.as_ref()),
         authorization: Vec::new(),

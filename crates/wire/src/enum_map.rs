@@ -3,8 +3,8 @@
 //! Both directions use an exhaustive `match`, so adding a variant to only one side is a compile
 //! error.
 
-use decision::DenyReason;
 use decision::facts::Mode;
+use decision::{DenyReason, ReasonClass};
 use machine::row::outcome::UnresolvedPolicy;
 use machine::row::{RecordArguments, SessionStatus};
 use machine::{BudgetScope, LatchScope, PauseScope, TripPolicy, Unsettled};
@@ -38,6 +38,21 @@ macro_rules! map_enums {
             }
         }
     )*};
+}
+
+/// Converts a [`ReasonClass`] to its protobuf value.
+pub const fn reason_class(class: ReasonClass) -> proto::ReasonClass {
+    match class {
+        ReasonClass::Allowed => proto::ReasonClass::Allowed,
+        ReasonClass::Pending => proto::ReasonClass::Pending,
+        ReasonClass::Stopped => proto::ReasonClass::Stopped,
+        ReasonClass::Exhausted => proto::ReasonClass::Exhausted,
+        ReasonClass::Unaffordable => proto::ReasonClass::Unaffordable,
+        ReasonClass::Temporary => proto::ReasonClass::Temporary,
+        ReasonClass::Duplicate => proto::ReasonClass::Duplicate,
+        ReasonClass::Forbidden => proto::ReasonClass::Forbidden,
+        ReasonClass::Refused => proto::ReasonClass::Refused,
+    }
 }
 
 // Each entry is: to_protobuf from_protobuf DomainEnum ProtobufEnum { Domain = Protobuf, ... }

@@ -315,6 +315,7 @@ def parse_verdict(body: Any, request_id: str) -> Verdict:
     return Verdict(
         verdict=body["verdict"],
         reason=body["reason"],
+        reason_class=body.get("reason_class") or "refused",
         message=body["message"],
         model_message=body.get("model_message") or "",
         request_id=request_id,

@@ -304,7 +304,7 @@ def check_run(authorizer: Authorizer, model: str = UNKNOWN_MODEL) -> Steps[None]
             return
         raise
     reason = verdict.reason.removeprefix("dry_run:")
-    if stops_run(reason):
+    if stops_run(verdict):
         message = f"Haltgate stopped this run ({reason})"
         raise RunStopped(message, reason=reason, model_message=f"{message}.", verdict=verdict)
 

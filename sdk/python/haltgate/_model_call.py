@@ -356,7 +356,7 @@ def stopped_error(reason: str) -> RunStopped:
 
 def _model_denial_error(verdict: Verdict) -> Denied:
     error = denial_error(verdict)
-    if verdict.verdict == "DENY" and stops_run(verdict.reason, is_model_call=True):
+    if stops_run(verdict, is_model_call=True):
         return RunStopped.from_denial(error)
     return error
 

@@ -67,9 +67,9 @@ def ends_run(verdict: Verdict) -> bool:
     # The money may only be held by other calls, or a meter may cover only this tool. If the agent
     # really cannot continue, its next model call ends the run.
     is_transient = verdict.retry_after_ms > 0 or "#" in (verdict.blocked_by or "")
-    if verdict.reason == "budget_exhausted" and is_transient:
+    if verdict.reason_class == "exhausted" and is_transient:
         return False
-    return verdict.verdict == "DENY" and stops_run(verdict.reason)
+    return stops_run(verdict)
 
 
 def already_allowed_error(id: str) -> Denied:

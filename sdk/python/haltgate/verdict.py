@@ -9,16 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
-_STOP_REASONS = (
-    "run_halted",
-    "circuit_open",
-    "session_terminated",
-    "budget_exhausted",
-    "global_limit",
-    "timeout",
-)
-_UNAFFORDABLE_REASONS = ("budget_overrun", "parent_guard_denied", "organization_quota_exceeded")
-
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
@@ -64,6 +54,8 @@ class Verdict:
     """For an allowed call, the time in milliseconds after which its reservation expires."""
     await_report: bool = False
     """Whether a rule depends on the call's success, so that later calls wait for its report."""
+    reason_class: str = "refused"
+    """What `reason` means for the agent, such as `stopped`, `exhausted` or `temporary`."""
 
     @property
     def allowed(self) -> bool:
@@ -164,11 +156,14 @@ class Unavailable(Denied):
     """
 
 
-def stops_run(reason: str, *, is_model_call: bool = False) -> bool:
-    """Returns whether a DENY with this reason means that the run cannot continue.
+def stops_run(verdict: Verdict, *, is_model_call: bool = False) -> bool:
+    """Returns whether a verdict means that the run cannot continue.
 
     An agent can replace a tool call that is too expensive with a cheaper one, but it cannot
     continue without its model.
     """
-    name = reason.partition(":")[0]
-    return name in _STOP_REASONS or is_model_call and name in _UNAFFORDABLE_REASONS
+    if verdict.verdict != "DENY":
+        return False
+    if verdict.reason_class == "unaffordable":
+        return is_model_call
+    return verdict.reason_class in ("stopped", "exhausted")

@@ -92,21 +92,22 @@ def test_async_call_that_did_not_start_is_not_charged(node: FakeNode) -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "error_type"),
+    ("reason_class", "error_type"),
     [
-        ("run_halted:global", RunStopped),
-        ("circuit_open", RunStopped),
-        ("session_terminated", RunStopped),
-        ("budget_exhausted", RunStopped),
-        ("budget_overrun", RunStopped),
-        ("parent_guard_denied:team", RunStopped),
-        ("organization_quota_exceeded", RunStopped),
-        ("escalation:model_not_allowed", Denied),
-        ("rate_exceeded", Denied),
+        ("stopped", RunStopped),
+        ("exhausted", RunStopped),
+        ("unaffordable", RunStopped),
+        ("forbidden", Denied),
+        ("temporary", Denied),
+        ("unknown", Denied),
     ],
 )
-def test_denial_raises(node: FakeNode, session: Session, reason: str, error_type: type) -> None:
-    node.handler = lambda request: verdict_response(request, "DENY", reason=reason)
+def test_class_of_a_denial_selects_the_error(
+    node: FakeNode, session: Session, reason_class: str, error_type: type
+) -> None:
+    reason = "unknown_to_the_client"
+    fields = {"reason": reason, "reason_class": reason_class}
+    node.handler = lambda request: verdict_response(request, "DENY", **fields)
     with pytest.raises(Denied) as raised, session.model_call("m", input_tokens=1):
         pytest.fail("the block ran")
     assert (type(raised.value), raised.value.reason) == (error_type, reason)

@@ -202,6 +202,16 @@ def test_approved_call_is_allowed_when_it_is_sent_again(node: Node, connect: Con
         assert client.request("pre_exec", call)["verdict"] == "ALLOW"
 
 
+def test_late_report_resolves_its_call(node: Node, key: str) -> None:
+    put_guard(node, "org/acme/agent/bot-4", 'unresolved = "block"\nhold_ttl_seconds = 1')
+    with start(node.local_url, key, agent("bot-4")) as sidecar, sidecar.frames() as client:
+        session = register(client)
+        assert client.request("pre_exec", sp1_call(session, 1))["verdict"] == "ALLOW"
+        until(lambda: cli(node, "session", "unresolved")[0]["state"] != "running")
+        client.send("post_exec", {**session, "call_number": 1, "success": True})
+        assert client.request("pre_exec", sp1_call(session, 2))["verdict"] == "ALLOW"
+
+
 def test_bad_frame_closes_only_its_own_connection(connect: Connect) -> None:
     with connect() as other:
         session = register(other)
@@ -330,7 +340,8 @@ def test_newer_reference_client_receives_its_own_ids(node: Node, sidecar: Sideca
     assert response["decision"] == "ALLOW"
     assert (response["session_id"], response["request_id"]) == (call["session_id"], "r-1")
     assert_denied(sidecar.http("/hitl_wait", token), "not_found")
-    assert sidecar.http("/post_exec", {**call, "parameters": {}})["status"] == "ACK"
+    assert sidecar.http("/post_exec", {**call, "parameters": {}})["status"] == "ERROR"
+    assert sidecar.http("/post_exec", call)["status"] == "ACK"
 
 
 def test_one_approval_allows_one_of_two_identical_calls(node: Node, sidecar: Sidecar) -> None:

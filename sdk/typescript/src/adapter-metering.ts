@@ -194,8 +194,8 @@ export async function checkRun(authorizer: Authorizer, model = UNKNOWN_MODEL): P
     // The cluster returns this error only if the run is not stopped.
     if (!(error instanceof Denied && error.reason === "BUDGET_HELD")) throw error;
   });
-  const reason = verdict?.reason.replace(/^dry_run:/, "");
-  if (!verdict || !reason || !stopsRun(reason)) return;
+  if (!verdict || !stopsRun(verdict)) return;
+  const reason = verdict.reason.replace(/^dry_run:/, "");
   const message = `Haltgate stopped this run (${reason})`;
   throw new RunStopped(message, { reason, modelMessage: `${message}.`, verdict });
 }

@@ -112,7 +112,7 @@ export class Authorizer {
       // agent really cannot continue, its next model call ends the run.
       const { message, reason, modelMessage, verdict } = error;
       const isTransient = verdict?.retryAfterMs || verdict?.blockedBy?.includes("#");
-      if (reason !== "budget_exhausted" || !isTransient) throw error;
+      if (verdict?.reasonClass !== "exhausted" || !isTransient) throw error;
       return new Denied(message, { reason, modelMessage, verdict });
     }
   }

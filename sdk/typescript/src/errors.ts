@@ -2,20 +2,6 @@
 
 import type { Verdict } from "./verdict.js";
 
-const STOP_REASONS = [
-  "run_halted",
-  "circuit_open",
-  "session_terminated",
-  "budget_exhausted",
-  "global_limit",
-  "timeout",
-];
-const UNAFFORDABLE_REASONS = [
-  "budget_overrun",
-  "parent_guard_denied",
-  "organization_quota_exceeded",
-];
-
 /** The properties of a new `Denied`. */
 export interface DeniedOptions {
   reason?: string;
@@ -79,14 +65,15 @@ export class Unavailable extends Denied {
 }
 
 /**
- * Returns whether a DENY with this reason means that the run cannot continue.
+ * Returns whether a verdict means that the run cannot continue.
  *
  * An agent can replace a tool call that is too expensive with a cheaper one, but it cannot continue
  * without its model.
  */
-export function stopsRun(reason: string, { isModelCall = false } = {}): boolean {
-  const name = reason.split(":")[0]!;
-  return STOP_REASONS.includes(name) || (isModelCall && UNAFFORDABLE_REASONS.includes(name));
+export function stopsRun(verdict: Verdict, { isModelCall = false } = {}): boolean {
+  if (verdict.verdict !== "DENY") return false;
+  if (verdict.reasonClass === "unaffordable") return isModelCall;
+  return verdict.reasonClass === "stopped" || verdict.reasonClass === "exhausted";
 }
 
 /** Returns the error for a verdict that does not let the call run. */
@@ -94,7 +81,7 @@ export function denialError(verdict: Verdict, { isModelCall = false } = {}): Den
   const { reason, modelMessage, approval } = verdict;
   if (verdict.verdict === "ALLOW") return alreadyAllowedError(verdict.requestId);
   let message = verdict.message || reason;
-  let type = stopsRun(reason, { isModelCall }) ? RunStopped : Denied;
+  let type = stopsRun(verdict, { isModelCall }) ? RunStopped : Denied;
   if (verdict.verdict === "HITL") {
     type = ApprovalPending;
     if (approval && !message.includes(approval.id)) {

@@ -10,6 +10,8 @@ export interface Verdict {
   readonly verdict: "ALLOW" | "DENY" | "HITL";
   /** A stable, machine-readable code, such as `budget_exhausted` or `policy:no-refunds`. */
   readonly reason: string;
+  /** What `reason` means for the agent, such as `stopped`, `exhausted` or `temporary`. */
+  readonly reasonClass: string;
   /** An explanation for human readers. */
   readonly message: string;
   /** The text to give the model instead of a tool result. Empty if the call is allowed. */
@@ -79,6 +81,7 @@ export function parseVerdict(body: JsonObject, requestId: string): Verdict {
     allowed: verdict === "ALLOW" && !replayed,
     verdict,
     reason: text(body, "reason"),
+    reasonClass: optional(body, "reason_class", text) ?? "refused",
     message: text(body, "message"),
     modelMessage: optional(body, "model_message", text) ?? "",
     requestId,

@@ -87,7 +87,8 @@ test("an ALLOW that aged while the event loop was blocked is requested again", a
   const fetch: typeof globalThis.fetch = async (url, init) => {
     const id = new Headers(init?.headers).get("idempotency-key");
     if (!String(url).endsWith("/calls")) return Response.json({ session: "ses_1" });
-    const fields = isFirst ? {} : { verdict: "DENY", reason: "run_halted:global" };
+    const halted = { verdict: "DENY", reason: "run_halted:global", reason_class: "stopped" };
+    const fields = isFirst ? {} : halted;
     if (isFirst) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1100);
     isFirst = false;
     return Response.json(verdict({ id } as never, fields));

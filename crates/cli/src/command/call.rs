@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Client, Credentials, attempt_token, error_detail, request_id};
+use client::{Attempt, Client, Credentials, Step, attempt_token, error_detail, request_id};
 use decision::{Digest, NanoUsd, hex};
 use serde_json::json;
 use tokio::time::Instant;
@@ -20,9 +20,6 @@ use crate::error::{CliError, ExitStatus};
 use crate::input_file;
 use crate::lookup::SESSION_ID_PREFIX;
 use crate::output::{self, Style};
-
-/// The delay before a call is resubmitted after waiting for an approval.
-const RESUBMIT_DELAY: Duration = Duration::from_millis(500);
 
 const CREDENTIALS_HINT: &str = "set HALTGATE_URL, HALTGATE_CA and HALTGATE_API_KEY (for `haltgate dev`, \
     run `. DIR/agent-env`), or pass an agent's certificate with --ca, --cert and --key";
@@ -37,18 +34,20 @@ const FIELDS: &str = "session call_number request_id nonce approval_id blocked_b
 pub async fn run(call: Call, output: Output) -> Result<(), CliError> {
     let client = connect(&call.connection)?.timeout(call.connection.timeout);
     let request = build_request(&client, &call).await?;
-    let (request, response) = submit(&client, request, call.wait.unwrap_or_default()).await?;
-    show(output, &request, &response);
-    let (verdict, reason) = (response.verdict(), response.human_readable_reason);
-    let hint = resubmit_hint(&request);
-    match verdict {
-        sp::Verdict::Allow if response.replayed => {
+    let mut attempt = Attempt::new(request);
+    let (step, response) = submit(&client, &mut attempt, call.wait.unwrap_or_default()).await?;
+    show(output, attempt.request(), &response);
+    match step {
+        Step::Run => Ok(()),
+        Step::Wait(_) => {
+            let error = CliError::new(ExitStatus::NeedsApproval, response.human_readable_reason);
+            Err(error.with_hint(resubmit_hint(attempt.request())))
+        }
+        Step::Deny(denial) if denial.reason == client::ALREADY_ALLOWED => {
             let message = "an earlier command already received the ALLOW for this call, so the tool may already have run";
             Err(CliError::failure(message).with_hint("to make a new call, use another --request-id"))
         }
-        sp::Verdict::Allow => Ok(()),
-        sp::Verdict::Hitl => Err(CliError::new(ExitStatus::NeedsApproval, reason).with_hint(hint)),
-        sp::Verdict::Deny | sp::Verdict::Unspecified => Err(CliError::failure(reason)),
+        Step::Deny(denial) => Err(CliError::failure(denial.message)),
     }
 }
 
@@ -162,41 +161,40 @@ fn derive_nonce(request_id: &str) -> u64 {
 }
 
 /// Submits a call. If it needs approval and `wait` allows, waits for the decision and resubmits it.
-/// Returns the last request and its response. Fails if the approver edits the parameters.
+/// Returns the last step and its response. Fails if the approver edits the parameters.
 async fn submit(
     client: &Client,
-    mut request: sp::PreExecRequest,
-    wait: Duration,
-) -> Result<(sp::PreExecRequest, sp::PreExecResponse), CliError> {
-    let deadline = Instant::now() + wait;
-    let mut announced_id = String::new();
+    attempt: &mut Attempt,
+    timeout: Duration,
+) -> Result<(Step, sp::PreExecResponse), CliError> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let response = client.pre_exec(request.clone()).await.map_err(request_error)?;
+        let response = client
+            .pre_exec(attempt.request().clone())
+            .await
+            .map_err(request_error)?;
         let remaining = deadline.saturating_duration_since(Instant::now());
-        if response.verdict() != sp::Verdict::Hitl || remaining.is_zero() {
-            return Ok((request, response));
-        }
-        if announced_id != response.approval_id {
-            announced_id.clone_from(&response.approval_id);
+        let wait = match attempt.on_response(&response) {
+            Step::Wait(wait) if !remaining.is_zero() => wait,
+            step => return Ok((step, response)),
+        };
+        if wait.delay.is_zero() {
             output::note(&format!(
-                "waiting for a decision on approval request {announced_id}"
+                "waiting for a decision on approval request {}",
+                response.approval_id
             ));
         }
+        tokio::time::sleep(wait.delay.min(remaining)).await;
         // If the wait times out or fails, report the HITL verdict.
-        let approval = sp::WaitApprovalRequest {
-            session_id: response.session_id.clone(),
-            approval_id: response.approval_id.clone(),
+        let Ok(decision) = client.wait_approval(wait.approval.clone(), remaining).await else {
+            return Ok((Step::Wait(wait), response));
         };
-        let Ok(decision) = client.wait_approval(approval, remaining).await else {
-            return Ok((request, response));
-        };
-        request.approval_id = response.approval_id;
         if decision.status() == sp::ApprovalStatus::Modified
-            && let Some(successor) = decision.successor
+            && let Some(successor) = &decision.successor
         {
-            return Err(edited_call_error(&request, &successor));
+            return Err(edited_call_error(attempt.request(), successor));
         }
-        tokio::time::sleep(RESUBMIT_DELAY.min(remaining)).await;
+        attempt.on_decision(decision);
     }
 }
 

@@ -18,7 +18,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use client::{Client, attempt_token, error_detail};
+use client::{Client, error_detail, relay_token};
 use futures::future::select_all;
 use gateway::Caller;
 use gateway::hook::{self, CallContext, Decision, Phase};
@@ -159,7 +159,7 @@ async fn handle_event(args: &Hook, wait_until: Instant) -> Result<Reply, CliErro
             framework: args.agent.name(),
             session_key,
             request_id: request_id.unwrap_or_else(client::request_id),
-            attempt: attempt_token(),
+            attempt: relay_token(),
             project_dir: input.project_dir.clone(),
             // A call that joins an open request is not evaluated until that request is approved.
             // With the agent's prompt, that happens after the tool has run, so a rule that was

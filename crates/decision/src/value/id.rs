@@ -126,6 +126,20 @@ id!(
     /// retries, so the cluster can tell them from those of another process.
     AttemptToken, "attempt", 64, "1 to 64 visible ASCII characters", is_visible
 );
+
+impl AttemptToken {
+    /// The prefix of the tokens of a *relay*: a hook or proxy that sees a tool's result, but possibly
+    /// in another process than the one that requested the verdict.
+    pub const RELAY_PREFIX: &str = "relay:";
+
+    /// Returns whether a report with this token comes from a client that saw the end of the call
+    /// that was allowed with the token `allowed`. A restarted agent can only guess the outcome.
+    pub fn knows_outcome(&self, allowed: Option<&Self>) -> bool {
+        let is_relay = |token: &Self| token.as_str().starts_with(Self::RELAY_PREFIX);
+        allowed == Some(self) || (is_relay(self) && allowed.is_none_or(is_relay))
+    }
+}
+
 id!(
     /// A name that an agent chooses for one of its runs. Registering with the same key returns the
     /// same session.

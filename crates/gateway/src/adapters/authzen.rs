@@ -4,18 +4,19 @@
 //! the call's arguments.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, header};
+use decision::Reason;
 use serde::Deserialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
+use session::Attempt;
 use wire::{Code, RpcError, ValidationError};
 
-use super::{
-    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, halt_message,
-};
+use super::{SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, error_message, recheck};
 use crate::extract::json::Body;
 use crate::problem_details::{self, Problem};
 use crate::rpc_client::CallerClient;
@@ -124,8 +125,8 @@ pub async fn evaluations(
     // Once the cluster is unavailable, the remaining evaluations fail without waiting for their own
     // timeouts.
     let mut unavailable = None;
-    // The indexes of the allowed evaluations, by session ID.
-    let mut permitted: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    // The first allowed call of each session, and the indexes of all its allowed evaluations.
+    let mut permitted: BTreeMap<String, (Arc<Attempt>, Vec<usize>)> = BTreeMap::new();
     for (index, item) in list.evaluations.into_iter().enumerate() {
         let result = match (to_tool_call(item.or(&defaults), &id, index), &unavailable) {
             (Err(invalid), _) => EvaluationResult::failed(&invalid.into()),
@@ -134,30 +135,36 @@ pub async fn evaluations(
                 .await
                 .unwrap_or_else(|failure| EvaluationResult::failed(&failure)),
         };
-        if let Some(session) = &result.allowed_session {
-            permitted.entry(session.clone()).or_default().push(index);
+        if let Some(attempt) = &result.allowed {
+            let session = permitted.entry(attempt.request().session_id.clone());
+            session
+                .or_insert_with(|| (Arc::clone(attempt), Vec::new()))
+                .1
+                .push(index);
         }
         if result.is_unavailable {
             unavailable = Some(result.clone());
         }
-        let decision = result.allowed_session.is_some();
+        let decision = result.allowed.is_some();
         responses.push(result.response);
         if list.options.evaluations_semantic.ends_batch(decision) {
             break;
         }
     }
-    // The kill switch may have been engaged while the batch was running, so check each session
-    // again. If it is halted or the check fails, its allowed evaluations become denials. As above,
+    // A session may have been stopped while the batch was running, so check each session
+    // again. If it is stopped or the check fails, its allowed evaluations become denials. As above,
     // the first outage also fails the remaining checks.
     let mut outage = None;
-    for (session, indexes) in permitted {
+    for (first, indexes) in permitted.into_values() {
         let halt = match &outage {
             Some(outage) => Err(RpcError::clone(outage)),
-            None => halt_message(&client, &session).await,
+            None => recheck(&client, &first).await,
         };
         let denial = match halt {
             Ok(None) => continue,
-            Ok(Some(message)) => denied("run_halted", &message, None),
+            // A later evaluation of this batch may have tripped the circuit breaker.
+            Ok(Some(stop)) if stop.reason == Reason::CircuitOpen.code() => continue,
+            Ok(Some(stop)) => denied(&stop.reason, &stop.model_message.unwrap_or_default(), None),
             Err(failure) => {
                 let response = EvaluationResult::failed(&failure).response;
                 outage = Some(failure).filter(|failure| failure.code == Code::DaemonUnavailable);
@@ -177,8 +184,8 @@ pub async fn evaluations(
 #[derive(Clone)]
 struct EvaluationResult {
     response: Value,
-    /// The call's session, if the call is allowed.
-    allowed_session: Option<String>,
+    /// The call, if it is allowed.
+    allowed: Option<Arc<Attempt>>,
     /// Whether the cluster was unavailable.
     is_unavailable: bool,
 }
@@ -190,7 +197,7 @@ impl EvaluationResult {
             json!({ "status": problem_details::status(failure.code).as_u16(), "message": failure.message });
         Self {
             response: json!({ "decision": false, "context": { "error": error } }),
-            allowed_session: None,
+            allowed: None,
             is_unavailable: false,
         }
     }
@@ -270,18 +277,17 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
             let message = error_message(failure.code.as_str(), &failure.message);
             return Ok(EvaluationResult {
                 response: denied("daemon_unavailable", &message, None),
-                allowed_session: None,
+                allowed: None,
                 is_unavailable: true,
             });
         }
         Err(failure) => return Err(failure),
     };
     // AuthZEN can mark a replayed ALLOW in its context, so it is not converted into a denial.
-    let (response, allowed_session) = match denial_message(&response).filter(|_| response.verdict != "ALLOW")
-    {
+    let (response, allowed) = match denial_message(&response).filter(|_| response.verdict != "ALLOW") {
         None => (
             json!({ "decision": true, "context": { "reason": response.reason, "replayed": response.replayed } }),
-            Some(response.session),
+            Some(response.attempt.into()),
         ),
         Some(message) => {
             let approval = response.approval.as_ref().map(|approval| &*approval.id);
@@ -290,7 +296,7 @@ async fn decide(client: &CallerClient, tool_call: ToolCall) -> Result<Evaluation
     };
     Ok(EvaluationResult {
         response,
-        allowed_session,
+        allowed,
         is_unavailable: false,
     })
 }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use session::{Step, relay_token};
 use wire::proto::shackle::v1 as proto;
 use wire::{Code, RpcError, ValidationError};
 
@@ -38,9 +39,6 @@ const INFORMATIONAL_EVENTS: [&str; 8] = [
     "SubagentStart",
     "SubagentStop",
 ];
-
-/// The beginnings of the reasons with which every further call of the session is denied too.
-const STOP_REASONS: [&str; 3] = ["run_halted", "session_terminated", "circuit_open"];
 
 /// The longest subagent type that is used as a name. The rest of the name's 256 bytes is for the
 /// ID.
@@ -209,6 +207,10 @@ impl Event {
             let report = proto::PostExecNotification {
                 session_id: sessions::find(client, String::new(), context.session_key.clone()).await?,
                 call_request_id: context.request_id.clone(),
+                attempt: match context.attempt.as_str() {
+                    "" => relay_token(),
+                    token => token.to_owned(),
+                },
                 ..self.outcome()
             };
             client.call(report).await
@@ -291,10 +293,7 @@ pub fn reject_unknown_tool_event(name: &str, json: &str, expected: &[&str]) -> R
 /// Returns whether the session is stopped, so that the coding agent should end its turn instead of
 /// trying other calls.
 pub fn stops_turn(decision: &Decision) -> bool {
-    decision.verdict == "DENY"
-        && STOP_REASONS
-            .iter()
-            .any(|reason| decision.reason.starts_with(reason))
+    matches!(&decision.step, Step::Deny(denial) if denial.class == proto::ReasonClass::Stopped)
 }
 
 /// Returns Claude Code's response with a decision such as `deny` or `ask`.

@@ -17,7 +17,7 @@ use wire::proto::shackle::v1 as proto;
 use wire::{RpcError, ValidationError};
 
 use super::{
-    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, halt_message, would_use_approval,
+    SessionChoice, ToolCall, decide_and_count, denial_message, derive_id, recheck, would_use_approval,
 };
 use crate::extract::json::Body;
 use crate::extract::{Query, Wait};
@@ -30,17 +30,10 @@ const PREFIX: &str = "litellm";
 /// The headers that identify a run, in order of precedence. A fixed order keeps a run in one
 /// session when a client sends both.
 const RUN_ID_HEADERS: [&str; 2] = ["x-litellm-trace-id", "x-litellm-session-id"];
-/// The beginnings of the reasons for which a request to a model is blocked. Limits on spending and
-/// rates are not among them, because the request is not counted.
-const BLOCKING_REASONS: [&str; 5] = [
-    "run_halted",
-    "session_terminated",
-    "circuit_open",
-    "escalation:model_not_allowed",
-    "policy:",
-];
 /// The name that is checked if the proxy sends no model.
 const UNKNOWN_MODEL: &str = "unknown";
+const HALTED_MESSAGE: &str = "Haltgate stopped this run (run_halted), so none of these calls will run. \
+    Do not retry them. Tell the user what happened.";
 const REPEATED_MESSAGE: &str = "This response repeats a call that needs approval, and an approval covers only one call. \
     Haltgate cannot deliver the response even after the approval. Make the call only once in each response.";
 
@@ -100,9 +93,13 @@ async fn check_request(client: &CallerClient, request: GuardrailRequest) -> Resu
         dry_run: true,
         ..proto::PreExecRequest::default()
     };
-    let reason = client.call(probe).await?.reason;
-    let reason = reason.strip_prefix("dry_run:").unwrap_or(&reason);
-    let is_blocked = BLOCKING_REASONS.iter().any(|start| reason.starts_with(start));
+    let response = client.call(probe).await?;
+    // Limits on spending and rates do not block the request, because it is not counted.
+    let is_blocked = matches!(
+        response.reason_class(),
+        proto::ReasonClass::Stopped | proto::ReasonClass::Forbidden
+    );
+    let reason = response.reason.trim_start_matches("dry_run:");
     Ok(is_blocked.then(|| format!("Haltgate blocked this request to {model} ({reason}). Do not retry it.")))
 }
 
@@ -126,17 +123,21 @@ async fn check_response(
     let session = allowed.first().map(|call| call.session.clone());
     for call in allowed {
         let report = proto::PostExecNotification {
-            session_id: call.session,
-            call_request_id: call.request_id,
             success: will_run,
-            execution: execution.into(),
-            ..proto::PostExecNotification::default()
+            ..call.attempt.report(execution)
         };
         client.call(report).await?;
     }
     // The kill switch may have been engaged while the reports were being committed.
     match (denial?, session) {
-        (None, Some(session)) => halt_message(client, &session).await,
+        (None, Some(session_id)) => {
+            let lookup = proto::GetSessionStateRequest {
+                session_id,
+                allow_stale: false,
+            };
+            let is_halted = !client.call(lookup).await?.halted_by.is_empty();
+            Ok(is_halted.then(|| HALTED_MESSAGE.to_owned()))
+        }
         (denial, _) => Ok(denial),
     }
 }
@@ -175,12 +176,17 @@ async fn decide_all(
         // this call's approval and then be blocked by the next call.
         wait = Duration::ZERO;
     }
-    match (denial, allowed.first()) {
-        // The kill switch may have been engaged after the first call was allowed. Checking this
-        // before the calls are reported keeps them from being charged.
-        (None, Some(call)) => halt_message(client, &call.session).await,
-        (denial, _) => Ok(denial),
+    if denial.is_some() {
+        return Ok(denial);
     }
+    // The calls before the last one that waited for an approver have held their ALLOWs meanwhile.
+    let held = allowed.iter().rposition(|call| call.attempt.has_waited());
+    for call in allowed.iter().take(held.unwrap_or_default()) {
+        if let Some(denied) = recheck(client, &call.attempt).await? {
+            return Ok(denial_message(&denied));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns, for each call, whether it is the first of several with the same tool and arguments.

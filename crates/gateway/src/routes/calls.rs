@@ -16,6 +16,7 @@ use axum::Json;
 use axum::extract::Path;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
+use session::{Attempt, Step};
 use tokio::time::{Instant, timeout_at};
 use utoipa::ToSchema;
 use wire::admin::approval::marked_params;
@@ -318,6 +319,15 @@ pub struct Decision {
     pub verdict: &'static str,
     /// A stable, machine-readable reason for the verdict.
     pub reason: String,
+    /// What the reason means for a client: `allowed`, `pending`, `stopped`, `exhausted`,
+    /// `unaffordable`, `temporary`, `duplicate`, `forbidden` or `refused`.
+    reason_class: String,
+    /// The attempt that received this decision.
+    #[serde(skip)]
+    pub attempt: Box<Attempt>,
+    /// What an adapter must do with the call.
+    #[serde(skip)]
+    pub step: Step,
     /// A human-readable explanation. Its wording may change.
     pub message: String,
     /// The text to give to the model instead of the tool's result. It is null if the verdict is
@@ -419,36 +429,27 @@ pub async fn decide_session_call(
 pub async fn decide(
     client: &impl Caller,
     wait: Duration,
-    mut request: proto::PreExecRequest,
+    request: proto::PreExecRequest,
 ) -> Result<Decision, RpcError> {
     let deadline = Instant::now() + wait;
     wire::agent::check_params_size(&request.params_json)?;
-    // Wait for each approval request only once. A call can return HITL with the same approval ID
-    // even after the approval, and waiting again would cause a busy loop.
-    let mut awaited_approval = String::new();
+    let mut attempt = Attempt::new(request);
     loop {
-        let response = client.call(request.clone()).await?;
-        let mut is_decided = false;
-        if response.verdict() == proto::Verdict::Hitl
-            && !request.dry_run
-            && response.approval_id != awaited_approval
+        let response = client.call(attempt.request().clone()).await?;
+        let step = attempt.on_response(&response);
+        // If the wait times out, this node shuts down or a pause holds back an approved call, return
+        // the HITL verdict so that the caller can retry.
+        if let Step::Wait(wait) = &step
+            && wait.delay.is_zero()
         {
-            let decision_made =
-                approvals::wait_for_decision(client, &response.session_id, &response.approval_id);
-            is_decided = matches!(timeout_at(deadline, decision_made).await, Ok(Ok(_)));
+            let decided = approvals::wait_for_decision(client, &response.session_id, &response.approval_id);
+            if let Ok(Ok(decision)) = timeout_at(deadline, decided).await {
+                attempt.on_decision(decision);
+                continue;
+            }
         }
-        // If the wait times out or this node shuts down, return the HITL verdict so that the caller
-        // can retry.
-        if !is_decided {
-            let approval = approval_details(client, &response).await?;
-            return Ok(to_decision(response, approval, request.model_call.is_some()));
-        }
-        // With `follow_approval`, the cluster finds the approval by tool and arguments, because a
-        // different request may have opened it.
-        if !request.follow_approval {
-            request.approval_id.clone_from(&response.approval_id);
-        }
-        awaited_approval = response.approval_id;
+        let approval = approval_details(client, &response).await?;
+        return Ok(to_decision(response, approval, attempt, step));
     }
 }
 
@@ -506,7 +507,7 @@ fn model_message(
             "Haltgate has paused this session, either at an operator's request or until an approver decides on \
              another call. Tell the user. You can retry this call after the session resumes.".to_owned()
         }
-        _ if response.reason.starts_with("run_halted") => format!(
+        _ if response.deny_reason() == proto::DenyReason::RunHalted => format!(
             "Haltgate has stopped this run: {explanation} Stop working and tell the user. You can retry the same call after the user \
              confirms that the run may continue."
         ),
@@ -531,15 +532,21 @@ fn model_message(
 fn to_decision(
     response: proto::PreExecResponse,
     approval: proto::WaitApprovalResponse,
-    is_model_call: bool,
+    attempt: Attempt,
+    step: Step,
 ) -> Decision {
+    let is_model_call = attempt.request().model_call.is_some();
+    let class = response.reason_class().as_str_name();
     let verdict = response.verdict();
     let is_pending = verdict == proto::Verdict::Hitl;
     let is_allowed = verdict == proto::Verdict::Allow;
     Decision {
         verdict: verdict.as_str_name(),
         model_message: model_message(&response, &approval),
+        attempt: Box::new(attempt),
+        step,
         reason: response.reason,
+        reason_class: class.trim_start_matches("REASON_CLASS_").to_lowercase(),
         message: response.human_readable_reason,
         session: response.session_id,
         call: Uint64String(response.call_number),

@@ -28,7 +28,7 @@
 use audit::Entry;
 use audit::facts::Bytes;
 use decision::policy::Denied;
-use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, Rule, Verdict};
+use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
 
 use crate::active_halts::{ActiveHalts, ancestor_halt};
 use crate::apply_context::{ApplyContext, ApplyResult};
@@ -608,18 +608,29 @@ impl UnappliedDecision<'_> {
     /// Returns whether the denial is transient, so that the same request may succeed after a halt
     /// or pause is lifted, a window or period ends, or another hold is settled.
     fn is_transient(&self, accounts: &Accounts) -> bool {
-        // A lack of budget is transient only if a meter caused it, because a new period will begin,
-        // or if other calls' holds did, because they may cost less than estimated.
-        match &self.decision.reason {
-            Reason::RunHalted(_) | Reason::SessionStale | Reason::SessionPaused => true,
-            Reason::RateExceeded | Reason::WindowExceeded => true,
-            Reason::UnresolvedExecution | Reason::OutcomePending => true,
-            reason if accounts.denying_meter(reason).is_some() => true,
-            Reason::BudgetExhausted | Reason::BudgetOverrun => accounts.own_is_blocked_by_holds(),
-            Reason::ParentGuardDenied(_) | Reason::OrganizationQuotaExceeded => {
-                accounts.is_blocked_only_by_holds()
+        let reason = &self.decision.reason;
+        match reason.class() {
+            ReasonClass::Temporary => true,
+            ReasonClass::Stopped => matches!(reason, Reason::RunHalted(_)),
+            // A lack of budget is transient only if a meter caused it, because a new period will
+            // begin, or if other calls' holds did, because they may cost less than estimated.
+            ReasonClass::Exhausted | ReasonClass::Unaffordable
+                if accounts.denying_meter(reason).is_some() =>
+            {
+                true
             }
-            _ => false,
+            ReasonClass::Exhausted => {
+                *reason == Reason::BudgetExhausted && accounts.own_is_blocked_by_holds()
+            }
+            ReasonClass::Unaffordable if *reason == Reason::BudgetOverrun => {
+                accounts.own_is_blocked_by_holds()
+            }
+            ReasonClass::Unaffordable => accounts.is_blocked_only_by_holds(),
+            ReasonClass::Allowed
+            | ReasonClass::Pending
+            | ReasonClass::Duplicate
+            | ReasonClass::Forbidden
+            | ReasonClass::Refused => false,
         }
     }
 

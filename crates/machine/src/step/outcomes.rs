@@ -98,9 +98,9 @@ fn resolve(
     report: &PostExec,
 ) -> Result<(), Fault> {
     let was_running = call.phase == Phase::Allowed && call.aborted().is_none();
-    // Only the process that ran the tool has the attempt token. A restarted agent can only guess.
-    let is_same_attempt = call.attempt.is_some() && report.attempt == call.attempt;
-    if !call.is_tracked() || !(was_running || is_same_attempt) {
+    let token = report.attempt.as_ref();
+    let knows_outcome = token.is_some_and(|token| token.knows_outcome(call.attempt.as_ref()));
+    if !call.is_tracked() || !(was_running || knows_outcome) {
         return Ok(());
     }
     let mut tracked = load(ctx, session)?;

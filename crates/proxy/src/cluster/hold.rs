@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::{Attempt, Step};
 use hyper::StatusCode;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::api::{self, CacheWrite, Usage};
@@ -14,7 +15,7 @@ use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::{Session, Sessions};
-use crate::cluster::{reports, verdicts};
+use crate::cluster::verdicts;
 use crate::failure::Failure;
 use crate::http::inbound::Caller;
 
@@ -25,8 +26,6 @@ const PREFERRED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a request waits for the holds of other calls to be settled.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
-/// The delay before a renewal that has failed is repeated.
-const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The budget that is reserved for an allowed model call.
 pub struct Hold {
@@ -37,7 +36,7 @@ pub struct Hold {
     pub context_window: u64,
     /// Whether the model is missing from the price table.
     pub has_fallback_price: bool,
-    call: sp::PreExecRequest,
+    attempt: Attempt,
     ttl: Duration,
     created: Instant,
 }
@@ -96,14 +95,15 @@ impl Holds<'_> {
             ..sp::PreExecRequest::default()
         };
         let (mut started, mut backoff) = (Instant::now(), Backoff::up_to(RETRY_DELAY_MAX));
+        let mut attempt = Attempt::new(call.clone());
         let mut has_registered = false;
         loop {
             interrupts.check()?;
             let timer = self.verdict_duration.start_timer();
-            let result = verdicts::request(&session, self.reporter, &call).await;
+            let result = verdicts::request(&session, self.reporter, &attempt).await;
             timer.observe_duration();
-            let failure = match result {
-                Ok(verdict) if verdict.verdict() == sp::Verdict::Allow && !verdict.replayed => {
+            let failure = match result.map(|verdict| (attempt.on_response(&verdict), verdict)) {
+                Ok((Step::Run, verdict)) => {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);
                     return Ok(Hold {
                         session,
@@ -113,18 +113,18 @@ impl Holds<'_> {
                             .warnings
                             .iter()
                             .any(|warning| warning == "fallback_price"),
-                        call,
+                        attempt,
                         ttl: Duration::from_millis(verdict.hold_ttl_ms),
                         created: Instant::now(),
                     });
                 }
-                Ok(verdict) if verdict.verdict() == sp::Verdict::Hitl => {
+                Ok((Step::Wait(wait), verdict)) => {
                     watch_from(self.halt_watch, &session, &verdict, interrupts);
-                    verdicts::wait_for_approval(&session, &mut call, verdict.approval_id, interrupts).await?;
+                    verdicts::wait_for_approval(&session, &mut attempt, wait, interrupts).await?;
                     started = Instant::now();
                     continue;
                 }
-                Ok(verdict) => Failure::denied(&verdict),
+                Ok((Step::Deny(_), verdict)) => Failure::denied(&verdict),
                 Err(failure) => failure,
             };
             match failure.code.as_str() {
@@ -136,10 +136,11 @@ impl Holds<'_> {
                     interrupts.guard(wait).await?;
                     // A call that has an approval request must be repeated unchanged.
                     if let Some(model_call) = &mut call.model_call
-                        && call.approval_id.is_empty()
+                        && !attempt.has_waited()
                         && started.elapsed() >= PREFERRED_WAIT_MAX
                     {
                         model_call.preferred_output_tokens = 0;
+                        attempt = Attempt::new(call.clone());
                     }
                 }
                 "budget_held" => {
@@ -151,7 +152,7 @@ impl Holds<'_> {
                         message,
                     ));
                 }
-                "session_stale" | "session_terminated" | "session_not_found" if !has_registered => {
+                code if client::needs_registration(code) && !has_registered => {
                     has_registered = true;
                     session = self.sessions.get(caller, Some(&session)).await?;
                     // A session that an operator has terminated is not replaced.
@@ -160,7 +161,7 @@ impl Holds<'_> {
                     }
                     call.session_id = session.id.clone();
                     call.request_id = client::request_id();
-                    call.approval_id.clear();
+                    attempt = Attempt::new(call.clone());
                 }
                 _ => return Err(failure),
             }
@@ -171,29 +172,21 @@ impl Holds<'_> {
 impl Hold {
     /// Renews the hold after each third of its lifetime, until the future is dropped.
     pub async fn renew(&self) -> Infallible {
-        let interval = (self.ttl / 3).max(RENEWAL_RETRY_DELAY);
-        let mut delay = interval;
-        loop {
-            sleep(delay).await;
-            let heartbeat = sp::Heartbeat {
-                session_id: self.session.id.clone(),
-                renew_holds: vec![self.call.request_id.clone()],
-                attempt: self.call.attempt.clone(),
-                ..sp::Heartbeat::default()
-            };
-            let result = Box::pin(self.session.settlement_client.heartbeat(&heartbeat)).await;
-            delay = if result.is_ok() {
-                interval
-            } else {
-                RENEWAL_RETRY_DELAY
-            };
-        }
+        let call = self.attempt.request();
+        let heartbeat = sp::Heartbeat {
+            session_id: self.session.id.clone(),
+            renew_holds: vec![call.request_id.clone()],
+            attempt: call.attempt.clone(),
+            ..sp::Heartbeat::default()
+        };
+        verdicts::renew(&self.session.settlement_client, &heartbeat, self.ttl).await
     }
 
     /// Returns whether a response has reached an output limit that is lower than the requested one.
     pub fn has_shortened(&self, usage: &Usage) -> bool {
         let requested = self
-            .call
+            .attempt
+            .request()
             .model_call
             .as_ref()
             .map_or(0, |call| call.max_output_tokens);
@@ -204,7 +197,7 @@ impl Hold {
 
     /// Returns the report for a request that the provider has rejected or never received.
     pub fn not_started(&self) -> sp::PostExecNotification {
-        reports::not_started(&self.call)
+        self.attempt.report(sp::Execution::NotStarted)
     }
 
     /// Returns the time since the cluster granted the hold.
@@ -214,11 +207,13 @@ impl Hold {
 
     /// Returns the report for a request that the provider has accepted.
     pub fn used(&self, usage: &Usage, is_complete: bool) -> sp::PostExecNotification {
-        let provider = self.call.model_call.as_ref().map(|call| call.provider.clone());
+        let provider = self
+            .attempt
+            .request()
+            .model_call
+            .as_ref()
+            .map(|call| call.provider.clone());
         sp::PostExecNotification {
-            session_id: self.session.id.clone(),
-            call_request_id: self.call.request_id.clone(),
-            attempt: self.call.attempt.clone(),
             success: is_complete,
             duration_ms: i64::try_from(self.age().as_millis()).unwrap_or(i64::MAX),
             model_used: usage.model.clone(),
@@ -230,7 +225,7 @@ impl Hold {
             usage_details: usage.details.clone().into_iter().collect(),
             price_context: usage.price_context.clone().into_iter().collect(),
             usage_estimated: usage.is_estimated,
-            ..sp::PostExecNotification::default()
+            ..self.attempt.report(sp::Execution::Completed)
         }
     }
 }

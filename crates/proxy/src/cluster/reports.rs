@@ -107,14 +107,3 @@ impl Reporter {
         None
     }
 }
-
-/// Returns the report that releases the hold of a call that did not run.
-pub fn not_started(request: &sp::PreExecRequest) -> sp::PostExecNotification {
-    sp::PostExecNotification {
-        session_id: request.session_id.clone(),
-        call_request_id: request.request_id.clone(),
-        attempt: request.attempt.clone(),
-        execution: sp::Execution::NotStarted.into(),
-        ..sp::PostExecNotification::default()
-    }
-}

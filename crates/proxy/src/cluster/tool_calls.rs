@@ -7,7 +7,10 @@
 //! would run the tool again.
 
 use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
+use std::time::Duration;
 
+use client::{Attempt, Denial, Step};
 use decision::Digest;
 use hyper::StatusCode;
 use parking_lot::Mutex;
@@ -16,7 +19,7 @@ use wire::proto::shackle::v1 as sp;
 use crate::api::{ToolCall, ToolResult, ToolVerdict};
 use crate::cluster::bounded_map::{self, BoundedMap};
 use crate::cluster::interrupts::Interrupts;
-use crate::cluster::reports::{self, Reporter};
+use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::cluster::verdicts;
 use crate::failure::Failure;
@@ -25,12 +28,8 @@ use crate::failure::Failure;
 const GENERATION_SIZE: usize = 16_384;
 /// The number of tool results that are reported from one request.
 pub const RESULTS_MAX: usize = 256;
-/// The reasons with which the cluster denies a call whose request ID has been used.
-const REUSED_ID_REASONS: [&str; 3] = [
-    "policy_violation:duplicate_nonce",
-    "policy_violation:duplicate_resume_no_effect",
-    "hitl_transition:terminal_no_effect",
-];
+/// The number of holds that one heartbeat can renew.
+const RENEWALS_MAX: usize = 256;
 
 /// The request IDs of the delivered calls that have no result yet. The key is a hash of the
 /// provider's call ID, or of the tool if there is none. An empty entry marks a call ID as used.
@@ -55,7 +54,14 @@ pub struct ToolCalls<'a> {
 /// A call that has been allowed but not yet delivered.
 pub struct AllowedCall {
     key: Digest,
-    not_started: sp::PostExecNotification,
+    attempt: Attempt,
+    hold_ttl: Duration,
+}
+
+impl AllowedCall {
+    fn request_id(&self) -> String {
+        self.attempt.request().request_id.clone()
+    }
 }
 
 /// The verdict on a tool call, and its reason.
@@ -65,6 +71,16 @@ pub struct Checked {
     pub allowed: Option<AllowedCall>,
 }
 
+impl Checked {
+    /// Returns whether the call was allowed without a wait. The calls that were allowed just before
+    /// it then need no [confirmation](ToolCalls::confirm).
+    pub fn was_allowed_at_once(&self) -> bool {
+        self.allowed
+            .as_ref()
+            .is_some_and(|call| !call.attempt.has_waited())
+    }
+}
+
 impl ToolCalls<'_> {
     /// Reports tool results as the outcomes of their calls.
     pub async fn report_results(&self, results: Vec<ToolResult>) {
@@ -72,6 +88,13 @@ impl ToolCalls<'_> {
             let report = sp::PostExecNotification {
                 session_id: self.session.id.clone(),
                 call_request_id: self.delivered.take(&self.scope(), &result)?,
+                // A client that restarts invents an error for a call whose outcome it does not know,
+                // so only a success resolves a call whose hold has expired.
+                attempt: if result.error.is_none() {
+                    client::relay_token()
+                } else {
+                    String::new()
+                },
                 success: result.error.is_none(),
                 error_message: result.error.unwrap_or_default(),
                 result_hash: result.hash.to_vec(),
@@ -94,10 +117,10 @@ impl ToolCalls<'_> {
             .filter(|_| self.delivered.mark_used(key))
             .map(derive_request_id);
         let mut may_be_reused = derived_id.is_some();
-        let mut request = sp::PreExecRequest {
+        let request = sp::PreExecRequest {
             session_id: self.session.id.clone(),
             request_id: derived_id.unwrap_or_else(client::request_id),
-            attempt: client::attempt_token(),
+            attempt: client::relay_token(),
             tool_name: call.name.clone(),
             params_json: match call.arguments.trim_ascii() {
                 b"" => b"{}".to_vec(),
@@ -108,11 +131,14 @@ impl ToolCalls<'_> {
             follow_approval: true,
             ..sp::PreExecRequest::default()
         };
-        let (mut is_edited, mut note) = (false, String::new());
+        let mut attempt = Attempt::accepting_edits(request);
         loop {
-            let result = verdicts::request(self.session, self.reporter, &request).await;
+            let result = verdicts::request(self.session, self.reporter, &attempt).await;
             if std::mem::take(&mut may_be_reused) && shows_reused_id(&result) {
-                request.request_id = client::request_id();
+                attempt = Attempt::accepting_edits(sp::PreExecRequest {
+                    request_id: client::request_id(),
+                    ..attempt.request().clone()
+                });
                 continue;
             }
             let verdict = match result {
@@ -125,49 +151,57 @@ impl ToolCalls<'_> {
                 }
                 Err(failure) => return Err(failure),
             };
-            match verdict.verdict() {
-                sp::Verdict::Allow if !verdict.replayed => {
-                    let not_started = reports::not_started(&request);
+            match attempt.on_response(&verdict) {
+                Step::Run => {
+                    let hold_ttl = Duration::from_millis(verdict.hold_ttl_ms);
                     return Ok(Checked {
-                        verdict: match is_edited {
-                            true => ToolVerdict::Edit(request.params_json),
-                            false => ToolVerdict::Allow,
+                        verdict: match attempt.edited_params() {
+                            Some(params) => ToolVerdict::Edit(params.to_vec()),
+                            None => ToolVerdict::Allow,
                         },
                         reason: verdict.reason,
-                        allowed: Some(AllowedCall { key, not_started }),
+                        allowed: Some(AllowedCall {
+                            key,
+                            attempt,
+                            hold_ttl,
+                        }),
                     });
                 }
-                sp::Verdict::Allow => {
-                    let explanation = "The call has already been allowed once.";
-                    return Ok(denial(call, client::ALREADY_ALLOWED.to_owned(), explanation));
+                Step::Wait(wait) => {
+                    verdicts::wait_for_approval(self.session, &mut attempt, wait, interrupts).await?;
                 }
-                sp::Verdict::Hitl => {
-                    let id = verdict.approval_id;
-                    let decision =
-                        verdicts::wait_for_approval(self.session, &mut request, id, interrupts).await?;
-                    if !decision.note.is_empty() {
-                        note = format!(" The approver wrote: {}", decision.note);
-                    }
-                    if decision.status() == sp::ApprovalStatus::Modified
-                        && let Some(successor) = decision.successor
-                        && !std::mem::replace(&mut is_edited, true)
-                    {
-                        request.params_json = successor.params_json;
-                        request.secret_params = successor.secret_params;
-                        request.nonce = successor.nonce;
-                        request.request_id = client::request_id();
-                    }
-                }
-                _ if stops_run(&verdict.reason) => return Err(Failure::denied(&verdict)),
-                sp::Verdict::Deny | sp::Verdict::Unspecified => {
-                    return Ok(denial(
-                        call,
-                        verdict.reason,
-                        &(verdict.human_readable_reason + &note),
-                    ));
-                }
+                Step::Deny(denied) => return deny_or_cut(call, denied, &verdict),
             }
         }
+    }
+
+    /// Renews the holds of allowed calls until the future is dropped.
+    pub async fn renew(&self, calls: &[AllowedCall]) -> Infallible {
+        let Some(ttl) = calls.iter().map(|call| call.hold_ttl).min() else {
+            return std::future::pending().await;
+        };
+        let heartbeat = sp::Heartbeat {
+            session_id: self.session.id.clone(),
+            renew_holds: calls
+                .iter()
+                .take(RENEWALS_MAX)
+                .map(AllowedCall::request_id)
+                .collect(),
+            ..sp::Heartbeat::default()
+        };
+        verdicts::renew(&self.session.client, &heartbeat, ttl).await
+    }
+
+    /// Asks whether an allowed call may still start, and returns its denial if it may not.
+    ///
+    /// # Errors
+    /// Fails if the whole response must be cut.
+    pub async fn confirm(&self, call: &ToolCall, allowed: &AllowedCall) -> Result<Option<Checked>, Failure> {
+        let verdict = verdicts::request(self.session, self.reporter, &allowed.attempt).await?;
+        let denied = allowed.attempt.confirm(&verdict).err();
+        denied
+            .map(|denied| deny_or_cut(call, denied, &verdict))
+            .transpose()
     }
 
     /// Keeps the result of a call that another integration evaluates from being reported.
@@ -185,7 +219,12 @@ impl ToolCalls<'_> {
 
     /// Reports that allowed calls never reached the client.
     pub async fn withdraw(&self, calls: Vec<AllowedCall>) {
-        let send = |call: AllowedCall| self.reporter.send(&self.session.client, call.not_started);
+        let send = |call: AllowedCall| {
+            self.reporter.send(
+                &self.session.client,
+                call.attempt.report(sp::Execution::NotStarted),
+            )
+        };
         let reports: Vec<_> = calls.into_iter().map(send).collect();
         futures::future::join_all(reports).await;
     }
@@ -212,8 +251,7 @@ impl DeliveredCalls {
     fn insert(&self, calls: &[AllowedCall]) {
         let mut queues = HashMap::<_, VecDeque<_>>::new();
         for call in calls {
-            let request_id = call.not_started.call_request_id.clone();
-            queues.entry(call.key).or_default().push_back(request_id);
+            queues.entry(call.key).or_default().push_back(call.request_id());
         }
         let mut map = self.0.lock();
         for (key, queue) in queues {
@@ -251,14 +289,17 @@ fn derive_request_id(call_id: &str) -> String {
 /// Returns whether the first response to a call refers to an earlier call with its request ID.
 fn shows_reused_id(result: &Result<sp::PreExecResponse, Failure>) -> bool {
     match result {
-        Ok(verdict) => verdict.replayed || REUSED_ID_REASONS.contains(&verdict.reason.as_str()),
+        Ok(verdict) => verdict.replayed || verdict.reason_class() == sp::ReasonClass::Duplicate,
         Err(failure) => failure.code == "request_conflict",
     }
 }
 
-/// Returns whether a denial applies to the whole run, including the calls that were allowed before.
-fn stops_run(reason: &str) -> bool {
-    reason.starts_with("run_halted") || ["circuit_open", "session_terminated"].contains(&reason)
+/// Fails if a denial applies to the whole run, including the calls that were allowed before.
+fn deny_or_cut(call: &ToolCall, denied: Denial, verdict: &sp::PreExecResponse) -> Result<Checked, Failure> {
+    if denied.class == sp::ReasonClass::Stopped {
+        return Err(Failure::denied(verdict));
+    }
+    Ok(denial(call, denied.reason, &denied.message))
 }
 
 fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
@@ -275,19 +316,20 @@ fn denial(call: &ToolCall, reason: String, explanation: &str) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use wire::proto::shackle::v1::PostExecNotification;
+    use wire::proto::shackle::v1::PreExecRequest;
 
-    use super::{AllowedCall, DeliveredCalls, call_key, derive_request_id};
+    use super::{AllowedCall, Attempt, DeliveredCalls, Duration, call_key, derive_request_id};
     use crate::api::ToolResult;
 
     #[test]
     fn result_is_matched_by_call_id_or_else_by_tool_in_order() {
         let call = |id, request_id: &str| AllowedCall {
             key: call_key("run", id, "read"),
-            not_started: PostExecNotification {
-                call_request_id: request_id.to_owned(),
-                ..PostExecNotification::default()
-            },
+            attempt: Attempt::new(PreExecRequest {
+                request_id: request_id.to_owned(),
+                ..PreExecRequest::default()
+            }),
+            hold_ttl: Duration::ZERO,
         };
         let delivered = DeliveredCalls::default();
         delivered.insert(&[call(None, "abandoned")]);

@@ -1,62 +1,72 @@
 //! Obtains verdicts and waits for approvals, for both model calls and tool calls.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
+use client::{Attempt, Client, Wait};
+use tokio::time::sleep;
 use wire::proto::shackle::v1 as sp;
 
 use crate::cluster::interrupts::Interrupts;
-use crate::cluster::reports::{self, Reporter};
+use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 
 /// The longest wait for an approver. An approval request normally expires much earlier.
 const APPROVAL_WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// The delay before a call is sent again if it is still waiting although it has been approved.
-const APPROVED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay before a renewal that has failed is repeated.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Requests a verdict. This must not be canceled, because an ALLOW that nobody receives would leave
 /// its hold open.
 pub async fn request(
     session: &Session,
     reporter: &Reporter,
-    call: &sp::PreExecRequest,
+    attempt: &Attempt,
 ) -> Result<sp::PreExecResponse, Failure> {
-    let result = Box::pin(session.client.pre_exec(call.clone()))
+    let result = Box::pin(session.client.pre_exec(attempt.request().clone()))
         .await
         .map_err(Failure::from);
-    // The call may have been allowed although the response was lost. A retry within the client
-    // library may also have found a halt that followed the ALLOW.
+    // The call may have been allowed although the response was lost.
     let may_have_hold = match &result {
-        Ok(verdict) => verdict.verdict() == sp::Verdict::Deny && verdict.reason.starts_with("run_halted"),
+        Ok(verdict) => Attempt::may_hide_allow(verdict),
         Err(failure) => failure.is_outage(),
     };
     if may_have_hold {
-        drop(reporter.send(&session.client, reports::not_started(call)));
+        drop(reporter.send(&session.client, attempt.report(sp::Execution::NotStarted)));
     }
     result
 }
 
-/// Waits for the decision on a call whose verdict is HITL, and prepares `call` to be sent again.
+/// Waits for an approver's decision, and prepares `attempt` to be sent again.
 pub async fn wait_for_approval(
     session: &Session,
-    call: &mut sp::PreExecRequest,
-    approval_id: String,
+    attempt: &mut Attempt,
+    wait: Wait,
     interrupts: &mut Interrupts,
-) -> Result<sp::WaitApprovalResponse, Failure> {
-    let wait = async {
-        if call.approval_id == approval_id {
-            tokio::time::sleep(APPROVED_RETRY_DELAY).await;
-        }
-        let request = sp::WaitApprovalRequest {
-            session_id: session.id.clone(),
-            approval_id: approval_id.clone(),
-        };
+) -> Result<(), Failure> {
+    let decided = async {
+        sleep(wait.delay).await;
         Ok(session
             .watch_client
-            .wait_approval(request, APPROVAL_WAIT_MAX)
+            .wait_approval(wait.approval, APPROVAL_WAIT_MAX)
             .await?)
     };
-    let decision = interrupts.guard(Box::pin(wait)).await?;
-    call.approval_id = approval_id;
-    Ok(decision)
+    attempt.on_decision(interrupts.guard(Box::pin(decided)).await?);
+    Ok(())
+}
+
+/// Renews the holds of allowed calls after each third of `ttl`, until the future is dropped.
+pub async fn renew(client: &Client, heartbeat: &sp::Heartbeat, ttl: Duration) -> Infallible {
+    let interval = (ttl / 3).max(RENEWAL_RETRY_DELAY);
+    let mut delay = interval;
+    loop {
+        sleep(delay).await;
+        let result = Box::pin(client.heartbeat(heartbeat)).await;
+        delay = if result.is_ok() {
+            interval
+        } else {
+            RENEWAL_RETRY_DELAY
+        };
+    }
 }

@@ -101,14 +101,18 @@ class AsyncScripted(AsyncHaltgate):
 
 def allow() -> ScriptedVerdict:
     """Returns a scripted ALLOW verdict."""
-    return {"verdict": "ALLOW", "reason": "within_thresholds"}
+    return {"verdict": "ALLOW", "reason": "within_thresholds", "reason_class": "allowed"}
 
 
-def deny(reason: str = "policy:scripted") -> ScriptedVerdict:
-    """Returns a scripted DENY verdict with the given reason code."""
+def deny(reason: str = "policy:scripted", reason_class: str = "forbidden") -> ScriptedVerdict:
+    """Returns a scripted DENY verdict with the given reason code and class.
+
+    The classes `stopped` and `exhausted` make the call raise `RunStopped`.
+    """
     return {
         "verdict": "DENY",
         "reason": reason,
+        "reason_class": reason_class,
         "model_message": f"Haltgate denied this call: {reason}.",
     }
 

@@ -184,6 +184,29 @@ def test_tool_call_is_delivered_after_its_approval(
         assert "QQQQ" in response.result()[1]
 
 
+@pytest.mark.parametrize(
+    ("decision", "delivered"),
+    [(["approve"], "QQQQ"), (["modify", '--params={"to": "ZZZZZZZZ"}'], "ZZZZ")],
+)
+def test_repeated_tool_call_follows_the_approval_of_the_first(
+    agent: Agent, server: ModelServer, decision: list[str], delivered: str
+) -> None:
+    def waiting_calls() -> int:
+        with urlopen(f"http://{agent.node.info['http']}/metrics") as metrics:
+            counts = re.findall(r'verdicts_total.*"HITL".* (\d+)', metrics.read().decode())
+        return sum(map(int, counts))
+
+    agent.node.put_guard('pause_scope = "call"', agent.scope)
+    server.script = Reply("Paying.", [ToolCall("pay", {"to": "QQQQQQQQ"})])
+    before = waiting_calls()
+    with agent.open("chat", stream=True):
+        (approval,) = until(agent.node.pending_approvals)
+    second = agent.open("chat", stream=True)
+    until(lambda: waiting_calls() == before + 2)
+    agent.node.cli("approvals", decision[0], approval, *decision[1:], user="approver")
+    assert delivered in read_rest(second)
+
+
 def test_loop_of_tool_calls_is_stopped_without_client_code(
     agent: Agent, server: ModelServer
 ) -> None:

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use client::{Client, attempt_token, request_id};
+use client::{Attempt, OutcomeReport, Step, attempt_token, request_id};
 use decision::{Digest, SessionKey};
 use gateway::Caller as _;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use wire::proto::shackle::v1 as sp;
 use wire::{Code, RpcError, ValidationError};
 
 use super::Sidecar;
+use crate::command::agent_connection::CLUSTER_TIMEOUT;
 
 /// The number of unreported calls, and of unused tokens, that are kept for one agent. It is several
 /// times the number of the agent's connections.
@@ -67,8 +68,8 @@ pub struct Outcome {
 
 struct PendingCall {
     call: Call,
-    request: sp::PreExecRequest,
-    approval_id: String,
+    attempt: Attempt,
+    approval: sp::WaitApprovalRequest,
     issued: Instant,
     _memory: OwnedSemaphorePermit,
 }
@@ -76,8 +77,8 @@ struct PendingCall {
 struct OpenCall {
     /// The result of [`call_key`].
     key: Digest,
-    session_id: String,
-    request_id: String,
+    /// The call's report, without its outcome.
+    report: sp::PostExecNotification,
     allowed: Instant,
     hold_ttl: Duration,
 }
@@ -109,9 +110,12 @@ impl Calls {
             ..Default::default()
         };
         let session_id = open_session(sidecar, &register).await?;
+        // The cluster allows each ID once, also across restarts of the sidecar.
+        let client_id = call.request_id.as_deref().filter(|id| !id.is_empty());
+        let derive_id = |id| Digest::sha256(json!([call.session_id, id]).to_string().as_bytes()).to_string();
         let request = sp::PreExecRequest {
             session_id,
-            request_id: request_id(),
+            request_id: client_id.map_or_else(request_id, derive_id),
             attempt: attempt_token(),
             tool_name: call.tool_name.clone(),
             params_json: call.parameters.get().into(),
@@ -119,20 +123,21 @@ impl Calls {
             follow_approval: true,
             ..Default::default()
         };
-        let response = pre_exec(sidecar, &request).await?;
-        if response.verdict() != sp::Verdict::Hitl {
-            return Ok(self.conclude(&call, response));
-        }
+        let mut attempt = Attempt::new(request);
+        let (wait, reason) = match self.ask(sidecar, &call, &mut attempt).await? {
+            (Step::Wait(wait), reason) => (wait, reason),
+            (step, reason) => return Ok(conclusion(step, &reason)),
+        };
         let (token, mut pending) = (attempt_token(), self.pending.lock());
         if pending.len() >= CALLS_MAX {
             let reason = "this agent has too many calls that are waiting for approval; retry later";
             return Err(RpcError::new(Code::RateLimited, reason));
         }
-        let body = json!({ "decision": "HITL", "reason": response.reason, "hitl_token": token });
+        let body = json!({ "decision": "HITL", "reason": reason, "hitl_token": token });
         let waiting = PendingCall {
             call,
-            request,
-            approval_id: response.approval_id,
+            attempt,
+            approval: wait.approval,
             issued: Instant::now(),
             _memory: memory,
         };
@@ -142,25 +147,18 @@ impl Calls {
 
     /// Waits for the approver, and returns ALLOW or DENY. A token can be used once.
     pub async fn wait(&self, sidecar: &Sidecar, token: &str) -> Result<Value, RpcError> {
-        let pending = self.pending.lock().remove(token).ok_or_else(|| {
+        let mut pending = self.pending.lock().remove(token).ok_or_else(|| {
             RpcError::new(
                 Code::NotFound,
                 "hitl_token is unknown, expired or already used; make the call again",
             )
         })?;
-        let approval = sp::WaitApprovalRequest {
-            session_id: pending.request.session_id.clone(),
-            approval_id: pending.approval_id,
-        };
-        let decision = Box::pin(sidecar.cluster.0.wait_approval(approval, sidecar.wait)).await;
-        // Only a new verdict can allow the call, because a halt may have followed the approval.
-        let mut body = match pre_exec(sidecar, &pending.request).await {
-            Ok(mut response) => {
-                if let Some(decision) = decision.ok().filter(|decision| !decision.note.is_empty()) {
-                    response.human_readable_reason += &format!(" The approver wrote: {}", decision.note);
-                }
-                self.conclude(&pending.call, response)
-            }
+        if let Ok(decision) = Box::pin(sidecar.cluster.0.wait_approval(pending.approval, sidecar.wait)).await
+        {
+            pending.attempt.on_decision(decision);
+        }
+        let mut body = match self.ask(sidecar, &pending.call, &mut pending.attempt).await {
+            Ok((step, reason)) => conclusion(step, &reason),
             Err(error) => denial(&describe(&error)),
         };
         // Newer versions of the client accept the decision only if it repeats their IDs.
@@ -169,23 +167,21 @@ impl Calls {
         Ok(body)
     }
 
-    /// Converts a verdict to ALLOW or DENY, and remembers an allowed call until it is reported.
-    fn conclude(&self, call: &Call, response: sp::PreExecResponse) -> Value {
-        match response.verdict() {
-            sp::Verdict::Allow if !response.replayed => {}
-            sp::Verdict::Hitl => {
-                let id = response.approval_id;
-                return denial(&format!(
-                    "hitl_pending: {id} is still waiting for an approver; make the same call again later"
-                ));
-            }
-            _ => {
-                return denial(&format!(
-                    "{}: {}",
-                    response.reason, response.human_readable_reason
-                ));
-            }
+    /// Requests a verdict, and returns the next step and the verdict's reason. An allowed call is
+    /// remembered until it is reported.
+    async fn ask(
+        &self,
+        sidecar: &Sidecar,
+        call: &Call,
+        attempt: &mut Attempt,
+    ) -> Result<(Step, String), RpcError> {
+        let backend = sidecar.cluster.0.clone().timeout(CLUSTER_TIMEOUT).backend();
+        let (response, not_started) = OutcomeReport::ask(&backend, attempt).await?;
+        let step = attempt.on_response(&response);
+        if step != Step::Run {
+            return Ok((step, response.reason));
         }
+        not_started.discard();
         let key = call_key(
             &call.session_id,
             &call.tool_name,
@@ -194,17 +190,16 @@ impl Calls {
         );
         let mut open = self.open.lock();
         // The cluster settles the hold of a forgotten call when it expires.
-        if open.len() >= CALLS_MAX {
+        while open.len() >= CALLS_MAX {
             open.pop_front();
         }
         open.push_back(OpenCall {
             key,
-            session_id: response.session_id,
-            request_id: response.request_id,
+            report: attempt.report(sp::Execution::Completed),
             allowed: Instant::now(),
             hold_ttl: Duration::from_millis(response.hold_ttl_ms),
         });
-        decision("ALLOW", &response.reason)
+        Ok((step, response.reason))
     }
 
     /// Reports the outcome of the oldest matching call.
@@ -231,8 +226,6 @@ impl Calls {
             .result
             .map(|result| Digest::sha256(result.get().as_bytes()));
         let report = sp::PostExecNotification {
-            session_id: call.session_id,
-            call_request_id: call.request_id,
             request_id: request_id(),
             // The client sends 0 if it does not know the cost, so `cost_known` is not set.
             actual_cost_usd: outcome.actual_cost.as_f64().unwrap_or_default(),
@@ -242,14 +235,19 @@ impl Calls {
             result_hash: result_hash
                 .map(|hash| hash.as_bytes().to_vec())
                 .unwrap_or_default(),
-            ..Default::default()
+            ..call.report.clone()
         };
         // A separate task delivers the report even if the client disconnects.
         let client = sidecar.cluster.0.clone();
         let delivery = tokio::spawn(async move { client.post_exec(&report).await }).await;
-        delivery
-            .map_err(RpcError::internal)?
-            .map_err(|status| RpcError::from_status(&status))?;
+        if let Err(status) = delivery.map_err(RpcError::internal)? {
+            let error = RpcError::from_status(&status);
+            // The client can repeat a report that may not have arrived.
+            if matches!(error.code, Code::DaemonUnavailable | Code::RateLimited) {
+                self.open.lock().push_front(call);
+            }
+            return Err(error);
+        }
         Ok(json!({ "status": "ACK", "message": "the outcome was recorded" }))
     }
 
@@ -295,11 +293,9 @@ fn session_key(name: &str) -> Result<String, ValidationError> {
     }
 }
 
-/// Returns the digest by which a report is matched to its call. A request ID takes the place of the
-/// parameters, because the tool may have modified them.
+/// Returns the digest by which a report is matched to its call.
 fn call_key(session: &str, tool: &str, request_id: Option<&str>, parameters: &RawValue) -> Digest {
-    let canonical = || decision::params::canonical_params(parameters.get().as_bytes()).ok();
-    let parameters = request_id.is_none().then(canonical);
+    let parameters = decision::params::canonical_params(parameters.get().as_bytes()).ok();
     Digest::sha256(
         json!([session, tool, request_id, parameters])
             .to_string()
@@ -307,42 +303,15 @@ fn call_key(session: &str, tool: &str, request_id: Option<&str>, parameters: &Ra
     )
 }
 
-/// Requests a verdict. If the verdict is lost or this future is dropped, the call may nevertheless
-/// hold budget, so it is then reported as not started.
-async fn pre_exec(sidecar: &Sidecar, request: &sp::PreExecRequest) -> Result<sp::PreExecResponse, RpcError> {
-    let mut withdrawal = Withdrawal {
-        client: &sidecar.cluster.0,
-        request: Some(request),
-    };
-    let result = Box::pin(sidecar.cluster.call(request.clone())).await;
-    let may_hold_budget = match &result {
-        // A node withholds a committed ALLOW if a halt follows it.
-        Ok(response) => response.deny_reason() == sp::DenyReason::RunHalted,
-        Err(error) => matches!(error.code, Code::DaemonUnavailable | Code::RateLimited),
-    };
-    withdrawal.request.take_if(|_| !may_hold_budget);
-    result
-}
-
-/// Reports a request as not started when it is dropped.
-struct Withdrawal<'a> {
-    client: &'a Client,
-    request: Option<&'a sp::PreExecRequest>,
-}
-
-impl Drop for Withdrawal<'_> {
-    fn drop(&mut self) {
-        let Some(request) = self.request else { return };
-        let report = sp::PostExecNotification {
-            session_id: request.session_id.clone(),
-            call_request_id: request.request_id.clone(),
-            attempt: request.attempt.clone(),
-            execution: sp::Execution::NotStarted.into(),
-            request_id: request_id(),
-            ..Default::default()
-        };
-        let client = self.client.clone();
-        tokio::spawn(async move { client.post_exec(&report).await });
+/// Returns ALLOW or DENY for a call that cannot wait any longer.
+fn conclusion(step: Step, reason: &str) -> Value {
+    match step {
+        Step::Run => decision("ALLOW", reason),
+        Step::Wait(wait) => denial(&format!(
+            "hitl_pending: {} is still waiting for an approver; make the same call again later",
+            wait.approval.approval_id
+        )),
+        Step::Deny(denied) => denial(&format!("{}: {}", denied.reason, denied.message)),
     }
 }
 
