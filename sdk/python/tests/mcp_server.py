@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -50,6 +51,10 @@ def answer(message: Message, directory: Path) -> Iterator[Message | str]:
         yield result(method=method, params=params)
     elif name == "hang":
         return
+    elif name == "gated":
+        while not (directory / "gate").exists():
+            time.sleep(0.01)
+        yield text("done")
     elif name == "die":
         os._exit(3)
     elif name == "garbage":

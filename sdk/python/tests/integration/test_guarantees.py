@@ -1,0 +1,213 @@
+"""Crosses every guarantee with every path, against one real node (docs/concepts/guarantees.md).
+
+To add a guarantee, add a row to `GUARANTEES`. To add a path, implement `CallPath` and add it to
+`PATHS`. Every combination must then pass, or have an entry in `NOT_APPLICABLE`.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import call_paths as paths
+import pytest
+from call_paths import CallPath, Services
+from cluster import BINARY, DEFAULT_HOLD, DevNode, until
+from model_server import ModelServer
+from proxy_process import ProxyProcess
+
+pytestmark = pytest.mark.skipif(not BINARY, reason="needs haltgate on PATH or HALTGATE_BIN")
+
+Action = Callable[[CallPath], object]
+REASON, JUSTIFICATION = "--reason=test", "--justification=test"
+GUARD = """
+ticket_ttl_seconds = 300
+pause_scope = "call"
+rules = [
+  { id = "ask", tools = ["mail"], effect = "ask" },
+  { id = "trip", tools = ["trip"], effect = "deny", trips = true },
+]
+"""
+
+
+def starts_without_a_stop(path: CallPath) -> None:
+    """Shows that the other rows do not pass merely because a path never starts a tool."""
+    track_outcomes(path)
+    assert path.prepare()()
+    assert path.run("new")
+
+
+def stops_run(stop: Action) -> Action:
+    def check(path: CallPath) -> None:
+        start = path.prepare()
+        stop(path)
+        assert not start(), "a call that was waiting started after the stop"
+        assert not path.run("new"), "a new call started after the stop"
+
+    return check
+
+
+def halt(path: CallPath, scope: str, mode: str = "halt") -> None:
+    path.node.cli("kill", "engage", scope, f"--mode={mode}", REASON)
+    if scope in ("global", "org/acme"):
+        path.cleanup.callback(path.node.cli, "kill", "release", scope, JUSTIFICATION)
+
+
+def halt_guard(path: CallPath) -> None:
+    scope = f"org/acme/guard/{path.name}"
+    path.node.put_guard(f'agents = ["{path.name}"]', scope)
+    assert path.post("/v1/sessions", {"session_key": "other", "guard": path.name})["session"]
+    halt(path, scope)
+
+
+def on_session(command: str) -> Action:
+    return lambda path: path.node.cli("session", command, path.session(), JUSTIFICATION)
+
+
+def trip_breaker(path: CallPath) -> None:
+    response = path.post(f"/v1/sessions/{path.session()}/calls", {"tool": "trip", "params": {}})
+    assert response["reason"] == "policy:trip"
+
+
+def emergency_stop(path: CallPath) -> None:
+    def switch(*options: str) -> None:
+        config = f"--config={path.node.directory}/node-1.toml"
+        subprocess.run([BINARY, "emergency-stop", config, *options], check=True)
+        probe = {"session_key": "probe", "tool": "probe", "params": {}, "dry_run": True}
+        until(lambda: ("verdict" in path.post("/v1/calls", probe)) == bool(options))
+
+    path.cleanup.callback(switch, "--lift")
+    switch()
+
+
+def revoke_key(path: CallPath) -> None:
+    path.node.cli("api-key", "revoke", path.key.split("_")[1], REASON)
+
+
+def track_outcomes(path: CallPath) -> None:
+    path.node.put_guard('unresolved = "block"', path.scope)
+
+
+def lose_outcome(path: CallPath) -> None:
+    call = {"session_key": "other", "tool": "wire", "params": {}}
+    session = path.post("/v1/calls", call, "lost")["session"]
+    path.post(f"/v1/sessions/{session}/calls/lost/outcome", {"execution": "unknown"})
+
+
+def unknown_outcome_blocks(path: CallPath) -> None:
+    track_outcomes(path)
+    stops_run(lose_outcome)(path)
+
+
+def aborted_call_does_not_start(path: CallPath) -> None:
+    start = path.prepare()
+    path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+    assert not start()
+
+
+def reconciled_call_does_not_start(path: CallPath) -> None:
+    track_outcomes(path)
+    start = path.prepare()
+    path.node.cli("session", "reconcile", *path.open_call(), "--outcome=not_started", JUSTIFICATION)
+    assert not start()
+
+
+def one_execution_per_allow(path: CallPath) -> None:
+    # These paths cannot trust the IDs that a model gives its calls, so a repeat needs a new ALLOW.
+    is_new_call = isinstance(path, (paths.LlmProxy, paths.LiteLlm))
+    path.open_account()
+    started = path.run_twice()
+    assert started == [True, is_new_call]
+    assert sum(path.balance()) == sum(started) * DEFAULT_HOLD
+
+
+def one_charge_per_call(path: CallPath) -> None:
+    path.open_account()
+    assert path.run("order-7")
+    for _ in range(2):
+        path.report("order-7")
+        until(lambda: not path.balance()[1])
+    on_session("terminate")(path)
+    assert path.balance() == (DEFAULT_HOLD, 0)
+
+
+def late_report_resolves(path: CallPath) -> None:
+    track_outcomes(path)
+    assert path.run("slow")
+    # An abort makes the outcome unknown, as the expiry of the hold does, but without a wait.
+    path.node.cli("session", "abort", *path.open_call(), JUSTIFICATION)
+    assert path.tracked_calls()
+    path.report("slow")
+    until(lambda: not path.tracked_calls())
+    assert path.run("next")
+
+
+GUARANTEES: dict[str, Action] = {
+    "no_stop": starts_without_a_stop,
+    "global_halt": stops_run(lambda path: halt(path, "global")),
+    "organization_halt": stops_run(lambda path: halt(path, "org/acme")),
+    "guard_halt": stops_run(halt_guard),
+    "agent_halt": stops_run(lambda path: halt(path, path.scope)),
+    "run_halt": stops_run(lambda path: halt(path, f"session/{path.session()}")),
+    "scope_pause": stops_run(lambda path: halt(path, path.scope, "pause")),
+    "session_pause": stops_run(on_session("pause")),
+    "termination": stops_run(on_session("terminate")),
+    "circuit_breaker": stops_run(trip_breaker),
+    "suspension": stops_run(lambda path: path.open_account("suspended")),
+    "emergency_stop": stops_run(emergency_stop),
+    "unknown_outcome": unknown_outcome_blocks,
+    "abort": aborted_call_does_not_start,
+    "reconciliation": reconciled_call_does_not_start,
+    "revoked_key": stops_run(revoke_key),
+    "revoked_agent": stops_run(lambda path: path.node.cli("identity", "revoke", path.scope, REASON)),
+    "one_execution": one_execution_per_allow,
+    "one_charge": one_charge_per_call,
+    "late_report": late_report_resolves,
+}
+PATHS: dict[str, type[CallPath]] = {
+    "grpc": paths.Grpc,
+    "http": paths.Http,
+    "retry": paths.Retry,
+    "ticket": paths.Ticket,
+    "delegated_worker": paths.DelegatedWorker,
+    "llm_proxy": paths.LlmProxy,
+    "mcp_proxy": paths.McpProxy,
+    "hook": paths.Hook,
+    "http_hook": paths.HttpHook,
+    "sidecar": paths.Sidecar,
+    "litellm": paths.LiteLlm,
+}
+NOT_APPLICABLE = {
+    **{
+        (guarantee, path): "this stops an allowed call, and the path starts the tool at its ALLOW"
+        for guarantee in ("abort", "reconciliation")
+        for path in ("grpc", "http", "hook", "http_hook", "sidecar")
+    },
+    ("late_report", "litellm"): "the guardrail settles each call before it runs",
+}
+
+
+@pytest.fixture(scope="module")
+def services() -> Iterator[Services]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HALTGATE_LIMITS_REGISTERS_PER_SECOND_PER_ADDRESS", "0")
+        node = DevNode()
+    with ThreadPoolExecutor() as threads, node, ModelServer() as model:
+        node.cli("budget", "set", "org/acme", "unlimited")
+        node.put_guard(GUARD)
+        # A new node rejects its own tickets until it has registered its signing key.
+        until(lambda: node.cli("audit", "key", "list"))
+        with ProxyProcess(node.url, node.ca, model.url) as proxy:
+            yield Services(node, model, proxy, threads)
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("guarantee", GUARANTEES)
+def test_guarantee_holds(services: Services, tmp_path: Path, guarantee: str, path: str) -> None:
+    if reason := NOT_APPLICABLE.get((guarantee, path)):
+        pytest.skip(reason)
+    with ExitStack() as cleanup:
+        GUARANTEES[guarantee](PATHS[path](services, cleanup, tmp_path))
