@@ -70,6 +70,7 @@ const LAYERS: &[&str] = &[
     "guard::evaluate",
     "guard",
     "active_halts",
+    "stops",
     "ticket_check",
     "session_lookup",
     "recorded_call",

@@ -18,7 +18,6 @@ use crate::command::{Command, Register};
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::{Fault, GuardMembership, Halt, Read, Rows, Session};
 use crate::scope::{GuardScope, Scope};
-use crate::session_tree;
 
 /// The outermost engaged halt of each mode that applies to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -60,17 +59,15 @@ impl ActiveHalts {
         let mut halts = Self::default();
         let outer = [HaltScope::Global, HaltScope::Organization, HaltScope::Agent];
         let guards = path.named().map(|(guard, _)| HaltScope::Guard(guard.to_string()));
-        for kind in outer.into_iter().chain(guards).chain([HaltScope::Session]) {
-            if let Some(scope) = stored_scope(&kind, session, id)
+        for kind in outer.into_iter().chain(guards) {
+            if let Some(scope) = full_scope(&kind, session, id)
                 && let Some(halt) = rows.halt(&scope)?
             {
                 halts.add(kind, &halt);
             }
         }
-        for ancestor in path.ancestors() {
-            if let Some(scope) = stored_scope(&HaltScope::Session, ancestor, Some(&ancestor.id))
-                && let Some(halt) = rows.halt(&scope)?
-            {
+        for (stored, _) in session_scopes(session, id, path) {
+            if let Some(halt) = rows.halt(&stored)? {
                 halts.add(HaltScope::Session, &halt);
             }
         }
@@ -111,32 +108,61 @@ impl ActiveHalts {
     pub fn blocking_scope(&self) -> Option<&HaltScope> {
         self.halt.as_ref().or(self.pause.as_ref())
     }
+
+    /// Reads the halt of [`blocking_scope`](Self::blocking_scope), and returns it with the scope that
+    /// an operator must release.
+    pub(crate) fn blocking_halt(
+        &self,
+        rows: &(impl Rows + ?Sized),
+        id: &SessionId,
+        session: &Session,
+        path: &GuardPath,
+    ) -> Result<Option<(Scope, Halt)>, Fault> {
+        let candidates = match self.blocking_scope() {
+            None => return Ok(None),
+            Some(HaltScope::Session) => Vec::from_iter(session_scopes(session, Some(id), path)),
+            Some(kind) => Vec::from_iter(full_scope(kind, session, None).map(|scope| (scope, None))),
+        };
+        let mode = self.halt.as_ref().map_or(HaltMode::Pause, |_| HaltMode::Halt);
+        for (stored, owner) in candidates {
+            if let Some(halt) = rows
+                .halt(&stored)?
+                .filter(|halt| halt.engaged && halt.mode == mode)
+            {
+                return Ok(Some((owner.cloned().map_or(stored, Scope::Session), halt)));
+            }
+        }
+        Ok(None)
+    }
 }
 
-/// Returns the halt that blocks a delegated session, if it was engaged for one of its ancestors.
-pub(crate) fn ancestor_halt(
-    rows: &(impl Rows + ?Sized),
-    session: &Session,
-    halts: &ActiveHalts,
-) -> Result<Option<(Scope, Halt)>, Fault> {
-    if halts.blocking_scope() != Some(&HaltScope::Session) {
-        return Ok(None);
-    }
-    let mode = if halts.halt.is_some() {
-        HaltMode::Halt
-    } else {
-        HaltMode::Pause
-    };
-    for ancestor in session_tree::ancestors(rows, session)?.into_iter().rev() {
-        if let Some(scope) = stored_scope(&HaltScope::Session, &ancestor, Some(&ancestor.id))
-            && let Some(halt) = rows
-                .halt(&scope)?
-                .filter(|halt| halt.engaged && halt.mode == mode)
-        {
-            return Ok(Some((Scope::Session(ancestor.id), halt)));
-        }
-    }
-    Ok(None)
+/// Iterates over the scopes under which the halts of a session and of its ancestors are stored, from
+/// the root down. Each comes with the session through which it can be released, if there is one.
+///
+/// The halt of a session with a session key is stored under its run. A worker also keeps a halt from
+/// before it had a key, and obeys the halt of the agent's ordinary run with the same key.
+fn session_scopes<'s>(
+    session: &'s Session,
+    id: Option<&'s SessionId>,
+    path: &'s GuardPath,
+) -> impl Iterator<Item = (Scope, Option<&'s SessionId>)> {
+    let ancestors = path
+        .ancestors()
+        .iter()
+        .rev()
+        .map(|ancestor| (&ancestor.row, Some(&ancestor.id)));
+    ancestors.chain([(session, id)]).flat_map(|(session, id)| {
+        let is_worker = session.delegation.is_some();
+        let own = id.filter(|_| is_worker || session.key.is_none());
+        let ordinary_key = session.key.as_ref().filter(|_| is_worker);
+        [
+            own.map(|own| (Scope::Session(own.clone()), id)),
+            session.run_id().map(|run| (Scope::Run(run), id)),
+            ordinary_key.map(|key| (Scope::Run(session.run_with_key(key.clone())), None)),
+        ]
+        .into_iter()
+        .flatten()
+    })
 }
 
 /// Returns whether a command is an agent's request for a halted session, or for a new session of a
@@ -199,12 +225,6 @@ pub(crate) fn guard_halt(
     let blocks_calls = |halt: &Halt| halt.engaged && halt.mode != HaltMode::Drain;
     let halt = halt.filter(|halt| blocks_calls(halt) && membership.was_member_since(halt.at));
     Ok(halt.map(|halt| (HaltScope::Guard(guard.to_string()), halt)))
-}
-
-/// Returns the scope under which a session's halt of this kind is stored. The halt of a session
-/// with a session key is stored under its run, so that it also applies to the run's later sessions.
-pub(crate) fn stored_scope(kind: &HaltScope, session: &Session, id: Option<&SessionId>) -> Option<Scope> {
-    full_scope(kind, session, id.filter(|_| session.key.is_none()))
 }
 
 /// Expands a [`HaltScope`], which omits the IDs of the organization, agent and session, to the full

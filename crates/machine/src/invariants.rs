@@ -99,6 +99,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         current_usage_range(None, None),
         usage::all_periods(),
         TrackedCalls::range(None),
+        (Key::AllowedCall((0, 0)), Key::AllowedCall((u64::MAX, u64::MAX))),
         revocation_range(None),
         check_in_range(None),
         pending_action_range(),

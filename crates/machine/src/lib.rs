@@ -19,7 +19,7 @@
 //! | `op` | The command handlers. |
 //! | `step` | Logic that several handlers share, such as settling a hold. |
 //! | `apply_context` | Access to rows, timers and the audit log while a batch is applied. |
-//! | [`guard`], `active_halts`, [`ticket_check`] | Read-only logic that spans several tables. |
+//! | [`guard`], [`Stops`], [`ticket_check`] | Read-only logic that spans several tables. |
 //! | [`command`], [`signed_command`] | The commands, and the text that users sign for them. |
 //! | [`row`], [`refusal`] | The stored data types, replies and errors. |
 //!
@@ -53,9 +53,10 @@ pub mod row;
 mod row_overlay;
 mod scope;
 mod session_lookup;
-pub mod session_tree;
+mod session_tree;
 pub mod signed_command;
 mod step;
+mod stops;
 pub mod ticket_check;
 pub mod version;
 
@@ -76,4 +77,6 @@ pub use row::reply::{self, Reply};
 pub use row::{BudgetScope, Guard, LatchScope, PauseScope, ToolLimit, TripPolicy, Unsettled, Window};
 pub use row_overlay::{Change, Overlay, RowsMut};
 pub use scope::{AccountId, GuardScope, InvalidScope, RunId, Scope};
+pub use session_lookup::joins_worker_run;
+pub use stops::Stops;
 pub use version::VERSION;

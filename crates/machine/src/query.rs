@@ -35,7 +35,7 @@ pub use usage::{
     Dimension, UsageFilter, UsageGroup, UsageLimitError, UsageReport, organizations_with_usage, usage,
 };
 
-use crate::active_halts::{ActiveHalts, ancestor_halt, full_scope, stored_scope};
+use crate::active_halts::ActiveHalts;
 use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::levels;
@@ -48,6 +48,7 @@ use crate::row::{
 };
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 use crate::session_lookup;
+use crate::stops::Stops;
 
 /// The maximum number of rows that are examined for one page. It bounds the cost of a request, so a
 /// page may be short even though more items follow.
@@ -312,19 +313,13 @@ fn build_view<R: Rows>(
 ) -> Result<SessionView, Fault> {
     let mut session = runs::with_run_state(rows, session)?;
     let path = GuardPath::for_session(rows, &session)?;
-    if session.trip.is_none() {
-        session.trip = path.ancestors().iter().find_map(|ancestor| ancestor.trip.clone());
-    }
-    let halts = ActiveHalts::load_with_path(rows, &session, Some(&id), &path)?;
     let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+    let stops = Stops::load(rows, &id, &session, &path, now)?;
+    let halt = stops.halts.blocking_halt(rows, &id, &session, &path)?;
+    session.trip = session.trip.or(stops.trip);
     let scopes = path.guards().iter().map(|(scope, _)| scope);
     Ok(SessionView {
-        halted_by: match ancestor_halt(rows, &session, &halts)? {
-            Some((scope, _)) => Some(scope),
-            None => halts
-                .blocking_scope()
-                .and_then(|kind| full_scope(kind, &session, Some(&id))),
-        },
+        halted_by: halt.map(|(scope, _)| scope),
         account: runs::session_account(rows, &id, &session, &path)?,
         guard: path.effective().clone(),
         guard_path: scopes
@@ -387,18 +382,18 @@ pub fn halted<R: Rows>(
     id: &SessionId,
     session: &Session,
 ) -> Result<Option<(HaltScope, Halt)>, Fault> {
-    let halts = ActiveHalts::load(rows, session, Some(id))?;
-    let Some(kind) = halts.blocking_scope().cloned() else {
-        return Ok(None);
-    };
-    if let Some((_, halt)) = ancestor_halt(rows, session, &halts)? {
-        return Ok(Some((kind, halt)));
-    }
-    let halt = match stored_scope(&kind, session, Some(id)) {
-        Some(scope) => rows.halt(&scope)?,
-        None => None,
-    };
-    Ok(halt.map(|halt| (kind, halt)))
+    let path = GuardPath::for_session(rows, session)?;
+    let halts = ActiveHalts::load_with_path(rows, session, Some(id), &path)?;
+    let halt = halts
+        .blocking_halt(rows, id, session, &path)?
+        .map(|(_, halt)| halt);
+    Ok(halts.blocking_scope().cloned().zip(halt))
+}
+
+/// Reads the stops of a session as of the current log time.
+pub fn stops<R: Rows>(rows: &R, id: &SessionId, session: &Session) -> Result<Stops, Fault> {
+    let now = rows.cluster()?.map(|cluster| cluster.now).unwrap_or_default();
+    Stops::load(rows, id, session, &GuardPath::for_session(rows, session)?, now)
 }
 
 /// Reads an approval for a caller that is waiting for its decision.

@@ -312,6 +312,8 @@ decision::stored! {
         60 ForbiddenLimit,
         #[error("limits require a session key, because they belong to a run")]
         61 LimitsWithoutSessionKey,
+        #[error("session_key: the prefix \"delegated:\" is reserved for the runs of workers; choose another key")]
+        62 ReservedSessionKey,
         #[error("argument_retention_days must be 1 to {0}; to record nothing, set record_arguments = \"none\"")]
         100 ArgumentRetention(u32),
         #[error("tools: cannot delegate {0}, because the parent session may not call it; remove it from the list")]

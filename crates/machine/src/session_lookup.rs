@@ -30,7 +30,8 @@ pub(crate) fn by_key(
         return Ok(None);
     };
     let has_key = |session: &Session| {
-        session.ended_at.is_none() || session.blocks_key && !session.is_past_retention(now)
+        session.delegation.is_none()
+            && (session.ended_at.is_none() || session.blocks_key && !session.is_past_retention(now))
     };
     Ok(rows.session(&id)?.filter(has_key).map(|session| (id, session)))
 }
@@ -42,6 +43,13 @@ pub(crate) fn run_id(register: &Register) -> Option<RunId> {
         agent: register.agent.clone(),
         key: register.session_key.clone()?,
     })
+}
+
+/// Returns whether a worker's registration adds its delegated session to a worker run. Only the first
+/// key counts. A key that a gateway or proxy uses for all of its callers does not identify a worker.
+pub fn joins_worker_run(register: &Register, child: &Session) -> bool {
+    let names_one_run = register.session_key.is_some() && !register.shared_session && !register.renew_daily;
+    names_one_run && child.key.is_none() && child.ended_at.is_none()
 }
 
 /// Returns the guards that must be written so that the run has the registration's limits.

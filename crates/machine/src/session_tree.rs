@@ -1,17 +1,20 @@
-//! Reads the ancestors and descendants of a session, and derives the stops that it inherits.
+//! Reads the ancestors and descendants of a session.
 //!
 //! INVARIANT: the ancestors of an open session are open. The ancestors of an ended session may
 //! have been deleted, and are then skipped.
 
-use decision::{Facts, SessionId, Status, Timestamp};
+use decision::SessionId;
 
-use crate::row::{Fault, Key, Read as _, Record, Rows, Session, SessionStatus};
+use crate::row::{Fault, Key, Read as _, Record, Rows, Session};
 
 /// Loads the ancestors of a session, from its parent to the root.
 ///
 /// # Errors
 /// Fails if the rows cannot be read.
-pub fn ancestors(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Vec<Record<Session>>, Fault> {
+pub(crate) fn ancestors(
+    rows: &(impl Rows + ?Sized),
+    session: &Session,
+) -> Result<Vec<Record<Session>>, Fault> {
     let mut ancestors = Vec::new();
     for id in session.ancestors() {
         match rows.get::<Session>(id)? {
@@ -33,37 +36,4 @@ pub(crate) fn subtree(rows: &(impl Rows + ?Sized), top: &Record<Session>) -> Res
         found.push(id);
     }
     Ok(found)
-}
-
-/// Adds the expiry of a delegation, and the pauses and open circuit breakers of its ancestors, to
-/// the facts of a call. `ActiveHalts` finds the halts of the ancestors.
-pub(crate) fn add_inherited_stops(
-    facts: &mut Facts<'_>,
-    session: &Session,
-    ancestors: &[Record<Session>],
-    now: Timestamp,
-) {
-    let Some(delegation) = &session.delegation else {
-        return;
-    };
-    facts.circuit_tripped |= ancestors.iter().any(|ancestor| ancestor.trip.is_some());
-    // The timer that ends the session may not have fired yet.
-    if now >= delegation.expires_at || session.ended_at.is_some() {
-        facts.status = Status::Terminated;
-    } else if ancestors
-        .iter()
-        .any(|ancestor| ancestor.status == SessionStatus::Paused)
-    {
-        // An approval in this session cannot override the pause of another session.
-        facts.status = Status::Paused {
-            is_pending_call: matches!(
-                facts.status,
-                Status::Paused {
-                    is_pending_call: true,
-                    ..
-                }
-            ),
-            decided: false,
-        };
-    }
 }

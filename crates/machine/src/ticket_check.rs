@@ -2,13 +2,12 @@
 //! allowed call. Both redemption and read-only verification use this check (section 21 of the
 //! specification).
 
-use decision::{Facts, Reason, SessionId, Status, Timestamp, Verdict, decide};
+use decision::{Facts, Reason, SessionId, Timestamp};
 
-use crate::active_halts::ActiveHalts;
 use crate::guard::applicable_guards::GuardPath;
-use crate::guard::unresolved::check_allowed_call;
-use crate::row::{Call, Fault, Phase, Rows, Session, SessionStatus};
-use crate::session_tree::add_inherited_stops;
+use crate::principal::Principal;
+use crate::row::{Call, Credential, Fault, Read as _, Record, Revoked, Rows, Session, Ticket};
+use crate::stops::{Stops, denial};
 
 /// Returns the reason why a ticket cannot be redeemed now, or `None` if it can.
 ///
@@ -23,70 +22,62 @@ pub fn rejection_reason(
     ticket_id: &str,
 ) -> Result<Option<Reason>, Fault> {
     let path = GuardPath::for_session(rows, session)?;
-    let halts = ActiveHalts::load_with_path(rows, session, Some(session_id), &path)?;
-    let failed = failed_check(now, &path, session, halts.epoch, call, ticket_id);
-    // Reuse the rules for calls, so that a halt, a pause or a tripped circuit breaker takes
-    // precedence over a problem with the ticket, and is reported with the same reason.
-    let mut facts = Facts {
-        halt: halts.blocking_scope().cloned(),
-        status: match session.status {
-            SessionStatus::Terminated => Status::Terminated,
-            SessionStatus::Stale => Status::Stale,
-            SessionStatus::Paused => Status::Paused {
-                is_pending_call: false,
-                decided: false,
-            },
-            SessionStatus::Active => Status::Active,
-        },
-        circuit_tripped: session.trip.is_some(),
-        // `decide` denies with the name in this field, so it also serves for a failed ticket check.
-        delegation_failed: failed,
-        outcome_block: match call {
-            Some(call) => check_allowed_call(rows, session, &path, call)?,
-            None => None,
-        },
-        ..Facts::default()
+    let stops = Stops::load(rows, session_id, session, &path, now)?;
+    let start = stops.check_start(
+        rows,
+        &Record::new(session_id.clone(), session.clone()),
+        &path,
+        call,
+    )?;
+    let ticket = call.and_then(|call| call.ticket.as_ref());
+    let holder = call.and_then(|call| call.ticket_holder.as_deref());
+    let failed = match ticket.filter(|ticket| ticket.id == ticket_id).zip(holder) {
+        None => Some("ticket_unknown"),
+        Some((ticket, _)) if ticket.redeemed_by.is_some() => Some("ticket_redeemed"),
+        Some((ticket, _)) if now >= ticket.expires_at => Some("ticket_expired"),
+        Some(_) if start.is_over() => Some("ticket_settled"),
+        Some((ticket, holder)) => (is_void(ticket, &path, session, stops.halts.epoch)
+            || is_revoked(rows, holder)?)
+        .then_some("ticket_void"),
     };
-    add_inherited_stops(&mut facts, session, path.ancestors(), now);
-    let decision = decide(&facts);
-    Ok((decision.verdict != Verdict::Allow).then_some(decision.reason))
+    let facts = start.facts();
+    Ok(denial(&Facts {
+        // `decide` denies with the name in this field, unless a stop takes precedence.
+        delegation_failed: failed.or(facts.delegation_failed),
+        // A call that is over has failed one of the checks above, whose name is more precise.
+        nonce_seen: false,
+        ..facts
+    }))
 }
 
-/// Checks the ticket itself, and returns the name of the first check that fails, or `None` if all
-/// pass.
-///
-/// A ticket is void if something has happened since it was issued that could change the verdict: a
-/// guard has changed, a kill switch that applies to the session was engaged or released
+/// Returns whether something has happened since the ticket was issued that could change the verdict:
+/// a guard has changed, a kill switch that applies to the session was engaged or released
 /// (`halt_epoch`), or the session was paused or has tripped (`tickets_void_to`).
-fn failed_check(
-    now: Timestamp,
-    path: &GuardPath,
-    session: &Session,
-    halt_epoch: u64,
-    call: Option<&Call>,
-    id: &str,
-) -> Option<&'static str> {
-    let ticket = call.and_then(|call| call.ticket.as_ref());
-    let (Some(call), Some(ticket)) = (call, ticket.filter(|ticket| ticket.id == id)) else {
-        return Some("ticket_unknown");
-    };
-    if ticket.redeemed_by.is_some() {
-        Some("ticket_redeemed")
-    } else if now >= ticket.expires_at {
-        Some("ticket_expired")
-    // The call's cost has been reported or its reservation has expired, so the call is over.
-    } else if call.phase != Phase::Allowed {
-        Some("ticket_settled")
-    } else if ticket.policy_digest != path.digest()
+fn is_void(ticket: &Ticket, path: &GuardPath, session: &Session, halt_epoch: u64) -> bool {
+    let mut sessions = path
+        .ancestors()
+        .iter()
+        .map(|ancestor| &ancestor.row)
+        .chain([session]);
+    ticket.policy_digest != path.digest()
         || ticket.halt_epoch < halt_epoch
-        || ticket.sequence <= session.tickets_void_to
-        || path
-            .ancestors()
-            .iter()
-            .any(|ancestor| ticket.sequence <= ancestor.tickets_void_to)
-    {
-        Some("ticket_void")
-    } else {
-        None
+        || sessions.any(|session| ticket.sequence <= session.tickets_void_to)
+}
+
+/// Returns whether the identity or credential that obtained a ticket is no longer valid. The check of
+/// a command's caller does not cover this, because another party redeems the ticket.
+fn is_revoked(rows: &(impl Rows + ?Sized), holder: &Principal) -> Result<bool, Fault> {
+    for key in holder.revocation_keys() {
+        if rows.get::<Revoked>(key)?.is_some() {
+            return Ok(true);
+        }
     }
+    let mut next = holder.credential.clone();
+    while let Some(id) = next {
+        let Some(credential) = rows.get::<Credential>(&id)? else {
+            return Ok(true);
+        };
+        next = credential.issuing_key().cloned();
+    }
+    Ok(false)
 }

@@ -59,6 +59,8 @@ mod output;
 mod parse;
 #[path = "script_runner/restore_helpers.rs"]
 mod restore_helpers;
+#[path = "script_runner/stop_table.rs"]
+mod stop_table;
 #[path = "script_runner/usage.rs"]
 mod usage;
 
@@ -162,8 +164,12 @@ impl Script {
             "register" => {
                 let organization: OrganizationId = id(args, "org", "acme", OrganizationId::parse)?;
                 let agent = id(args, "agent", "bot-1", AgentId::parse)?;
+                let mut by = self.agent(args, organization.as_str(), agent.as_str())?;
+                if let Some(child) = args.take_key("worker") {
+                    by.agents = vec![AgentPattern::Delegated(self.session(child)?)];
+                }
                 Command::Register(Register {
-                    by: self.agent(args, organization.as_str(), agent.as_str())?,
+                    by,
                     resume: args
                         .take_key("resume")
                         .map(|name| self.session(name))

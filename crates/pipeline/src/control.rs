@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use decision::{ApprovalId, HaltScope, Reason, SessionId};
 use machine::query;
 use machine::row::outcome::AbortedCall;
-use machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session, SessionStatus};
+use machine::row::{ApprovalStatus, Fault, Read as _, Rows, Session};
 use wire::admin::approval;
 use wire::proto::shackle::v1 as proto;
 
@@ -35,16 +35,10 @@ impl SessionControlState {
                 ..Self::default()
             });
         };
-        let ancestors = machine::session_tree::ancestors(rows, &session)?;
-        let inherited_trip = ancestors.iter().find_map(|ancestor| ancestor.trip.as_ref());
         Ok(Self {
             stop: query::halted(rows, id, &session)?
                 .map(|(kind, halt)| (kind, halt.mode == machine::row::HaltMode::Halt, halt.reason)),
-            abort: match (session.status, session.trip.as_ref().or(inherited_trip)) {
-                (SessionStatus::Terminated, _) => Some(Reason::SessionTerminated),
-                (_, Some(_)) => Some(Reason::CircuitOpen),
-                (SessionStatus::Active | SessionStatus::Paused | SessionStatus::Stale, None) => None,
-            },
+            abort: query::stops(rows, id, &session)?.abort_reason(),
             approvals: approvals(rows, &session, sent)?,
             aborted_calls: session.aborted_calls.unwrap_or_default(),
         })

@@ -59,6 +59,7 @@ pub(crate) mod table {
     pub const ERASURE: u8 = 120;
     pub const TRACKED_CALLS: u8 = 150;
     pub const CHECK_IN: u8 = 160;
+    pub const ALLOWED_CALL: u8 = 161;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -147,6 +148,7 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .byte(table::TRACKED_CALLS)
             .text(organization.as_str())
             .text(agent.as_str()),
+        Key::AllowedCall((high, low)) => writer.byte(table::ALLOWED_CALL).number(*high).number(*low),
         Key::RunIndex(id) => writer.byte(table::RUN_INDEX).text(id.as_str()),
         Key::PendingAction(action) => writer.byte(table::PENDING_ACTION).pending_action(action),
         Key::PendingActionIndex(user, action) => writer
@@ -211,6 +213,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::REVOKED => Key::Revoked(reader.text()?),
         table::RUN => Key::Run(reader.run()?),
         table::TRACKED_CALLS => Key::TrackedCalls(reader.organization()?, reader.agent()?),
+        table::ALLOWED_CALL => Key::AllowedCall((reader.number()?, reader.number()?)),
         table::RUN_INDEX => Key::RunIndex(reader.session()?),
         table::PENDING_ACTION => Key::PendingAction(reader.pending_action()?),
         table::PENDING_ACTION_INDEX => Key::PendingActionIndex(reader.text()?, reader.pending_action()?),

@@ -494,6 +494,8 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         attempt: None,
         allowed_under: None,
         owner: None,
+        ticket_holder: None,
+        fingerprints: None,
         succeeded: None,
         supervision: None,
     };

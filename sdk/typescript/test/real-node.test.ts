@@ -184,6 +184,18 @@ test("a worker is limited to its delegation, whose unspent budget returns", asyn
   assert.equal((await parent.state()).budgetRemaining, "0.90");
 });
 
+test("a restarted worker runs a call once", async () => {
+  const pay = async (tool: () => void) => {
+    await using parent = client.session();
+    await using child = await parent.delegate();
+    const endpoints = `unix://${cluster.socket}`;
+    await using worker = new Haltgate({ endpoints, apiKey: child.credential, timeoutMs });
+    await worker.session({ key: "payer" }).call("pay", {}, { id: "order-7" }, tool);
+  };
+  await pay(() => {});
+  await assert.rejects(pay(mustNotRun), { reason: "policy_violation:duplicate_nonce" });
+});
+
 test("an abort cancels one call, whose outcome must then be reconciled", async () => {
   const file = join(dirname(cluster.socket), "payments.toml");
   writeFileSync(file, 'agents = ["*"]\nunresolved = "block"');

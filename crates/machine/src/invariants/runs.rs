@@ -3,10 +3,13 @@
 //! A run consists of all sessions that an agent opens with the same session key. A pending action
 //! is something that a user has done and that revoking the user would cancel.
 
+use std::collections::BTreeSet;
+
 use decision::SessionId;
 
 use super::Check;
 use crate::guard::run_limits::forbidden_setting;
+use crate::row::key::CallFingerprint;
 use crate::row::{Guard, Key, PendingAction, Row, Run, Session, Timer};
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
@@ -20,6 +23,7 @@ impl<'a> Check<'a> {
 
     /// Checks the rows that belong to runs, and adds the runs to the recomputed scope states.
     pub(super) fn runs(&mut self) {
+        self.allowed_calls();
         for (key, row) in self.rows {
             let is_valid = match (key, row) {
                 (Key::Run(id), Row::Run(run)) => self.run(id, run),
@@ -46,6 +50,22 @@ impl<'a> Check<'a> {
         }
     }
 
+    /// Checks that each entry in the index of allowed calls belongs to exactly one call.
+    fn allowed_calls(&mut self) {
+        let (mut indexed, mut owned) = (Vec::new(), Vec::<&CallFingerprint>::new());
+        for (key, row) in self.rows {
+            match (key, row) {
+                (Key::AllowedCall(fingerprint), _) => indexed.push(fingerprint),
+                (_, Row::Call(call)) => owned.extend(BTreeSet::from_iter(call.fingerprints.iter().flatten())),
+                _ => {}
+            }
+        }
+        owned.sort();
+        self.require(indexed == owned, || {
+            "the index of allowed calls disagrees with the calls".to_owned()
+        });
+    }
+
     /// Returns whether a run agrees with its halt, its session, its timer, its index entries and
     /// the guards that store its limits.
     fn run(&mut self, id: &RunId, run: &Run) -> bool {
@@ -69,7 +89,7 @@ impl<'a> Check<'a> {
         };
         let is_indexed = |session: &SessionId| matches!(self.rows.get(&Key::RunIndex(session.clone())), Some(Row::RunId(found)) if found == id);
         run.halt.is_some() == matches!(halt, Some(Row::Halt(halt)) if halt.engaged)
-            && run.is_open == session.is_some_and(|session| session.ended_at.is_none())
+            && run.is_open == session.is_some_and(is_open_root)
             && run.expires_at.is_some() == run.retention().is_some()
             && run.expires_at.is_none_or(has_timer)
             && run.session_ids().into_iter().all(is_indexed)
@@ -79,7 +99,7 @@ impl<'a> Check<'a> {
     /// Returns whether an open session is its run's latest one, and has the run's pause, trip,
     /// limits and budget.
     fn agrees_with_run(&self, id: &SessionId, session: &Session) -> bool {
-        let Some(run) = session.run_id().filter(|_| session.ended_at.is_none()) else {
+        let Some(run) = session.run_id().filter(|_| is_open_root(session)) else {
             return true;
         };
         let budget = match self.rows.get(&Key::Guard(GuardScope::Run(run.clone(), 0))) {
@@ -148,6 +168,10 @@ impl<'a> Check<'a> {
             });
         }
     }
+}
+
+fn is_open_root(session: &Session) -> bool {
+    session.ended_at.is_none() && session.delegation.is_none()
 }
 
 /// Returns the key of the row that a pending action refers to.

@@ -36,7 +36,7 @@ use crate::row::usage::UsageName;
 use crate::row::{
     Call, Fault, Hold, IdempotencyRecord, LISTED_REPORTS_MAX, Phase, Record, Requester, Session, UsageTotals,
 };
-use crate::step::accounts::{Settle, own_available, settle};
+use crate::step::accounts::{Settle, max_delegated_charge, own_available, settle};
 use crate::step::counters_and_breaker::{
     forget_incomplete_call, record_activity, record_outcome, trip_if_over_limit,
 };
@@ -183,7 +183,7 @@ fn settle_call(
     let mut hold = ctx.require::<Hold>(&call.id)?;
     let charge = Charge::new(report, path, &call, &hold);
     let before = BeforeSettlement::of(&hold);
-    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, path, &mut hold, &charge)?;
+    let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &session, path, &mut hold, &charge)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(ctx, path, &session)?;
     update_session(ctx, report, path, &mut session, &call, amount);
@@ -310,6 +310,7 @@ fn warnings(unknown_labels: &[Keyword], requested: NanoUsd, charged: NanoUsd) ->
 fn charge_accounts_and_meters<'r>(
     ctx: &mut ApplyContext<'_>,
     report: &'r PostExec,
+    session: &Record<Session>,
     path: &GuardPath,
     hold: &mut Hold,
     charge: &Charge<'_>,
@@ -319,7 +320,7 @@ fn charge_accounts_and_meters<'r>(
     let amount = match report.by.is_proxy() {
         // A proxy reports what the provider bills, so its report needs no limit.
         true => charge.amount,
-        false => charge.amount.min(max_charge(path, hold)),
+        false => charge.amount.min(max_charge(ctx, session, path, hold)?),
     };
     let failed_without_cost = !report.success && report.actual == Some(NanoUsd::ZERO);
     let (account_settlement, meter_settlement) = match report.partial {
@@ -575,8 +576,13 @@ fn usage_cost<'p>(path: &'p GuardPath, report: &PostExec, hold: &Hold) -> Option
 }
 
 /// Returns the most that can still be charged for a call: its hold plus the guard's
-/// `max_overdraft`, minus earlier charges.
-fn max_charge(path: &GuardPath, hold: &Hold) -> NanoUsd {
+/// `max_overdraft`, minus earlier charges. The calls of a delegation also share that overdraft.
+fn max_charge(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    hold: &Hold,
+) -> Result<NanoUsd, Fault> {
     let mut max_overdraft = path.effective().max_overdraft;
     if !path.may_reduce_charges(&Setting::max_overdraft, hold.accounts.iter()) {
         max_overdraft = max_overdraft.max(DEFAULT_MAX_OVERDRAFT);
@@ -585,5 +591,9 @@ fn max_charge(path: &GuardPath, hold: &Hold) -> NanoUsd {
         .amount
         .saturating_add(max_overdraft)
         .saturating_sub(hold.charged);
-    remaining.max(NanoUsd::ZERO)
+    let shared = match session.delegation {
+        Some(_) => max_delegated_charge(ctx, session, path, hold, max_overdraft)?,
+        None => NanoUsd::MAX,
+    };
+    Ok(remaining.min(shared).max(NanoUsd::ZERO))
 }

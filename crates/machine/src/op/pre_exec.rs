@@ -30,7 +30,6 @@ use audit::facts::Bytes;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
 
-use crate::active_halts::{ActiveHalts, ancestor_halt};
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
@@ -39,6 +38,7 @@ use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
+use crate::row::key::CallFingerprint;
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
     Approval, Authorization, Call, CallOwner, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy,
@@ -49,14 +49,15 @@ use crate::step::counters_and_breaker::{
     subagent, trip, warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
-    CallLookup, check_call_number, forget_request, look_up_call, move_window, nonces, store_call,
-    was_allowed_in_predecessor, with_number_and_nonce,
+    CallLookup, check_call_number, fingerprints, forget_request, look_up_call, move_window, nonces,
+    store_call, was_allowed, with_number_and_nonce,
 };
 use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, rule_results, select_denial};
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
 use crate::step::{approval, labels, outcomes, tree_counters, usage};
+use crate::stops::Stops;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let mut session = ctx.session_for_agent(&call.by, &call.session)?;
@@ -94,8 +95,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     let (model, accounts) = load_accounts(ctx, call, &session, &path, evaluation, &approval)?;
     let shortage = model.as_ref().and_then(|plan| plan.shortage.as_ref());
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
+    let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
+    let fingerprints = fingerprints(&session, &path, call);
     // Treating the nonce as used makes `decide` deny the call. A denial does not save the nonces.
-    if was_allowed_in_predecessor(ctx, &session, call)? {
+    if was_allowed(ctx, &fingerprints)? {
         nonces.add(call.nonce);
     }
     // Four random bytes form the number that decides a probabilistic denial.
@@ -108,7 +111,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         model: model.as_ref(),
         approval: &approval,
         evaluation,
-        halts: ActiveHalts::load_with_path(&*ctx.rows, &session, Some(&call.session), &path)?,
+        stops,
         nonces: &nonces,
         outcome_block: check_new_call(&*ctx.rows, &session, &path, call)?,
         now: ctx.now(),
@@ -144,6 +147,8 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         evaluation,
         model: model.as_ref(),
         had_labels,
+        stops,
+        fingerprints,
         same_number_call: same_number_call.map(|record| record.row),
     };
     unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
@@ -229,6 +234,8 @@ fn is_decided(ctx: &ApplyContext<'_>, stored: &Call) -> Result<bool, Fault> {
 struct UnappliedDecision<'d> {
     call: &'d PreExec,
     path: &'d GuardPath,
+    stops: &'d Stops,
+    fingerprints: Vec<CallFingerprint>,
     decision: Decision,
     evaluation: &'d RuleEvaluation,
     /// The output limit of a model call. It is `None` for a tool call.
@@ -265,7 +272,6 @@ impl UnappliedDecision<'_> {
         let budget_before = accounts.own_available().unwrap_or(NanoUsd::ZERO);
         let pending_request_id = approval.pending.as_ref().and_then(|call| call.request.clone());
         let denying_approval = self.denying_approval(&approval);
-        let was_tripped = session.trip.is_some();
         record_activity(&mut session, ctx.now());
         let labels_added = self.add_labels(ctx, &mut session)?;
         let outcome = match verdict {
@@ -284,9 +290,13 @@ impl UnappliedDecision<'_> {
         usage::count_verdict(ctx, &session, call, verdict)?;
         let mut reply = self.reply(ctx, &session, &accounts, &outcome, sequence);
         reply.approval_id = reply.approval_id.or(denying_approval);
+        reply.blocked_by =
+            reply
+                .blocked_by
+                .or(blocked_by(ctx, &reply.reason, &session, self.path, self.stops)?);
         if session.delegation.is_some() {
+            let was_tripped = self.stops.trip.is_some();
             tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
-            name_stopped_ancestor(ctx, &session, self.path, &mut reply)?;
         }
         if !outcome.stays_pending {
             // If the number belongs to a call that was not denied, keep that row and do not store
@@ -316,6 +326,9 @@ impl UnappliedDecision<'_> {
                     Phase::DeniedRetryable => outcome.approval.or(withdrawn_approval),
                     _ => outcome.approval,
                 },
+                fingerprints: Some(self.fingerprints)
+                    .filter(|all| verdict == Verdict::Allow && !all.is_empty()),
+                ticket_holder: outcome.ticket.as_ref().map(|_| Box::new(call.by.clone())),
                 ticket: outcome.ticket,
                 labels_added,
                 owner: CallOwner::new(&call.by, call.is_exclusive()),
@@ -539,10 +552,7 @@ impl UnappliedDecision<'_> {
             session: call.session.clone(),
             call_number: call.call_number,
             verdict: decision.verdict,
-            blocked_by: match meter {
-                Some(meter) => Some(format!("{}#{}", meter.account, meter.name)),
-                None => blocked_by(&decision.reason, session),
-            },
+            blocked_by: meter.map(|meter| format!("{}#{}", meter.account, meter.name)),
             reason: decision.reason.clone(),
             also: decision.also.clone(),
             findings: self
@@ -563,7 +573,7 @@ impl UnappliedDecision<'_> {
                 })
                 .filter(|_| call.model_call.is_none()),
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
-            explanation: match (&decision.reason, &session.trip) {
+            explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
@@ -690,26 +700,6 @@ impl UnappliedDecision<'_> {
             TripPolicy::Never => false,
         }
     }
-}
-
-/// Names the ancestor whose halt or open circuit breaker stopped a call, because an operator must act
-/// on that session.
-fn name_stopped_ancestor(
-    ctx: &ApplyContext<'_>,
-    session: &Record<Session>,
-    path: &GuardPath,
-    reply: &mut VerdictReply,
-) -> Result<(), Fault> {
-    if matches!(reply.reason, Reason::RunHalted(_)) {
-        let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), path)?;
-        if let Some((scope, _)) = ancestor_halt(&*ctx.rows, session, &halts)? {
-            reply.blocked_by = Some(scope.to_string());
-        }
-    } else if reply.reason == Reason::CircuitOpen {
-        let tripped = path.ancestors().iter().rfind(|ancestor| ancestor.trip.is_some());
-        reply.blocked_by = tripped.map(|ancestor| format!("session/{}", ancestor.id));
-    }
-    Ok(())
 }
 
 /// Creates the ticket for an allowed call, if the guard issues tickets. A ticket is a single-use

@@ -8,6 +8,7 @@
 //! trips when its circuit breaker opens, and its calls are then denied until an operator resets it.
 
 pub(crate) mod delegate;
+mod worker;
 
 use audit::facts::{Bytes, Map as _};
 use audit::{Detail, Entry, Kind};
@@ -22,6 +23,7 @@ use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{DEFAULT_MAX_AGENT_SESSIONS, DEFAULT_MAX_ORGANIZATION_SESSIONS};
 use crate::row::key::session_index_range;
 use crate::row::reply::{Registered, Reply};
+use crate::row::run::WORKER_KEY_PREFIX;
 use crate::row::scope_state::AGENT_GUARDS_MAX;
 use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
@@ -36,9 +38,19 @@ use crate::step::{accounts, run_limits, runs, session};
 /// guard and the sequence number of the audit entry, which is 0 if none was written.
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyResult {
     let by = &register.by;
+    if let Some(id) = by.delegated_session() {
+        return worker::register(ctx, register, id);
+    }
     if !by.may_act_as(&register.organization, &register.agent) {
         let scope = Scope::Agent(register.organization.clone(), register.agent.clone());
         return Err(ctx.permission_denied(by, AccessError::Scope(scope)));
+    }
+    if register
+        .session_key
+        .as_ref()
+        .is_some_and(|key| key.as_str().starts_with(WORKER_KEY_PREFIX))
+    {
+        return Err(InvalidError::ReservedSessionKey.into());
     }
     let obsolete = take_obsolete_reply(ctx, register)?;
     let result = ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {

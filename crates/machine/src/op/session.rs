@@ -228,6 +228,12 @@ fn reset_run(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()>
         limits.used.reset(&trip.reason);
     }
     for session in &mut sessions {
+        // A restarted worker has no copy of its run's trip, but must learn that it can continue.
+        if session.delegation.is_some() && session.trip.is_none() {
+            ctx.emit(Event::CircuitReset {
+                session: session.id.clone(),
+            });
+        }
         reset_circuit(ctx, session)?;
     }
     // The breaker may have tripped in a session that is neither the named nor the open one. That

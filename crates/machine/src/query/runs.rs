@@ -12,7 +12,7 @@ use crate::command::Register;
 use crate::guard::applicable_guards::GuardPath;
 use crate::principal::Principal;
 use crate::row::reply::{CommitPosition, Registered};
-use crate::row::{Account, Fault, Key, Limit, Read as _, Row, Rows, Run, Session};
+use crate::row::{Account, Fault, Key, Limit, Read as _, Row, Rows, Run, Session, SessionStatus};
 use crate::scope::{AccountId, RunId, Scope};
 use crate::session_lookup;
 
@@ -104,11 +104,18 @@ fn deleted_session<R: Rows>(rows: &R, id: &SessionId) -> Result<Option<Session>,
 }
 
 /// Gives an ended session the current pause, trip and labels of its run, because those are what an
-/// operator changes by naming that session.
+/// operator changes by naming that session. An open worker gets the pause, of which it has no copy.
 pub(super) fn with_run_state<R: Rows>(rows: &R, mut session: Session) -> Result<Session, Fault> {
-    if let Some(id) = session.run_id().filter(|_| session.ended_at.is_some())
+    let has_copies = session.ended_at.is_none() && session.delegation.is_none();
+    if let Some(id) = session.run_id().filter(|_| !has_copies)
         && let Some(run) = rows.get::<Run>(&id)?
     {
+        if session.ended_at.is_none() {
+            if run.pause.is_some() {
+                (session.status, session.paused_by_operator) = (SessionStatus::Paused, true);
+            }
+            return Ok(session);
+        }
         session.paused_by_operator = run.pause.is_some();
         session.trip = run.trip.or(session.trip);
         session.labels = match run.session.filter(|_| run.is_open) {

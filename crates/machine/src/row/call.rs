@@ -10,6 +10,7 @@
 use decision::{ApprovalId, AttemptToken, Digest, NanoUsd, RequestId, ToolName};
 
 use crate::principal::Principal;
+use crate::row::key::CallFingerprint;
 use crate::row::outcome::{CallState, Supervision};
 use crate::row::reply::VerdictReply;
 use crate::row::ticket::Ticket;
@@ -60,6 +61,10 @@ decision::stored! {
         12 succeeded: Option<bool>,
         /// The call's tracking, deadline and abort, if it has any of them.
         13 supervision: Option<Box<Supervision>>,
+        /// The caller that received the ticket, whose revocation makes the ticket void.
+        14 ticket_holder: Option<Box<Principal>>,
+        /// The call's entries in the index of allowed calls, which are deleted with this row.
+        15 fingerprints: Option<Vec<CallFingerprint>>,
     }
 
     /// The only party that may report a call or renew its hold.

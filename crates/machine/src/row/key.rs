@@ -14,6 +14,9 @@ use crate::row::pending_action::PendingAction;
 use crate::row::usage::{Interval, Label, UsageName, UsageOwner};
 use crate::scope::{AccountId, GuardScope, RunId, Scope};
 
+/// A 128-bit hash of a run and of the request ID, tool and parameters of a call.
+pub type CallFingerprint = (u64, u64);
+
 decision::stored! {
     /// The key of one row.
     ///
@@ -94,6 +97,8 @@ decision::stored! {
         150 TrackedCalls(OrganizationId, AgentId),
         /// The check-in requirement of a detector.
         160 CheckIn(DetectorId),
+        /// An index of the calls that the sessions of each run have allowed.
+        161 AllowedCall(CallFingerprint),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.

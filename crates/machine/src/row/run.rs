@@ -8,11 +8,17 @@
 //!
 //! The open session has a copy of the pause and the trip, and owns the labels, so that deciding a
 //! call does not need to read the run's row.
+//!
+//! A registered session without a key is a run of its own, which needs no row. A delegated session
+//! belongs to the run of its root. If its worker registers with a session key, it also joins the
+//! *worker run* of that key, which restrains the worker after a restart without stopping its parent.
+//! Several sessions of a worker run can be open at once, so none of them is "the open session": the
+//! run keeps the labels, and each call reads the stops from its row.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::breaker::session_limits::{RateWindow, Window};
-use decision::{DurationNs, Labels, NanoUsd, Reason, SessionId, Timestamp, ToolName};
+use decision::{Digest, DurationNs, Labels, NanoUsd, Reason, SessionId, SessionKey, Timestamp, ToolName};
 
 use crate::row::session::{Session, SessionStatus, Trip};
 use crate::scope::RunId;
@@ -29,6 +35,9 @@ pub const RUN_LIMITS_RETENTION: DurationNs = DurationNs::from_secs(30 * 24 * 360
 /// The number of runs per agent whose limits are retained for [`RUN_LIMITS_RETENTION`]. Further
 /// runs get [`RUN_RETENTION`] like any other run, so that the agent is never refused a new run.
 pub const LIMITED_RUNS_MAX: u32 = 50_000;
+/// The prefix of the keys of worker runs. A worker chooses its own key, and must not be able to stop
+/// or label the agent's other runs.
+pub(crate) const WORKER_KEY_PREFIX: &str = "delegated:";
 /// The number of earlier session IDs that a run remembers. Half of them are its first sessions, and
 /// half are its latest ones.
 const EARLIER_SESSIONS_MAX: usize = 8;
@@ -40,7 +49,7 @@ decision::stored! {
         /// The latest session, whose row may have been deleted. It is `None` if the run was halted
         /// by its key before it had a session.
         0 session: Option<SessionId>,
-        /// Whether the latest session is open.
+        /// Whether the latest session is open. It is always false for a worker run.
         1 is_open: bool,
         /// The log time at which a session of the run last opened or ended.
         2 changed_at: Timestamp,
@@ -186,12 +195,24 @@ impl RunUsage {
 }
 
 impl Session {
-    /// Returns the run that the session belongs to, or `None` if it has no session key.
+    /// Returns the run that the session's key names, which is a worker run if the session is delegated.
     pub fn run_id(&self) -> Option<RunId> {
-        Some(RunId {
+        let key = self.key.as_ref()?;
+        if self.delegation.is_none() {
+            return Some(self.run_with_key(key.clone()));
+        }
+        let with_prefix = |name: &str| SessionKey::parse(&format!("{WORKER_KEY_PREFIX}{name}")).ok();
+        // A key that leaves no room for the prefix is replaced by its digest.
+        let shortened = || with_prefix(&Digest::sha256(key.as_str().as_bytes()).to_string());
+        Some(self.run_with_key(with_prefix(key.as_str()).or_else(shortened)?))
+    }
+
+    /// Returns the run of the session's agent that has this key.
+    pub(crate) fn run_with_key(&self, key: SessionKey) -> RunId {
+        RunId {
             organization: self.organization.clone(),
             agent: self.agent.clone(),
-            key: self.key.clone()?,
-        })
+            key,
+        }
     }
 }

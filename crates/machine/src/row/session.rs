@@ -53,8 +53,8 @@ pub const WINDOWS_MAX: usize = 256;
 pub const INCOMPLETE_CALLS_MAX: u32 = 100;
 /// The value that replaces [`INCOMPLETE_CALLS_MAX`] if a guard sets a repeat limit.
 pub const INCOMPLETE_CALLS_WITH_LIMIT_MAX: u32 = 3;
-/// The number of earlier sessions of a run in which a call's request ID is looked up. Each of them
-/// costs one read per call.
+/// The number of earlier sessions of a run in which the call of a report is looked up. Each of them
+/// costs one read.
 pub const PREDECESSORS_MAX: usize = 4;
 
 decision::stored! {
@@ -133,7 +133,7 @@ decision::stored! {
         /// After the session has ended, the call number below which no hold is open.
         41 settled_below: Option<u64>,
         /// The latest sessions of the same run that still existed when this one was opened, newest
-        /// first. Their calls are not allowed again, and can be reported through this session.
+        /// first. Their calls can be reported through this session.
         33 predecessors: Option<Vec<SessionId>>,
         /// The number of guards that store the limits of the session's run, or `None` if the run
         /// has no limits.

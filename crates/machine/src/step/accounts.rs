@@ -28,7 +28,7 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{PreExec, Principal, Request};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::argument_amounts::invalid_argument;
-use crate::guard::charged_accounts::charged_accounts;
+use crate::guard::charged_accounts::{charged_accounts, display_name, is_only_observed, latched_guards};
 use crate::refusal::{AccessError, NotFoundError, PreconditionError, Refusal};
 use crate::row::budget_hold::Metered;
 use crate::row::guard::Setting;
@@ -133,16 +133,8 @@ impl Accounts {
         for (id, mode) in charged_accounts(session, path) {
             accounts.add_account(ctx, call, path, id, mode)?;
         }
-        // A named guard is latched if a session directly under it has tripped its circuit breaker
-        // and has not been reset. That blocks the sessions under the guard's descendants. It does
-        // not block the other sessions directly under the guard, so the session's own guard is
-        // skipped.
-        let own_guard = session.guard.as_ref();
-        for (id, guard) in path.named().rev().filter(|(id, _)| Some(*id) != own_guard) {
-            let scope = AccountId::Guard(session.organization.clone(), id.clone());
-            if ctx.rows.scope_state(&scope)?.unwrap_or_default().is_latched() {
-                accounts.block(id.to_string(), guard.mode);
-            }
+        for (id, mode) in latched_guards(&*ctx.rows, session, path)? {
+            accounts.block(display_name(&id), mode);
         }
         // A call can state which guard it expects to run under. If that guard does not apply to the
         // session, the call is blocked as if the guard had no budget.
@@ -462,60 +454,29 @@ fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> 
         .collect()
 }
 
-/// The accounts that would now stop a call even though it already has its hold, because they have
-/// been suspended or overdrawn.
-#[derive(Default)]
-pub(crate) struct BlockingAccounts {
-    /// The first such account below the organization.
-    pub ancestor: Option<String>,
-    /// Whether the organization's account is such an account.
-    pub organization: bool,
-}
-
-impl BlockingAccounts {
-    pub fn find(ctx: &ApplyContext<'_>, session: &Record<Session>, path: &GuardPath) -> Result<Self, Fault> {
-        let mut blocking = Self::default();
-        for (id, mode) in charged_accounts(session, path) {
-            let Some(account) = ctx.find::<Account>(&id)? else {
-                continue;
-            };
-            // An approver can permit a call to overdraw the session's own account.
-            let may_be_overdrawn = mode == Mode::Observe
-                || is_only_observed(&account, path)
-                || matches!(id, AccountId::Session(_));
-            let is_overdrawn = !may_be_overdrawn && account.overdraft() > NanoUsd::ZERO;
-            if account.limit != Limit::Suspended && !is_overdrawn {
-                continue;
-            }
-            if matches!(id, AccountId::Organization(_)) {
-                blocking.organization = true;
-            } else if blocking.ancestor.is_none() {
-                blocking.ancestor = Some(display_name(&id));
-            }
-        }
-        Ok(blocking)
-    }
-}
-
-/// Returns whether a guard in observe mode opened the account, and neither an operator nor an
-/// enforced guard has given it a limit since.
-pub(crate) fn is_only_observed(account: &Record<Account>, path: &GuardPath) -> bool {
-    let kind = match account.id {
-        AccountId::Session(_) => BudgetScope::Session,
-        AccountId::Agent(..) => BudgetScope::Agent,
-        AccountId::Organization(_) | AccountId::Guard(..) => return false,
+/// Returns the most that a report of a delegated session can charge without overdrawing an enforced
+/// account by more than `max_overdraft`. A limit for each call would not bound a worker, which can
+/// open any number of free calls before it reports the first.
+pub(crate) fn max_delegated_charge(
+    ctx: &ApplyContext<'_>,
+    session: &Record<Session>,
+    path: &GuardPath,
+    hold: &Hold,
+    max_overdraft: NanoUsd,
+) -> Result<NanoUsd, Fault> {
+    let accounts = settled_accounts(ctx, hold)?;
+    let is_enforced = |account: &&Record<Account>| {
+        let is_observed = |(id, mode)| id == account.id && mode == Mode::Observe;
+        account.limit != Limit::Suspended
+            && !is_only_observed(account, path)
+            && !charged_accounts(session, path).any(is_observed)
     };
-    account.observed.is_some()
-        && account.meters.is_none()
-        && !matches!(path.budget(kind), Some((_, Mode::Enforce)))
-}
-
-/// Returns an account's name in a denial reason: the ID for a guard, and the full scope otherwise.
-fn display_name(id: &AccountId) -> String {
-    match id {
-        AccountId::Guard(_, guard) => guard.as_str().to_owned(),
-        id => id.to_string(),
-    }
+    let limits = accounts.iter().filter(is_enforced).filter_map(|account| {
+        let reserved = accounts.iter().find_map(|inner| inner.reserved_on(&account.id));
+        let available = account.available()?.saturating_add(reserved.unwrap_or_default());
+        Some(available.saturating_add(max_overdraft).max(NanoUsd::ZERO))
+    });
+    Ok(limits.min().unwrap_or(NanoUsd::MAX).saturating_add(hold.open))
 }
 
 fn meter_display_name(shortfall: &MeterShortfall) -> String {

@@ -402,7 +402,11 @@ fn record_trip(
     };
     // A session that only its agent's latch has tripped does not stop its run. The latch trips the
     // run's next session too, and resetting the latch must be enough to let the run start again.
+    // The budget and the depth of a delegation end with it, so they do not stop a worker's run either.
+    let ends_with_delegation = session.delegation.is_some()
+        && matches!(trip.reason, Reason::BudgetExhausted | Reason::Delegation(_));
     if trip.reason != Reason::CircuitOpen
+        && !ends_with_delegation
         && let Some(mut run) = runs::of_session(ctx, session)?
     {
         run.trip = Some(Trip {

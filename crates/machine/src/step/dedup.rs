@@ -14,11 +14,14 @@ use decision::{AttemptToken, Digest, RequestId, SessionId};
 
 use crate::apply_context::{ApplyContext, ApplyResult, request_id_reused};
 use crate::command::{PreExec, Principal};
+use crate::guard::applicable_guards::GuardPath;
 use crate::refusal::{AccessError, ConflictError, InvalidError};
+use crate::row::key::CallFingerprint;
 use crate::row::{
     CALL_JUMP_MAX, CALL_WINDOW, Call, Fault, Hold, IdempotencyRecord, Key, Nonces, Phase, Record, Requester,
-    Row, Session, StoredReply,
+    Row, Rows, Session, StoredReply,
 };
+use crate::scope::Scope;
 
 /// The result of looking up an incoming call.
 pub(crate) enum CallLookup {
@@ -184,24 +187,61 @@ pub(crate) fn find_allowed_in_predecessors(
     Ok(None)
 }
 
-/// Returns whether an earlier session of the same run allowed this call. A restarted agent would
-/// otherwise run it again if its session had ended in between.
+/// Returns the fingerprints of a call in the run of its root and in the run of each worker from there
+/// down to its own session. A restarted agent or worker repeats the call in a new session, but in
+/// at least one of these runs.
 ///
-/// This applies only to a call that its request ID alone identifies. A nonce that the caller chose
+/// Only a call that its request ID alone identifies has fingerprints. A nonce that the caller chose
 /// has a meaning only within its session.
-pub(crate) fn was_allowed_in_predecessor(
-    ctx: &ApplyContext<'_>,
-    session: &Session,
+pub(crate) fn fingerprints(
+    session: &Record<Session>,
+    path: &GuardPath,
     call: &PreExec,
-) -> Result<bool, Fault> {
-    let Some(request) = call.request.as_ref().filter(|_| session.predecessors.is_some()) else {
-        return Ok(false);
+) -> Vec<CallFingerprint> {
+    let request = call
+        .request
+        .as_ref()
+        .filter(|request| call.nonce == derive_nonce(&request.id));
+    let (Some(request), Some(digest)) = (request, call.digest) else {
+        return Vec::new();
     };
-    if call.nonce != derive_nonce(&request.id) {
-        return Ok(false);
+    let runs = path
+        .ancestors()
+        .iter()
+        .chain([session])
+        .filter_map(|member| match member.run_id() {
+            Some(run) => Some(Scope::Run(run)),
+            None => member
+                .delegation
+                .is_none()
+                .then(|| Scope::Session(member.id.clone())),
+        });
+    runs.map(|run| {
+        let hash = Digest::sha256(format!("{run} {} {digest} {}", request.id, call.tool).as_bytes());
+        let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p, ..] = *hash.as_bytes();
+        (
+            u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+            u64::from_be_bytes([i, j, k, l, m, n, o, p]),
+        )
+    })
+    .collect()
+}
+
+/// Returns whether a call with one of these fingerprints has been allowed.
+pub(crate) fn was_allowed(ctx: &ApplyContext<'_>, fingerprints: &[CallFingerprint]) -> Result<bool, Fault> {
+    for fingerprint in fingerprints {
+        if Rows::read(&*ctx.rows, &Key::AllowedCall(*fingerprint))?.is_some() {
+            return Ok(true);
+        }
     }
-    let earlier = find_allowed_in_predecessors(ctx, session, &request.id)?;
-    Ok(earlier.is_some_and(|earlier| earlier.tool == call.tool && earlier.digest == call.digest))
+    Ok(false)
+}
+
+/// Removes a call that is being deleted from the index of allowed calls.
+pub(crate) fn forget_fingerprints(ctx: &mut ApplyContext<'_>, call: &Call) {
+    for fingerprint in call.fingerprints.iter().flatten() {
+        ctx.delete_key(Key::AllowedCall(*fingerprint));
+    }
 }
 
 /// Checks that a call number is within the window. Numbers must be unique but can arrive in any
@@ -230,8 +270,11 @@ fn is_below_window(highest: u64, number: u64) -> bool {
     number.saturating_add(CALL_WINDOW) < highest
 }
 
-/// Stores a call and the idempotency record of its request.
+/// Stores a call, its fingerprints and the idempotency record of its request.
 pub(crate) fn store_call(ctx: &mut ApplyContext<'_>, call: &PreExec, row: Call) {
+    for fingerprint in row.fingerprints.iter().flatten() {
+        ctx.put_key(Key::AllowedCall(*fingerprint));
+    }
     if let Some(request) = &call.request {
         let id = (Requester::Session(call.session.clone()), request.id.clone());
         ctx.store_reply(id, request, StoredReply::Call(call.call_number));
@@ -293,6 +336,7 @@ fn forget_call(ctx: &mut ApplyContext<'_>, call: Record<Call>) {
     if outlasts_window(&call) {
         return;
     }
+    forget_fingerprints(ctx, &call);
     let Record { id, row } = call;
     for request in row.request.into_iter().chain(row.reports) {
         forget_request(ctx, &id.0, request);

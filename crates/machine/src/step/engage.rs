@@ -123,7 +123,12 @@ pub(crate) fn resolve(
 ) -> ApplyResult<(Scope, String)> {
     if let Scope::Session(id) = scope {
         let target = Target::find(ctx, by, id)?;
-        let stored = target.run.map_or_else(|| scope.clone(), |run| Scope::Run(run.id));
+        // A worker can have a halt of its own from before it joined its run.
+        let has_own_halt = ctx.rows.halt(scope)?.is_some_and(|halt| halt.engaged);
+        let stored = target
+            .run
+            .filter(|_| !has_own_halt)
+            .map_or_else(|| scope.clone(), |run| Scope::Run(run.id));
         return Ok((stored, target.organization.to_string()));
     }
     // Check access first, so that a caller cannot learn which guards another organization has.

@@ -22,7 +22,6 @@ use decision::{
     ProbabilisticDraw, Reason, Rule, Status, Timestamp, Transition, Verdict, decide,
 };
 
-use crate::active_halts::ActiveHalts;
 use crate::apply_context::ApplyContext;
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
@@ -32,12 +31,12 @@ use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
 };
-use crate::session_tree::add_inherited_stops;
 use crate::step::accounts::Accounts;
 use crate::step::counters_and_breaker::{
     candidate, current_call, identical_last_call, subagent, window_exceeded,
 };
 use crate::step::model_call::ModelPlan;
+use crate::stops::Stops;
 
 /// A granted approval that is not bound to any nonce or digest, so that it allows no call.
 pub(crate) const UNBOUND_TRANSITION: Transition = Transition {
@@ -295,7 +294,7 @@ fn is_approved_call(approval: &Approval, call: &PreExec) -> bool {
         || successor.is_some_and(|successor| successor.nonce == call.nonce)
 }
 
-/// Returns whether all pending calls of a session have been decided and no operator has paused it.
+/// Returns whether all pending calls of a session have been decided.
 fn are_decided(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault> {
     for waiting in &session.waiting {
         let approval = ctx.find::<Approval>(&waiting.approval_id)?;
@@ -303,7 +302,7 @@ fn are_decided(ctx: &ApplyContext<'_>, session: &Session) -> Result<bool, Fault>
             return Ok(false);
         }
     }
-    Ok(!session.paused_by_operator)
+    Ok(true)
 }
 
 /// A call and all state that has been loaded to decide it.
@@ -316,7 +315,7 @@ pub(crate) struct CallFacts<'a> {
     pub evaluation: &'a RuleEvaluation,
     /// The output limit and the price of a model call.
     pub model: Option<&'a ModelPlan>,
-    pub halts: ActiveHalts,
+    pub stops: &'a Stops,
     pub nonces: &'a Nonces,
     pub outcome_block: Option<OutcomeBlock>,
     pub now: Timestamp,
@@ -415,8 +414,6 @@ impl CallFacts<'_> {
             Mode::Observe => &self.evaluation.observed_risk,
         };
         let mut facts = Facts {
-            halt: self.halts.halt.clone(),
-            pause: self.halts.pause.clone(),
             status: match self.approval.can_proceed {
                 true => Status::Active,
                 false if self.pending_limit_reached => Status::Paused {
@@ -430,13 +427,11 @@ impl CallFacts<'_> {
                 ),
             },
             malformed: call.params == Params::Malformed,
-            circuit_tripped: session.trip.is_some(),
             nonce: Some(call.nonce),
             digest: self.approval.digest(call, accounts),
             nonce_seen: self.nonces.has(call.nonce),
             outcome_block: self.outcome_block,
             transition: self.approval.transition,
-            delegation_failed: self.delegation_failed(),
             model_not_allowed: self.path.refuses_model(call, mode),
             tool_not_allowed: self.path.refused_tool(call, mode).is_some(),
             type_not_allowed: self.evaluation.type_refused.first().is_some_and(applies),
@@ -489,17 +484,14 @@ impl CallFacts<'_> {
             mode,
             ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
         };
-        if let Some(root) = self.path.root() {
-            add_inherited_stops(&mut facts, session, self.path.ancestors(), self.now);
-            // A child starts with an unspent budget, so the threshold must also apply to the root's
-            // budget.
-            if let HitlRule::OnThreshold(ratio) = facts.hitl
-                && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
-            {
-                facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
-            }
+        // A child starts with an unspent budget, so the threshold must also apply to the root's budget.
+        if let Some(root) = self.path.root()
+            && let HitlRule::OnThreshold(ratio) = facts.hitl
+            && accounts.is_at_threshold(&root.account(&root.id, guard.budget_scope), ratio)
+        {
+            facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
         }
-        facts
+        self.stops.restrict_new_call(facts)
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -508,17 +500,6 @@ impl CallFacts<'_> {
             initial: account.granted()?,
             available: account.available()?,
         })
-    }
-
-    /// Returns the name of the failed check if the session's named guard no longer permits its
-    /// agent, or if a guard no longer permits a delegation of this depth.
-    fn delegation_failed(&self) -> Option<&'static str> {
-        if self.session.depth() > self.path.effective().max_delegation_depth {
-            return Some("depth_exceeded");
-        }
-        let named = self.session.guard.as_ref()?;
-        let (_, guard) = self.path.named().find(|(id, _)| *id == named)?;
-        (!guard.permits_agent(&self.session.agent)).then_some("guard_not_permitted")
     }
 }
 
@@ -619,25 +600,18 @@ pub(crate) fn has_max_pending(session: &Session) -> bool {
     session.waiting.len() >= OPEN_APPROVALS_MAX
 }
 
-/// Returns the session's status as it applies to one call. `decided` is whether an approver has
+/// Returns how the session's pending approvals affect one call. `decided` is whether an approver has
 /// decided on that call.
 pub(crate) fn status(session: &Session, call_number: u64, decided: bool) -> Status {
     let is_pending_call = session.waiting.iter().any(|call| call.call_number == call_number);
     let has_too_many_pending = !decided && has_max_pending(session) && session.shared_by.is_none();
-    match session.status {
-        // With `pause_scope` set to the call, a pending call blocks only itself. Other calls
-        // continue until too many are pending.
-        SessionStatus::Active if is_pending_call || has_too_many_pending => Status::Paused {
+    // With `pause_scope` set to the call, a pending call blocks only itself. Other calls continue
+    // until too many are pending.
+    match session.status == SessionStatus::Paused || is_pending_call || has_too_many_pending {
+        true => Status::Paused {
             is_pending_call,
             decided,
         },
-        SessionStatus::Active => Status::Active,
-        // An approval cannot override an operator's pause.
-        SessionStatus::Paused => Status::Paused {
-            is_pending_call,
-            decided: decided && !session.paused_by_operator,
-        },
-        SessionStatus::Terminated => Status::Terminated,
-        SessionStatus::Stale => Status::Stale,
+        false => Status::Active,
     }
 }

@@ -30,6 +30,16 @@ pub(crate) fn add_to_session<'l>(
     // `add` increments the counts in one set of labels and returns the labels that it stored. It is
     // applied to the sets of the session, of its ancestors and of its agent.
     let add = |target: &mut Labels| labels.clone().map(|label| target.add(label)).collect();
+    change_with_ancestors(ctx, session, |target| drop(add(target)))?;
+    retain_on_agent(ctx, session, path.effective().label_hold, add)
+}
+
+/// Applies `add` to the labels of a session, of its ancestors and of their runs.
+pub(crate) fn change_with_ancestors(
+    ctx: &mut ApplyContext<'_>,
+    session: &mut Session,
+    add: impl Fn(&mut Labels) + Copy,
+) -> Result<(), Fault> {
     add_to_session_and_run(ctx, session, add)?;
     for id in session.ancestors() {
         if let Some(mut ancestor) = ctx.find::<Session>(id)? {
@@ -37,18 +47,18 @@ pub(crate) fn add_to_session<'l>(
             ctx.save(ancestor);
         }
     }
-    retain_on_agent(ctx, session, path.effective().label_hold, add)
+    Ok(())
 }
 
 fn add_to_session_and_run(
     ctx: &mut ApplyContext<'_>,
     session: &mut Session,
-    add: impl Fn(&mut Labels) -> Vec<Keyword>,
+    add: impl Fn(&mut Labels),
 ) -> Result<(), Fault> {
     add(session.labels.get_or_insert_default());
     // A report can arrive after its session has ended. The run has then taken over the labels, and
-    // may have passed them on to a newer session.
-    if session.ended_at.is_some()
+    // may have passed them on to a newer session. A worker run always keeps its labels.
+    if (session.ended_at.is_some() || session.delegation.is_some())
         && let Some(mut run) = runs::of_session(ctx, session)?
     {
         if let Some(mut open) = runs::open_session(ctx, &run)? {

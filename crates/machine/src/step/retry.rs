@@ -1,11 +1,9 @@
 //! Answers the retry of a call that already has a verdict (section 10 of the specification).
 //!
 //! A stored verdict cannot simply be repeated. For example, an ALLOW must not be replayed after the
-//! kill switch has been engaged. The retry is therefore decided again, but only on the facts that
-//! can invalidate a verdict, such as halts and the session's status. An ALLOW is also invalid if an
-//! account has been suspended or overdrawn, or if the guards have changed and now stop the call.
-//! The limits that the call itself has counted toward are not checked again. Throughout this
-//! module, `earlier` is the call's stored row.
+//! kill switch has been engaged. An ALLOW is therefore repeated only if [`Stops::check_start`] permits
+//! it, and if no change to the guards stops the call. Throughout this module, `earlier` is the call's
+//! stored row.
 //!
 //! HITL is the verdict that requires human approval. A halt is an engaged kill switch. A nonce is a
 //! number that only one allowed call of a session can use, which prevents replays.
@@ -13,22 +11,20 @@
 use audit::Entry;
 use audit::facts::DecisionInputs;
 use decision::facts::Mode;
-use decision::{Facts, HitlRule, Rule, Status, Terminal, Transition, Verdict};
+use decision::{Facts, HitlRule, Reason, Rule, Terminal, Transition, Verdict};
 
-use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
 use crate::guard::levels;
-use crate::guard::unresolved::check_allowed_call;
 use crate::row::reply::{Reply, VerdictReply};
-use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session, SessionStatus};
-use crate::session_tree::add_inherited_stops;
-use crate::step::accounts::{BlockingAccounts, own_available};
+use crate::row::{Approval, ApprovalStatus, Call, Fault, Phase, Record, Session};
+use crate::step::accounts::own_available;
 use crate::step::facts::{UNBOUND_TRANSITION, call_metadata, decide_on, hitl_rule, select_denial, status};
 use crate::step::usage;
 use crate::step::verdict_audit::{self, blocked_by};
+use crate::stops::Stops;
 
 /// Returns the stored verdict if it is still valid. Otherwise, for example after a halt, the retry
 /// gets a denial with its own audit entry. That denial does not trip the circuit breaker or change
@@ -43,18 +39,15 @@ pub(crate) fn answer_retry(
         return Ok(replay(earlier.row.reply));
     }
     let path = GuardPath::for_session(&*ctx.rows, session)?;
-    let halts = ActiveHalts::load_with_path(&*ctx.rows, session, Some(&session.id), &path)?;
-    let mut enforced: Facts<'_> = facts(ctx, session, call, &earlier, &halts)?;
-    add_inherited_stops(&mut enforced, session, path.ancestors(), ctx.now());
-    let (blocking, evaluation);
-    if earlier.phase == Phase::Allowed {
-        blocking = BlockingAccounts::find(ctx, session, &path)?;
-        enforced.ancestor_denied = blocking.ancestor.as_deref();
-        enforced.organization_exceeded = blocking.organization;
-        enforced.outcome_block = check_allowed_call(&*ctx.rows, session, &path, &earlier)?;
+    let stops = Stops::load(&*ctx.rows, &session.id, session, &path, ctx.now())?;
+    let (start, evaluation);
+    let mut enforced: Facts<'_>;
+    if earlier.phase.was_allowed() {
+        start = stops.check_start(&*ctx.rows, session, &path, Some(&earlier))?;
+        enforced = start.facts();
         // Unchanged rules are not evaluated again, because the labels that the call itself added
         // could make them match.
-        if earlier.allowed_under != Some(path.digest()) {
+        if !start.is_over() && earlier.allowed_under != Some(path.digest()) {
             if !is_evaluated(&path, call) {
                 return Ok(Reply::Reevaluate(ctx.position(0)));
             }
@@ -68,7 +61,10 @@ pub(crate) fn answer_retry(
                 .flatten();
             enforced.approval_void = levels::is_void(&path, approval.as_deref(), evaluation.risk.level);
         }
+    } else {
+        enforced = stops.restrict_new_call(approval_facts(ctx, session, call, &earlier)?);
     }
+    (enforced.nonce, enforced.digest) = (Some(call.nonce), call.digest);
     let inputs = DecisionInputs {
         metadata: call_metadata(&path, call),
         enforced,
@@ -105,12 +101,13 @@ pub(crate) fn answer_retry(
     let sequence = ctx.record(entry.decided(&decision));
     usage::count_verdict(ctx, session, call, decision.verdict)?;
     // Rule R4 denies a call because of its approval. For a canceled call, that denial is final,
-    // whereas a denial by a halt is not.
+    // whereas a denial by a halt or a pause is not.
     let is_by_approval = decision.rule == Rule::R4;
-    let is_final = earlier.phase == Phase::Cancelled && is_by_approval;
+    let is_final =
+        earlier.phase == Phase::Cancelled && is_by_approval && decision.reason != Reason::SessionPaused;
     let reply = VerdictReply {
         verdict: decision.verdict,
-        blocked_by: blocked_by(&decision.reason, session),
+        blocked_by: blocked_by(ctx, &decision.reason, session, &path, &stops)?,
         reason: decision.reason,
         also: decision.also,
         remaining: available,
@@ -136,13 +133,12 @@ pub(crate) fn answer_retry(
     Ok(Reply::Verdict(reply))
 }
 
-/// Returns the facts from which the verdict for a retry is computed.
-fn facts(
+/// Returns the facts about the approval of a call that is pending or was canceled.
+fn approval_facts(
     ctx: &ApplyContext<'_>,
     session: &Session,
     call: &PreExec,
     earlier: &Call,
-    halts: &ActiveHalts,
 ) -> Result<Facts<'static>, Fault> {
     let approval = match &earlier.approval {
         Some(id) => ctx.find::<Approval>(id)?,
@@ -154,39 +150,8 @@ fn facts(
         approval.map(|approval| approval.status),
         Some(ApprovalStatus::Deferred | ApprovalStatus::Escalated)
     );
-    let facts = Facts {
-        halt: halts.halt.clone(),
-        circuit_tripped: session.trip.is_some(),
-        nonce: Some(call.nonce),
-        digest: call.digest,
-        status: match session.status {
-            SessionStatus::Terminated => Status::Terminated,
-            SessionStatus::Stale => Status::Stale,
-            SessionStatus::Active | SessionStatus::Paused => Status::Active,
-        },
-        ..Facts::default()
-    };
+    let facts = Facts::default();
     Ok(match earlier.phase {
-        // An ALLOW is not replayed while the kill switch is in pause mode, because the call would
-        // now require approval. The pause is therefore treated as a halt.
-        Phase::Allowed => Facts {
-            halt: halts.blocking_scope().cloned(),
-            // An operator's pause stops the call too. A pause for another call's approval does not,
-            // because this call was allowed first.
-            status: match session.status {
-                SessionStatus::Paused if session.paused_by_operator => Status::Paused {
-                    is_pending_call: false,
-                    decided: false,
-                },
-                _ => facts.status,
-            },
-            ..facts
-        },
-        // The call is over. Reporting its nonce as used makes `decide` deny the retry.
-        Phase::Denied | Phase::DeniedRetryable | Phase::Settled { .. } | Phase::Expired(_) => Facts {
-            nonce_seen: true,
-            ..facts
-        },
         // The call is still waiting. `decide` sees the approval only if an approver has deferred or
         // escalated it, which changes the reason that is reported.
         Phase::AwaitingApproval => Facts {
@@ -195,7 +160,7 @@ fn facts(
             transition: transition.filter(|_| is_postponed),
             ..facts
         },
-        Phase::Cancelled => Facts {
+        _ => Facts {
             // Finished approvals are deleted after a while. If this one is gone, substitute a
             // canceled approval for this call, which also leads to a denial.
             transition: transition.or(Some(Transition {

@@ -14,6 +14,7 @@ use decision::{Limit, NanoUsd};
 
 use crate::apply_context::ApplyContext;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::charged_accounts::is_only_observed;
 use crate::row::account::RunBudget;
 use crate::row::run::{LIMITED_RUNS_MAX, RunUsage};
 use crate::row::{Account, Fault, Guard, Hold, Read as _, Record, Run, Session, SharedGuard};
@@ -208,7 +209,7 @@ fn limit_account(
     });
     let mut account = Record::new(id, account);
     // An account has one limit, so an enforced budget replaces one that is only observed.
-    if accounts::is_only_observed(&account, path) {
+    if is_only_observed(&account, path) {
         account.limit = Limit::Unlimited;
     }
     account.observed = None;

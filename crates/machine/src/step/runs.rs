@@ -61,7 +61,14 @@ impl Target {
         let (open, ended) = match (named, &run) {
             (Some(session), _) if session.ended_at.is_none() => (Some(session), None),
             (ended, None) => (None, ended),
-            (ended, Some(run)) => (open_session(ctx, run)?, ended),
+            (ended, Some(run)) => {
+                let latest = run
+                    .session
+                    .as_ref()
+                    .map(|id| ctx.find::<Session>(id))
+                    .transpose()?;
+                (latest.flatten().filter(|latest| latest.ended_at.is_none()), ended)
+            }
         };
         Ok(Self {
             organization,
@@ -143,16 +150,21 @@ pub(crate) fn leave(ctx: &mut ApplyContext<'_>, session: &mut Session) -> Result
     session.paused_by_operator = false;
     session.paused_by_cluster_operator = None;
     session.trip = session.own_trip().cloned();
-    run.labels.clone_from(&session.labels);
+    if session.delegation.is_none() {
+        run.labels.clone_from(&session.labels);
+    }
     (run.is_open, run.changed_at) = (false, ctx.now());
     save(ctx, run)
 }
 
-/// Saves a run. Its retention period restarts whenever the length of that period changes, for
-/// example when its last stop is lifted.
+/// Saves a run. Its retention period restarts whenever a session opens or ends, and whenever the
+/// length of that period changes, for example when its last stop is lifted.
 pub(crate) fn save(ctx: &mut ApplyContext<'_>, mut run: Record<Run>) -> Result<(), Fault> {
     let stored = ctx.rows.get::<Run>(&run.id)?;
-    if stored.as_ref().and_then(Run::retention) != run.retention() {
+    if stored
+        .as_ref()
+        .is_none_or(|old| old.retention() != run.retention() || old.changed_at != run.changed_at)
+    {
         run.expires_at = run.retention().map(|retention| ctx.now().plus(retention));
     }
     update_dependents(ctx, &run.id, &stored.unwrap_or_default(), &run)?;

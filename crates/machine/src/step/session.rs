@@ -22,13 +22,13 @@ use crate::event::Event;
 use crate::guard::applicable_guards::{GuardPath, ancestry};
 use crate::row::delegation::credential_id;
 use crate::row::{
-    Account, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester,
+    Account, Credential, Fault, GuardMembership, Key, Latch, LatchScope, Record, Requester, Row,
     SESSION_RETENTION, SESSION_STALE_AFTER, ScopeState, Session, SessionStatus, SharedGuard, Timer, Trip,
 };
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
-use crate::step::{approval, guard_audit, halts, labels, reservations, run_limits, runs};
+use crate::step::{approval, dedup, guard_audit, halts, labels, reservations, run_limits, runs};
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
@@ -232,7 +232,10 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
         if row_budget == 0 {
             break;
         }
-        for (key, _) in ctx.scan(from, until, row_budget)? {
+        for (key, row) in ctx.scan(from, until, row_budget)? {
+            if let Row::Call(call) = row {
+                dedup::forget_fingerprints(ctx, &call);
+            }
             ctx.delete_key(key);
             row_budget = row_budget.saturating_sub(1);
         }
@@ -251,7 +254,7 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
         remove_delegation(ctx, &session)?;
     }
     ctx.remove::<Account>(&AccountId::Session(id.clone()));
-    // Only a session without a key has its own halt, and no later session continues its run.
+    // A session has its own halt only if it had no key at the time, so no later session inherits it.
     halts::remove(ctx, &Scope::Session(id.clone()))?;
     ctx.delete_key(index_key(&session));
     ctx.remove::<Session>(&id);

@@ -7,11 +7,11 @@ use audit::facts::Bytes;
 use audit::{Entry, Kind};
 use decision::Reason;
 
-use crate::active_halts::full_scope;
 use crate::apply_context::ApplyContext;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
-use crate::row::{Record, Session};
+use crate::row::{Fault, Record, Session};
+use crate::stops::Stops;
 
 /// Returns the audit entry for a call's verdict. `facts` are the encoded inputs of the decision.
 /// The caller adds the decision, the balances and the approval.
@@ -37,17 +37,30 @@ pub(crate) fn entry(
 }
 
 /// Returns the scope that blocked the call, in the notation of the CLI.
-pub(crate) fn blocked_by(reason: &Reason, session: &Record<Session>) -> Option<String> {
+pub(crate) fn blocked_by(
+    ctx: &ApplyContext<'_>,
+    reason: &Reason,
+    session: &Record<Session>,
+    path: &GuardPath,
+    stops: &Stops,
+) -> Result<Option<String>, Fault> {
     let organization = &session.organization;
-    match reason {
-        Reason::RunHalted(kind) => Some(
-            full_scope(kind, session, Some(&session.id))
-                .map_or_else(|| kind.to_string(), |scope| scope.to_string()),
-        ),
+    Ok(match reason {
+        Reason::RunHalted(_) => {
+            let halt = stops
+                .halts
+                .blocking_halt(&*ctx.rows, &session.id, session, path)?;
+            halt.map(|(scope, _)| scope.to_string())
+        }
+        // An operator must reset the session that tripped, which may not be the worker's own.
+        Reason::CircuitOpen if session.delegation.is_some() => {
+            let origin = stops.trip.as_ref().and_then(|trip| trip.origin.as_ref());
+            origin.map(|id| format!("session/{id}"))
+        }
         Reason::OrganizationQuotaExceeded => Some(format!("org/{organization}")),
         // The reason has only the ID for a guard, but the full scope for other accounts.
         Reason::ParentGuardDenied(name) if name.contains('/') => Some(name.clone()),
         Reason::ParentGuardDenied(name) => Some(format!("org/{organization}/guard/{name}")),
         _ => None,
-    }
+    })
 }

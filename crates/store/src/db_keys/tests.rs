@@ -122,6 +122,7 @@ fn key() -> impl Strategy<Value = Key> {
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),
         (organization(), agent()).prop_map(|(org, agent)| Key::TrackedCalls(org, agent)),
+        (number(), number()).prop_map(Key::AllowedCall),
         (usage_owner(), label(), label())
             .prop_map(|(owner, model, tool)| Key::CurrentUsage(owner, UsageName { model, tool })),
         (usage_period(), usage_owner())

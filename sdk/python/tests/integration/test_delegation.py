@@ -127,6 +127,73 @@ def test_unknown_outcome_of_a_child_blocks_the_tree(dev_node: DevNode, root: Ses
         assert {each.ask("pay", {}).reason for each in (root, other)} == {"unresolved_execution"}
 
 
+@contextmanager
+def worker(node: DevNode, parent: Session, key: str | None) -> Iterator[Session]:
+    """Starts a worker with a new delegation and its own client."""
+    with (
+        parent.delegate() as child,
+        connect(node, child.credential) as client,
+        client.session(key) as session,
+    ):
+        yield session
+
+
+@pytest.mark.parametrize("keyed", ["root", "worker", "both"])
+def test_restarted_worker_runs_a_call_once(dev_node: DevNode, keyed: str) -> None:
+    dev_node.put_guard("")
+    key, reasons = uuid4().hex, []
+    for _ in range(7):
+        with (
+            connect(dev_node, dev_node.api_key) as client,
+            client.session(None if keyed == "worker" else key) as parent,
+            worker(dev_node, parent, None if keyed == "root" else key) as session,
+        ):
+            reasons.append(session.ask("pay", {}, id="order-7").reason)
+    assert reasons == ["within_thresholds"] + ["policy_violation:duplicate_nonce"] * 6
+
+
+@pytest.mark.parametrize(
+    ("reason", "stop", "lift"),
+    [
+        ("run_halted:session", "kill engage session/{} --reason=test", "kill release session/{}"),
+        ("session_paused", "session pause {} --justification=test", "session resume {}"),
+        ("circuit_open", None, "session reset {}"),
+        ("session_terminated", "session terminate {} --justification=test", None),
+    ],
+)
+def test_restarted_worker_stays_stopped(
+    dev_node: DevNode, root: Session, reason: str, stop: str | None, lift: str | None
+) -> None:
+    key = uuid4().hex
+    with worker(dev_node, root, key) as first:
+        assert first.ask("search", {}).allowed
+        stopped = first.id
+        if stop:
+            dev_node.cli(*stop.format(stopped).split())
+        else:
+            until(lambda: first.ask("loop", {}, estimate="0").reason == reason)
+    with worker(dev_node, root, key) as second, worker(dev_node, root, uuid4().hex) as other:
+        assert second.ask("search", {}).reason == reason
+        assert root.ask("search", {}).allowed and other.ask("search", {}).allowed
+        if lift:
+            dev_node.cli(*lift.format(stopped).split(), "--justification=test")
+            until(lambda: second.ask("search", {}).allowed)
+
+
+def test_calls_of_a_worker_share_one_overdraft() -> None:
+    with (
+        DevNode() as dev_node,
+        connect(dev_node, dev_node.api_key) as client,
+        client.session(budget="1.00") as root,
+        root.delegate(budget="0.01") as child,
+    ):
+        calls = [child.ask(f"tool{n}", {}, estimate="0").request_id for n in range(6)]
+        for call in calls:
+            path = f"/v1/sessions/{child.id}/calls/{call}/outcome"
+            assert dev_node.request(path, {"ok": True, "cost": "100"}).status == 200
+        assert balance(dev_node, root) == (Decimal("100.01"), 0)
+
+
 def test_operator_can_find_and_end_a_child(dev_node: DevNode, root: Session) -> None:
     with root.delegate(budget="0.50") as child:
         assert dev_node.cli("session", "show", root.id)["children"] == [child.id]

@@ -60,12 +60,12 @@ pub(super) async fn register_worker(
         .await?
         .ok_or(Refusal::SessionNotFound)?;
     let session = &found.session;
-    // This command is never proposed. The principal only supplies the defaults for omitted fields.
+    // This principal only supplies the defaults for omitted fields.
     let agent = Principal {
         proxy: ctx.caller.proxy.clone(),
         ..Principal::agent(&session.organization, &session.agent)
     };
-    let (register, protocol) = wire::agent::register(message, agent)?;
+    let (mut register, protocol) = wire::agent::register(message, agent)?;
     if register.organization != session.organization
         || register.agent != session.agent
         || register.resume.as_ref().is_some_and(|resumed| resumed != id)
@@ -79,15 +79,20 @@ pub(super) async fn register_worker(
         let reason = "cannot be set with the credential of a delegated session; set them on the root session";
         return Err(ValidationError::new("limits", reason).into());
     }
-    let registered = Registered {
-        session: found.id,
-        guard: found.guard,
-        position: CommitPosition {
-            log_index: found.log_index,
-            sequence: 0,
-            halt_epoch: cluster.halt_epoch,
-            time: cluster.now,
-        },
+    let registered = if !message.lookup_only && machine::joins_worker_run(&register, session) {
+        register.by = ctx.principal();
+        Box::pin(state.propose(ctx, register.clone())).await?
+    } else {
+        Registered {
+            session: found.id,
+            guard: found.guard,
+            position: CommitPosition {
+                log_index: found.log_index,
+                sequence: 0,
+                halt_epoch: cluster.halt_epoch,
+                time: cluster.now,
+            },
+        }
     };
     Ok(wire::agent::register_response(
         &register,

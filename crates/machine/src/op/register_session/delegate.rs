@@ -3,26 +3,26 @@
 
 use audit::{Detail, Entry, Kind};
 use decision::tool_catalog::LEVEL_MAX;
-use decision::{CredentialId, Digest, Limit, NanoUsd, SessionId, Timestamp, ToolName};
+use decision::{CredentialId, Digest, Limit, NanoUsd, Reason, SessionId, Timestamp, ToolName};
 
 use super::{check_capacity, new_session_id};
-use crate::active_halts::ActiveHalts;
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{AgentPattern, Delegate, Principal};
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::charged_accounts::is_only_observed;
 use crate::refusal::{InvalidError, PreconditionError};
 use crate::row::account::Reservation;
 use crate::row::delegation::{DEFAULT_DELEGATION_TTL, Delegation, TREE_SESSIONS_MAX, credential_id};
 use crate::row::reply::{Registered, Reply};
 use crate::row::{
-    Account, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SessionStatus,
-    SharedGuard, Timer,
+    Account, Credential, Fault, Guard, Record, Requester, SESSION_RETENTION, Session, SharedGuard, Timer,
 };
 use crate::scope::{AccountId, GuardScope};
 use crate::session_tree;
 use crate::step::counters_and_breaker::record_activity;
 use crate::step::{accounts, guard_audit, session};
+use crate::stops::{Stops, denial};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &Delegate) -> ApplyResult {
     let parent = ctx.session_for_agent(&command.by, &command.parent)?;
@@ -177,24 +177,16 @@ fn expiry(
 
 /// Checks that nothing stops the parent or one of its ancestors.
 fn check_running(ctx: &ApplyContext<'_>, parent: &Record<Session>, path: &GuardPath) -> ApplyResult<()> {
-    let halts = ActiveHalts::load_with_path(&*ctx.rows, parent, Some(&parent.id), path)?;
-    let sessions = || path.ancestors().iter().chain([parent]);
-    let is_expired = parent
-        .delegation
-        .as_ref()
-        .is_some_and(|parent| ctx.now() >= parent.expires_at);
-    let cause = if parent.ended_at.is_some() || is_expired {
-        return Err(PreconditionError::SessionEnded.into());
-    } else if halts.blocking_scope().is_some() || halts.drain.is_some() {
-        "the kill switch is engaged; an admin must release it"
-    } else if sessions().any(|session| session.trip.is_some()) {
-        "the circuit breaker is open; an operator must reset it"
-    } else if sessions().any(|session| session.status == SessionStatus::Paused) {
-        "the session is paused; retry after it has been resumed"
-    } else if parent.status == SessionStatus::Stale {
-        "the session is stale; register it again"
-    } else {
-        return Ok(());
+    let stops = Stops::load(&*ctx.rows, &parent.id, parent, path, ctx.now())?;
+    let start = stops.check_start(&*ctx.rows, parent, path, None)?;
+    let cause = match denial(&start.facts()).or_else(|| stops.new_child_denial(parent)) {
+        None => return Ok(()),
+        Some(Reason::SessionTerminated) => return Err(PreconditionError::SessionEnded.into()),
+        Some(Reason::RunHalted(_)) => "the kill switch is engaged; an admin must release it",
+        Some(Reason::CircuitOpen) => "the circuit breaker is open; an operator must reset it",
+        Some(Reason::SessionPaused) => "the session is paused; retry after it has been resumed",
+        Some(Reason::SessionStale) => "the session is stale; register it again",
+        Some(reason) => &format!("the session's calls are denied with {reason}; ask an operator"),
     };
     Err(PreconditionError::DelegatorStopped(cause.to_owned()).into())
 }
@@ -223,7 +215,7 @@ fn budget_source(
 ) -> ApplyResult<Option<Record<Account>>> {
     for id in ancestors {
         let account = ctx.find::<Account>(&AccountId::Session(id.clone()))?;
-        if let Some(account) = account.filter(|account| !accounts::is_only_observed(account, path)) {
+        if let Some(account) = account.filter(|account| !is_only_observed(account, path)) {
             if !accounts::covers(&account, budget) || !accounts::fits(&account, budget) {
                 let available = accounts::audited_balance(&account);
                 return Err(PreconditionError::DelegatedBudget(budget, available).into());
