@@ -51,7 +51,7 @@ class CallPath(ABC):
         self.environment = {"HALTGATE_URL": self.node.local_url, "HALTGATE_API_KEY": self.key}
         self.connect()
 
-    def connect(self) -> None:  # noqa: B027 (most paths need no setup)
+    def connect(self) -> None:
         """Starts the processes that the path needs."""
 
     @abstractmethod

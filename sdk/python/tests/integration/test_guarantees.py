@@ -162,7 +162,9 @@ GUARANTEES: dict[str, Action] = {
     "abort": aborted_call_does_not_start,
     "reconciliation": reconciled_call_does_not_start,
     "revoked_key": stops_run(revoke_key),
-    "revoked_agent": stops_run(lambda path: path.node.cli("identity", "revoke", path.scope, REASON)),
+    "revoked_agent": stops_run(
+        lambda path: path.node.cli("identity", "revoke", path.scope, REASON)
+    ),
     "one_execution": one_execution_per_allow,
     "one_charge": one_charge_per_call,
     "late_report": late_report_resolves,
