@@ -9,6 +9,7 @@
 
 mod inspector_helpers;
 mod shell;
+mod shell_values;
 
 use decision::inspect::{Context, Inspectors};
 use decision::params::json::Value;

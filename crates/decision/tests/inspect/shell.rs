@@ -192,7 +192,7 @@ fn bash_runs_only_allowlisted_commands_for_proven_scripts() {
 }
 
 /// Returns a deterministic xorshift generator of numbers below a given bound.
-fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
+pub fn rng(mut state: usize) -> impl FnMut(usize) -> usize {
     move |bound| {
         state ^= state << 13;
         state ^= state >> 7;
