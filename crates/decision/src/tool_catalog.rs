@@ -23,6 +23,12 @@ pub const CATALOG_ENTRIES_MAX: usize = 256;
 pub const ALLOWLIST_MAX: usize = 1024;
 /// The maximum `level` of a tool or a policy rule.
 pub const LEVEL_MAX: u32 = 16;
+/// The start of the pattern of a *default entry*, which guesses the arguments of MCP tools from
+/// their names. It skips an argument that an earlier entry of the same catalog inspects, because
+/// the guess would otherwise contradict that entry's allowlist or dialect.
+const DEFAULT_ENTRY_PREFIX: &str = "MCP.";
+/// The number of arguments that default entries can skip, which limits the cost of comparing them.
+const DESCRIBED_ARGUMENTS_MAX: usize = 16;
 
 crate::string_enum! {
     /// A class of side effect that a tool can have.
@@ -85,6 +91,8 @@ crate::string_enum! {
         8 Bigquery "bigquery",
         /// Snowflake.
         9 Snowflake "snowflake",
+        /// For shell commands: PowerShell or `cmd.exe`. Such a command is always unresolved.
+        10 Windows "windows",
     }
 
     /// What a tool or a command does with a file.
@@ -245,6 +253,7 @@ impl<'c> Tool<'c> {
     ///
     /// Matching ignores ASCII case, so a call to `Send` cannot bypass an entry for `send`.
     pub fn merge(&mut self, catalog: Option<&'c Catalog>, tool: &ToolName) {
+        let mut described = Vec::new();
         let entries = catalog.into_iter().flat_map(|entries| entries.0.iter());
         for entry in entries.filter(|entry| entry.tool.matches_ignore_case(tool)) {
             self.entry_count += 1;
@@ -259,7 +268,16 @@ impl<'c> Tool<'c> {
             self.blast_radius = self.blast_radius.max(entry.blast_radius);
             self.irreversible |= entry.irreversible;
             self.level = self.level.max(entry.level);
-            self.inspect.extend(&entry.inspect);
+            if entry.tool.as_str().starts_with(DEFAULT_ENTRY_PREFIX) {
+                let is_needed = |inspect: &&Inspect| !described.contains(&&inspect.path);
+                self.inspect.extend(entry.inspect.iter().filter(is_needed));
+            } else {
+                self.inspect.extend(&entry.inspect);
+                if entry.tool.matches(tool) {
+                    let room = DESCRIBED_ARGUMENTS_MAX - described.len();
+                    described.extend(entry.inspect.iter().map(|inspect| &inspect.path).take(room));
+                }
+            }
         }
     }
 

@@ -164,7 +164,7 @@ impl Proxy {
             subagent,
             // A client repeats a call with a new ID.
             follow_approval: true,
-            cwd: self.config.project_dir.clone(),
+
             project_dir: self.config.project_dir.clone(),
             ..sp::PreExecRequest::default()
         }
@@ -236,7 +236,11 @@ fn tags(definition: &Value) -> HashMap<String, String> {
         let default = default && !(is_read_only && name == "destructiveHint");
         (name.to_owned(), hint(name).unwrap_or(default).to_string())
     };
-    ANNOTATIONS.into_iter().map(tag).collect()
+    // Most tools have no annotations, so a rule must be able to tell the default from a declaration.
+    let is_default = hint("destructiveHint")
+        .is_none()
+        .then(|| ("destructiveHintIsDefault".to_owned(), "true".to_owned()));
+    ANNOTATIONS.into_iter().map(tag).chain(is_default).collect()
 }
 
 fn outage_text(tool: &str, error: &str) -> String {

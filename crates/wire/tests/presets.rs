@@ -76,6 +76,40 @@ fn content_has_one_rule_per_risk_signal() {
     }
 }
 
+/// With the same catalog, two presets find the same signals. It is then enough to compare rules.
+#[test]
+fn stricter_preset_has_the_same_catalog_and_keeps_every_restriction() {
+    for names in [["solo", "team"], ["team", "prod"], ["team", "repo"]] {
+        let [lenient, strict] = names.map(|name| stored(&format!("extends = ['{name}']")));
+        assert_eq!(lenient.tools, strict.tools, "{names:?}");
+        for old in lenient
+            .rules
+            .iter()
+            .filter(|old| old.effect() != RuleEffect::Note)
+        {
+            let new = rule(&strict, &old.id);
+            assert!(
+                [old.effect(), RuleEffect::Deny].contains(&new.effect()),
+                "{}",
+                old.id
+            );
+            assert!(
+                new.expr == old.expr || new.expr.starts_with(&format!("{} || ", old.expr)),
+                "{}",
+                old.id
+            );
+            assert_eq!(
+                *old,
+                Rule {
+                    effect: old.effect,
+                    expr: old.expr.clone(),
+                    ..new
+                }
+            );
+        }
+    }
+}
+
 #[test]
 fn own_rule_replaces_the_rule_with_its_id() {
     let config = stored(

@@ -113,12 +113,14 @@ def test_default_guard_inspects_well_known_arguments(tmp_path: Path) -> None:
         assert "shell.delete_root" in text(proxy.call("execute", command="rm -rf /"))
         assert "path.secret" in text(proxy.call("read_file", path="~/.ssh/id_rsa"))
         assert "path.settings" in text(proxy.call("write_file", path=".git/hooks/pre-push"))
+        assert "path.outside" in text(proxy.call("write_file", path="Documents/a.txt"))
+        assert "mcp.destructive" in text(proxy.call("drop"))
         assert "path.secret" in text(
             proxy.request("resources/read", uri="FILE:///root/%2essh/id_rsa")
         )
         assert proxy.received() == []
         assert "result" in proxy.request("resources/read", uri="notes://first")
-        assert not is_error(proxy.call("write_file", path="src/main.py"))
+        assert not is_error(proxy.call("write_file", path=str(tmp_path / "src/main.py")))
         assert not is_error(proxy.call("search", query="DROP TABLE syntax"))
     finally:
         proxy.close()

@@ -7,7 +7,8 @@ use super::file_path::NormalizedPath;
 pub struct Context<'c> {
     /// The absolute paths of the directories in which the agent is trusted to work.
     pub workspace: &'c [String],
-    /// The working directory that the client reported, if any.
+    /// The working directory that the client reported, if any. It is empty if the tool works in a
+    /// directory that is not known, so that no relative path is inside the workspace.
     pub cwd: Option<&'c str>,
     /// The absolute paths of Haltgate's own files and directories. The default locations are always
     /// protected and need not be listed.

@@ -14,7 +14,7 @@
 //! | Module | Task |
 //! |---|---|
 //! | `parse` | Turns the text into the tree that `syntax` defines. |
-//! | `flow` | Walks the tree, and tracks variables, the working directory and pipes. |
+//! | `flow` | Walks the tree, and tracks every value of variables and of the working directory. |
 //! | `expand` | Turns words into the values that a program receives. |
 //! | `data` | Loads what is known about programs. No other module knows any program by name. |
 //! | `arguments` | Matches a command line with its entry, which gives each argument a role. |
@@ -44,13 +44,13 @@ mod value;
 use std::collections::{BTreeMap, BTreeSet};
 
 use data::{Data, Trust};
-use flow::State;
+use flow::{Choices, Directories, Frame, State, Trap};
 pub use syntax::{SimpleCommand, simple_commands};
 use value::Value;
 
 use super::{Context, can_be_workspace};
 use crate::inspector_signal::{Signal, Signals};
-use crate::tool_catalog::Inspect;
+use crate::tool_catalog::{Dialect, Inspect};
 use crate::value::wildcard_pattern::Pattern;
 use crate::work_limit::Fuel;
 
@@ -102,7 +102,13 @@ pub(super) fn inspect(
         depth: 0,
         is_repeated: false,
         is_remote: false,
-        functions: BTreeSet::new(),
+        choices: Choices::default(),
+        jumped: None,
+        abandoned: None,
+        earlier_directories: [None].into(),
+        frames: Vec::new(),
+        traps: Vec::new(),
+        has_temporary_variables: false,
         aliases: BTreeMap::new(),
         written: BTreeMap::new(),
         pipeline_reads: BTreeSet::new(),
@@ -110,7 +116,17 @@ pub(super) fn inspect(
     };
     analyzer.revoke_if(Signal::ShellWorkspace, !has_workspace);
     analyzer.revoke_if(Signal::ShellListed, inspect.allowlist.is_empty());
-    let result = analyzer.script(text, None);
+    if has_workspace && context.directory().is_empty() {
+        // No number of `..` components leads from an unknown directory into the workspace.
+        flow::merge_directories(&mut analyzer.state.directories, &[None]);
+    }
+    let result = if inspect.dialect == Dialect::Windows {
+        analyzer.unresolved_if(true);
+        analyzer.fuel.take(text.len())?;
+        analyzer.script(&parse::from_windows(text), None)
+    } else {
+        analyzer.script(text, None)
+    };
     let Analyzer {
         risks,
         assurances,
@@ -146,8 +162,17 @@ struct Analyzer<'a> {
     is_repeated: bool,
     /// Whether the current command runs on another host or in a container.
     is_remote: bool,
-    /// The names of the functions that the script has defined.
-    functions: BTreeSet<String>,
+    choices: Choices,
+    /// The states at the `break`, `continue` and `return` commands of the current loop or function.
+    jumped: Option<State>,
+    /// The states in which an error can abandon the current line.
+    abandoned: Option<State>,
+    /// The directories to which `cd -` and `popd` can return.
+    earlier_directories: Directories,
+    frames: Vec<Frame>,
+    traps: Vec<Trap>,
+    /// Whether the current command is inside one that has assignments before it.
+    has_temporary_variables: bool,
     /// The text of each alias that the script has defined.
     aliases: BTreeMap<String, String>,
     /// The contents of the files that the script has written, by file name without the directory.
@@ -196,8 +221,12 @@ impl Analyzer<'_> {
     /// Runs an analysis whose changes to variables and the working directory do not last.
     fn in_subshell<T>(&mut self, analyze: impl FnOnce(&mut Self) -> Option<T>) -> Option<T> {
         let (state, was_repeated) = (self.state.clone(), std::mem::take(&mut self.is_repeated));
+        self.fuel.take(self.traps.len())?;
+        let outer = (self.jumped.take(), self.abandoned.take(), self.traps.clone());
+        self.traps.retain(|trap| !trap.is_final);
         let result = analyze(self);
         (self.state, self.is_repeated) = (state, was_repeated);
+        (self.jumped, self.abandoned, self.traps) = outer;
         result
     }
 

@@ -55,7 +55,19 @@ fn nesting_does_not_hide_a_risk() {
 fn exponential_expansion_exceeds_the_work_limit() {
     let loops = format!("{}ls{}", "for a in 1 2 3 4; do ".repeat(20), "; done".repeat(20));
     let variables = format!("a=a; {}", "a=$a$a$a$a; ".repeat(60));
-    for script in [format!("ls {}", "{a,b}".repeat(60)), variables, loops] {
+    let calls = Vec::from_iter((0..12).map(|n| format!("f{}() {{ f{n}; f{n}; f{n}; }}", n + 1))).join("; ");
+    let passes = format!(
+        "{}ls{}",
+        "while a=1; do a=2$a; ".repeat(20),
+        "; a=3; done".repeat(20)
+    );
+    for script in [
+        format!("ls {}", "{a,b}".repeat(60)),
+        variables,
+        loops,
+        calls,
+        passes,
+    ] {
         assert_eq!(signal_names(script), TOO_COMPLEX);
     }
 }

@@ -197,7 +197,12 @@ fn inspect_in_mode<'p>(
             let new_inspections = tool.inspect.iter().skip(completed).copied();
             let location = Context {
                 workspace: &workspace,
-                cwd: surroundings.cwd,
+                // An MCP server resolves relative paths against a directory of its own.
+                cwd: if input.tool.is_mcp() {
+                    Some("")
+                } else {
+                    surroundings.cwd
+                },
                 protected_paths: surroundings.protected_paths,
                 protected_ports: surroundings.protected_ports,
             };

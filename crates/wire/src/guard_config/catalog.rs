@@ -65,7 +65,7 @@ fn parse_tool_fact(row: &proto::ToolFact) -> Result<ToolFact, ValidationError> {
 fn inspect(inspect: &proto::Inspect) -> Result<Inspect, ValidationError> {
     let kind = one_of("as", &inspect.r#as, Kind::ALL)?;
     let dialects: &[Dialect] = match kind {
-        Kind::Shell => &[Dialect::Generic, Dialect::Argv],
+        Kind::Shell => &[Dialect::Generic, Dialect::Argv, Dialect::Windows],
         Kind::Sql => &[
             Dialect::Generic,
             Dialect::Postgres,

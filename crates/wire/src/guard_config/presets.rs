@@ -24,6 +24,7 @@ const FILES: [(&str, &[&str]); 9] = [
         &[
             include_str!("../../presets/base.toml"),
             include_str!("../../presets/harmless_tools.toml"),
+            include_str!("../../presets/mcp_tools.toml"),
         ],
     ),
     ("content", &[include_str!("../../presets/content.toml")]),

@@ -144,6 +144,7 @@ impl<'v> Invocation<'v> {
                     behavior.operands = new.operands.clone().or(behavior.operands);
                     behavior.stdin = new.stdin.clone().or(behavior.stdin);
                     behavior.output = new.output.or(behavior.output);
+                    behavior.effect = new.effect.or(behavior.effect);
                     replacements.extend(rule.options.iter());
                 }
             }

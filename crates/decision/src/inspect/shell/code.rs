@@ -4,7 +4,7 @@
 use super::data::{Language, Role, Trust};
 use super::files::Use;
 use super::output::decode_base64;
-use super::parse::unescape;
+use super::parse::{from_windows, unescape};
 use super::sed::{self, Effect};
 use super::syntax::is_name_character;
 use super::value::{Certainty, Origin, Value};
@@ -47,8 +47,15 @@ const SQL_CALLS: [&str; 8] = [
 ];
 
 impl Analyzer<'_> {
-    /// Judges code with the given role, and returns its output.
-    pub(super) fn code(&mut self, role: &Role, code: &Value, input: Option<&Value>) -> Option<Value> {
+    /// Judges code with the given role, and returns its output. A shell receives `arguments` as
+    /// `$0`, `$1` and so on.
+    pub(super) fn code(
+        &mut self,
+        role: &Role,
+        code: &Value,
+        arguments: &[Value],
+        input: Option<&Value>,
+    ) -> Option<Value> {
         let is_shell = matches!(role, Role::Shell | Role::Eval | Role::Encoded | Role::Program);
         // Unknown text inside a script in another language is usually a name or a number.
         let is_hidden = code.is_unknown()
@@ -62,11 +69,19 @@ impl Analyzer<'_> {
         let text = code.text.as_str();
         self.fuel.take(text.len() / 2)?;
         match role {
-            Role::Eval => return self.script(text, input),
-            Role::Shell => return self.in_new_shell(|this| this.script(text, input)),
+            Role::Eval => {
+                let output = self.script(text, input)?;
+                if is_hidden {
+                    self.run_unknown_code()?;
+                }
+                return Some(output);
+            }
+            Role::Shell => return self.in_new_shell(arguments, text, input),
             Role::Program | Role::Encoded => {
                 let decoded = decode_base64(text).filter(|_| *role == Role::Encoded);
-                self.hidden_command(&decoded.map_or_else(|| text.to_owned(), |text| text.replace('\0', "")))?;
+                self.hidden_command(
+                    &decoded.map_or_else(|| text.to_owned(), |text| from_windows(&text.replace('\0', ""))),
+                )?;
             }
             Role::Sql => self.sql(text)?,
             Role::Patch => self.patch(text)?,
@@ -78,20 +93,38 @@ impl Analyzer<'_> {
         Some(Value::unknown())
     }
 
-    /// Runs an analysis in a child shell, which sees only those variables that were exported.
-    fn in_new_shell(&mut self, analyze: impl FnOnce(&mut Self) -> Option<Value>) -> Option<Value> {
-        self.in_subshell(|this| {
-            let mut empty = this.state.clone();
-            empty.variables = Default::default();
-            this.merge(&empty)?;
-            analyze(this)
-        })
+    /// Analyzes a script in a child shell, which sees only those variables that were exported.
+    pub(super) fn in_new_shell(
+        &mut self,
+        arguments: &[Value],
+        text: &str,
+        input: Option<&Value>,
+    ) -> Option<Value> {
+        let frames = std::mem::take(&mut self.frames);
+        let output = self.in_subshell(|this| {
+            this.change_variables(|_, variable| {
+                for value in variable.values.iter_mut().flatten() {
+                    value.certainty = value.certainty.max(Certainty::Likely);
+                }
+                if !variable.is_exported || variable.is_special {
+                    variable.add(None);
+                }
+            })?;
+            let name = arguments.first().cloned().unwrap_or_else(Value::unknown);
+            // If the first word can be several, the positions of the others are not known.
+            this.state.is_volatile |= name.has_wildcard && arguments.len() > 1;
+            this.set_variable("0", name.into_likely())?;
+            this.set_arguments(arguments.get(1..).unwrap_or_default())?;
+            this.script(text, input)
+        });
+        self.frames = frames;
+        output
     }
 
     /// Finds the risks of a command that a program runs in a way that the analysis cannot follow.
     fn hidden_command(&mut self, text: &str) -> Option<()> {
         self.unresolved_if(true);
-        self.search_for(specific_risks(), |this| this.script(text, None))
+        self.search_for(specific_risks(), |this| this.in_new_shell(&[], text, None))
     }
 
     fn sql(&mut self, text: &str) -> Option<()> {

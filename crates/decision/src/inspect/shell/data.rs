@@ -95,6 +95,8 @@ pub(super) struct Entry {
     pub is_remote: bool,
     pub appends_input: bool,
     pub stops_processes: bool,
+    pub keeps_assignments: bool,
+    pub names_revisions: bool,
     pub subcommands: BTreeMap<String, Entry>,
     /// The subcommands whose names contain a wildcard.
     pub wildcard_subcommands: BTreeMap<String, Entry>,
@@ -121,6 +123,7 @@ pub(super) struct Behavior {
     pub operands: Option<Arc<Operands>>,
     pub stdin: Option<Role>,
     pub output: Option<Output>,
+    pub effect: Option<Effect>,
 }
 
 /// The options of a command, by each of their spellings.
@@ -229,6 +232,27 @@ pub(super) enum Output {
     Temporary,
     Secret,
     Files,
+    Unknown,
+}
+
+/// What a command does to the shell or to the environment of its inner command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Effect {
+    Declare,
+    Local,
+    ReadOnly,
+    Unset,
+    Arguments,
+    Arithmetic,
+    Source,
+    Volatile,
+    ClearEnvironment,
+    EarlierDirectory,
+    Trap,
+    ExitTrap,
+    Jump,
+    Exit,
 }
 
 pub(super) struct Rule {
@@ -274,6 +298,7 @@ pub(super) struct Variables {
     pub harmless: Vec<String>,
     pub dangerous: Vec<String>,
     pub secret: Vec<String>,
+    pub automatic: Vec<String>,
 }
 
 pub(super) fn matches_any(patterns: &[String], text: &str) -> bool {

@@ -1,9 +1,14 @@
 //! Expands words into values: braces, variables, substitutions and field splitting.
 
 use super::Analyzer;
-use super::data::matches_any;
+
 use super::syntax::{Part, Source, Word};
-use super::value::{Certainty, Origin, Value};
+use super::value::{Certainty, Origin, UNKNOWN, Value};
+
+/// The number of lines of a guessed output that are also judged separately.
+const GUESSED_LINES_MAX: usize = 8;
+/// The characters of which a range such as `{a..f}` is expanded completely.
+const RANGE_CHARACTERS: &str = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// A part of a word after its expansions have been evaluated.
 #[derive(Clone, Copy)]
@@ -20,15 +25,24 @@ impl Analyzer<'_> {
         for word in words {
             let mut values = Vec::new();
             for part in word {
-                if let Part::Expansion { source, .. } = part {
-                    values.push(self.evaluate(source)?);
+                if let Part::Expansion { source, is_quoted } = part {
+                    let mut value = self.evaluate(source)?;
+                    if !is_quoted && self.state.variables.contains_key("IFS") {
+                        let separators = self.variable("IFS")?;
+                        self.fuel.take(separators.text.len() * value.text.len() / 32)?;
+                        if !separators.is_unknown() && !value.is_unknown() {
+                            value.text = value.text.replace(|c| separators.text.contains(c), " ");
+                        }
+                    }
+                    values.push(value);
                 }
             }
             let mut values = values.iter();
             let pieces = word.iter().filter_map(|part| match part {
                 Part::Bare(text) => Some(Piece::Bare(text)),
                 Part::Quoted(text) => Some(Piece::Quoted(text)),
-                &Part::Expansion { is_quoted, .. } => {
+                Part::Expansion { source, is_quoted } => {
+                    let is_quoted = *is_quoted && !matches!(source, Source::Variable("@"));
                     values.next().map(|value| Piece::Value { value, is_quoted })
                 }
             });
@@ -58,7 +72,7 @@ impl Analyzer<'_> {
 
     fn evaluate(&mut self, source: &Source<'_>) -> Option<Value> {
         let mut value = match source {
-            Source::Variable(name) => self.variable(name),
+            Source::Variable(name) => self.variable(name)?,
             Source::Command(list) => self.in_subshell(|this| this.list(list, None))?,
             Source::Backquoted(text) => self.in_subshell(|this| this.script(text, None))?,
             Source::Process(list) => {
@@ -67,48 +81,61 @@ impl Analyzer<'_> {
                 self.written.insert(name.to_string(), output);
                 Value::new(format!("/dev/fd/{name}"), Certainty::Likely)
             }
-            Source::Default(name, word) => {
-                let (value, default) = (self.variable(name), self.expand_text(word)?);
-                let uses_default = value.text.is_empty() || value.is_unknown() && !default.text.is_empty();
-                if uses_default { default } else { value }.into_likely()
+            Source::Default { name, operator, word } => {
+                self.default_value(name, operator, word)?.into_likely()
             }
-            Source::Computed(word) => Value {
-                origin: self.expand_text(word)?.origin,
-                ..Value::unknown()
-            },
+            Source::Array(word) | Source::Computed(word) => {
+                let inside = self.optional(|this| this.expand_text(word))?;
+                if matches!(source, Source::Computed(_)) {
+                    self.arithmetic(&inside.text)?;
+                    self.may_abandon_line()?;
+                }
+                Value {
+                    origin: inside.origin,
+                    ..Value::unknown()
+                }
+            }
         };
         if matches!(source, Source::Command(_) | Source::Backquoted(_)) {
             value.text.truncate(value.text.trim_end_matches('\n').len());
             value = value.into_likely();
         }
+        if value.origin.has(Origin::GUESS) {
+            value.origin.remove(Origin::GUESS);
+            let lines = value.text.lines().take(GUESSED_LINES_MAX);
+            let texts = [value.text.as_str(), UNKNOWN].into_iter().chain(lines);
+            value.certainty = Certainty::Unknown;
+            value = self.choose(None, texts.map(|text| value.with_text(text)).collect())?;
+        }
         self.fuel.take(value.text.len() / 2 + 16)?;
         Some(value)
     }
 
-    fn variable(&self, name: &str) -> Value {
-        if let Some(value) = self.state.variables.get(name) {
-            return value.clone();
+    /// Evaluates `${name:-word}`, `${name:=word}` or `${name:?word}`, with or without the colon.
+    fn default_value(&mut self, name: &str, operator: &str, word: &[Part<'_>]) -> Option<Value> {
+        let (value, default) = (
+            self.variable(name)?,
+            self.optional(|this| this.expand_text(word))?,
+        );
+        let is_excluded = value.text.is_empty() && operator.starts_with(':');
+        if operator.ends_with('?') {
+            return Some(if is_excluded { Value::unknown() } else { value });
         }
-        match name {
-            "HOME" => Value::new("~", Certainty::Exact),
-            "PWD" => self.state.directory_value(),
-            "IFS" => Value::new(" ", Certainty::Likely),
-            "TMPDIR" => Value::new("/tmp/", Certainty::Likely),
-            "?" | "#" | "$" | "!" | "RANDOM" => Value::new("12345", Certainty::Likely),
-            _ => {
-                let mut value = Value::new(format!("${{{name}}}"), Certainty::Unknown);
-                let is_secret = matches_any(&self.data.variables.secret, name);
-                value.origin.add_if(Origin::SECRET_VARIABLE, is_secret);
-                value
-                    .origin
-                    .add_if(Origin::HALTGATE, name.starts_with("HALTGATE_"));
-                value
-            }
+        let may_be_empty =
+            value.text.is_empty() || value.text.starts_with("${") || value.origin.has(Origin::SEARCH);
+        let values = [may_be_empty.then_some(default), (!is_excluded).then_some(value)];
+        let value = self.choose(None, values.into_iter().flatten().collect())?;
+        if operator.ends_with('=') {
+            // In a redirection, the assignment can take place in a child process.
+            self.optional(|this| {
+                this.assign(name, value.clone(), false, true)
+                    .map(|()| Value::default())
+            })?;
         }
+        Some(value)
     }
 
-    /// Expands `{a,b}`, and `{1..9}` to its first element. dash does neither, so the results are not
-    /// exact.
+    /// Expands `{a,b}` and `{1..9}`. dash does neither, so the results are not exact.
     fn expand_braces(&mut self, pieces: &[Piece<'_>], fields: &mut Vec<Value>) -> Option<()> {
         let mut tokens = Vec::new();
         for piece in pieces {
@@ -135,14 +162,16 @@ impl Analyzer<'_> {
             };
             let (before, after) = (tokens.get(..start)?, tokens.get(end + 1..)?);
             let inside = tokens.get(start + 1..end)?;
-            for choice in inside.rsplit(|token| matches!(token, Piece::Bare(","))) {
+            let range = match inside {
+                [Piece::Bare(range)] if range.contains("..") => range_elements(range)?,
+                _ => Vec::new(),
+            };
+            let list = inside
+                .split(|token| matches!(token, Piece::Bare(",")))
+                .filter(|_| range.is_empty());
+            for choice in list.chain(range.chunks(1)).rev() {
                 self.fuel.take(tokens.len() * 2)?;
-                pending.push(match (inside, choice) {
-                    ([Piece::Bare(range)], [_]) => {
-                        [before, &[Piece::Bare(range.split("..").next()?)], after].concat()
-                    }
-                    _ => [before, choice, after].concat(),
-                });
+                pending.push([before, choice, after].concat());
             }
         }
         Some(())
@@ -196,7 +225,7 @@ impl Analyzer<'_> {
                 let rest = field.text.get(2..).unwrap_or_default().to_owned();
                 let is_current = field.text.starts_with("~+");
                 *field = if is_current {
-                    self.state.directory_value()
+                    self.working_directory()?
                 } else {
                     Value::unknown()
                 };
@@ -206,6 +235,20 @@ impl Analyzer<'_> {
         }
         Some(())
     }
+}
+
+/// Returns the elements of a range. The ends of a range of longer numbers stand for all of them.
+fn range_elements(range: &str) -> Option<Vec<Piece<'_>>> {
+    let mut ends = range.split("..");
+    let (first, last) = (ends.next()?, ends.next()?);
+    let position = |end: &str| RANGE_CHARACTERS.find(end).filter(|_| end.len() == 1);
+    let Some((from, to)) = position(first).zip(position(last)) else {
+        return Some(vec![Piece::Bare(first), Piece::Bare(last)]);
+    };
+    let indexes = (0..=from.abs_diff(to)).map(|step| if from < to { from + step } else { from - step });
+    indexes
+        .map(|index| RANGE_CHARACTERS.get(index..=index).map(Piece::Bare))
+        .collect()
 }
 
 /// Returns whether the unquoted `text` at the end of `field` makes it a pattern.

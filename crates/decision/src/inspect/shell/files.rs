@@ -2,7 +2,7 @@
 
 use super::Analyzer;
 use super::data::Trust;
-use super::value::{Certainty, Origin, UNKNOWN, Value};
+use super::value::{Certainty, Origin, UNKNOWN, Value, known_parts};
 use crate::inspect::file_path::{self, Checked, Location, NormalizedPath, Operand, PATH_BYTES_MAX};
 use crate::inspect::url;
 use crate::inspector_signal::{Signal, Signals};
@@ -110,6 +110,11 @@ impl Analyzer<'_> {
 
     fn change(&mut self, file: &Value, directory: Option<&str>, usage: Use, is_expected: bool) -> Option<()> {
         let removes = matches!(usage, Use::Move | Use::Delete);
+        // An empty name is not the working directory.
+        if removes && file.text.is_empty() {
+            self.unresolved_if(true);
+            return Some(());
+        }
         if !removes && matches!(file.text.as_str(), "/dev/null" | "/dev/stdout" | "/dev/stderr") {
             self.inexact_if(!file.is_exact());
             return Some(());
@@ -156,19 +161,19 @@ impl Analyzer<'_> {
                     is_elsewhere && !path.is_root_or_home(),
                 );
             }
-            // `$dir` can be any path, and `$dir/` is the root directory if the variable is empty.
-            let after_variable = file.text.strip_prefix("${").and_then(|rest| rest.split_once('}'));
-            self.risks.insert_if(
-                Signal::ShellDeleteOutside,
-                matches!(
-                    after_variable,
-                    Some((_, "" | "/" | "/*" | "/etc" | "/home" | "/usr" | "/var"))
-                ) && !file.origin.has(Origin::SEARCH),
-            );
+            if !file.origin.has(Origin::SEARCH) {
+                self.risks.insert_if(
+                    Signal::ShellDeleteOutside,
+                    may_be_any_directory(&file.text, directory),
+                );
+            }
             let is_search = file.origin.has(Origin::SEARCH);
             // Wildcards are routine for cleaning up temporary files, unless they select all of them.
             let parent = file.with_text(file.text.strip_suffix('*').unwrap_or("/"));
+            // If a search finds nothing, `$found/*` is in the root directory.
+            let extends_result = is_search && file.text.contains("*/");
             let is_cleanup = checked.location == Location::Scratch
+                && !extends_result
                 && !self.check(&parent, directory, Access::Read)?.is_top;
             if (is_search || file.has_wildcard) && !is_cleanup {
                 self.risks |= if is_search {
@@ -220,7 +225,7 @@ impl Analyzer<'_> {
 
     pub(super) fn change_directory(&mut self, target: &Value) -> Option<()> {
         self.file(target, Use::List, false)?;
-        // `cd -` returns to a directory that is not tracked.
+        // The directory to which `cd -` returns can be one from before the script.
         let is_known = !target.is_unknown() && !target.has_wildcard && target.text != "-";
         self.inexact_if(!target.is_exact() || self.is_repeated);
         let mut directories = Vec::new();
@@ -230,6 +235,9 @@ impl Analyzer<'_> {
             directories.extend((!directories.contains(&new)).then_some(new));
         }
         self.state.directories = directories.into();
+        if target.text == "-" {
+            self.state.directories.clone_from(&self.earlier_directories);
+        }
         Some(())
     }
 
@@ -238,21 +246,25 @@ impl Analyzer<'_> {
         let is_routine = EMPTY_FILE_SUFFIXES
             .iter()
             .any(|suffix| file.text.ends_with(suffix));
-        let is_lost = !is_routine && self.location(file)? == Location::Workspace;
-        self.risks.insert_if(Signal::ShellOverwrite, is_lost);
+        for directory in self.state.directories.clone().iter().filter(|_| !is_routine) {
+            let location = self.check(file, directory.as_deref(), Access::Read)?.location;
+            self.risks
+                .insert_if(Signal::ShellOverwrite, location == Location::Workspace);
+        }
         Some(())
     }
 
     /// Records that a command deletes a directory with everything in it.
     pub(super) fn delete_directory(&mut self, directory: &Value) -> Option<()> {
-        let start = self.state.directories.first()?.as_deref();
-        let path = file_path::change_directory(start, &directory.text).unwrap_or_default();
-        let is_irreplaceable = path.rsplit_once('/').is_some_and(|(parent, name)| {
-            let mut roots = self.context.workspace.iter();
-            IRREPLACEABLE_DIRECTORIES.contains(&name)
-                && roots.any(|root| root.trim_end_matches('/') == parent)
-        });
-        self.risks.insert_if(Signal::ShellOverwrite, is_irreplaceable);
+        for start in self.state.directories.iter() {
+            let path = file_path::change_directory(start.as_deref(), &directory.text).unwrap_or_default();
+            let is_irreplaceable = path.rsplit_once('/').is_some_and(|(parent, name)| {
+                let mut roots = self.context.workspace.iter();
+                IRREPLACEABLE_DIRECTORIES.contains(&name)
+                    && roots.any(|root| root.trim_end_matches('/') == parent)
+            });
+            self.risks.insert_if(Signal::ShellOverwrite, is_irreplaceable);
+        }
         Some(())
     }
 
@@ -270,12 +282,14 @@ impl Analyzer<'_> {
         if file.text == "/dev/null" {
             return Some(Value::default());
         }
-        let contents = self
+        let mut contents = self
             .written
             .get(file.file_name())
             .cloned()
             .unwrap_or_else(Value::unknown);
         self.fuel.take(contents.text.len() / 8)?;
+        // Another file can have the same name, and another command can have changed this one.
+        contents.guess_if(true);
         Some(contents.into_likely())
     }
 
@@ -325,10 +339,12 @@ impl Analyzer<'_> {
             return address;
         }
         let mut file = Value::default().with_text(text.trim_start_matches("file:"));
-        file.has_wildcard = text.contains('/') && text.contains('*');
-        let directories = self.state.directories.clone();
-        let checked = self.check(&file, directories.first()?.as_deref(), Access::Read)?;
-        Some(checked.risks | address.unwrap_or_default())
+        file.has_wildcard = text.contains('/') && text.contains(['*', '?', '[']);
+        let mut risks = address.unwrap_or_default();
+        for directory in self.state.directories.clone().iter() {
+            risks |= self.check(&file, directory.as_deref(), Access::Read)?.risks;
+        }
+        Some(risks)
     }
 
     /// Returns whether an argument selects Haltgate's process, by its name or by one of its ports.
@@ -347,4 +363,19 @@ impl Analyzer<'_> {
         name.contains("haltg") && is_installed
             || has_port && text.split(|c: char| !c.is_ascii_digit()).any(is_port)
     }
+}
+
+/// Returns whether a path is entirely unknown, or is a root, home or system directory if its unknown
+/// parts are empty, as in `$a/$b` and `~/$a`.
+fn may_be_any_directory(path: &str, directory: Option<&str>) -> bool {
+    let known = known_parts(path);
+    if known == path {
+        return directory.is_none() && (path.starts_with("..") || matches!(path, "." | "./"));
+    }
+    let resolved = NormalizedPath::resolve("", &known);
+    // `$root/bin/app` usually belongs to a project, but `TMPDIR` is often not set.
+    let is_top_level = !known.trim_matches(['/', '*']).contains('/');
+    matches!(known.trim(), "" | "./" | "../")
+        || resolved.is_root_or_home()
+        || resolved.is_system() && (is_top_level || path.starts_with("${TMPDIR}"))
 }

@@ -3,86 +3,24 @@
 //! Where control flow joins, the states of all branches are merged. For example, `cd build; rm a`
 //! is checked in two directories because the `cd` can fail, and `cd build && rm a` only in one.
 
-use std::collections::BTreeMap;
-use std::rc::Rc;
+mod choices;
+mod functions;
+mod state;
+mod variables;
 
-use super::data::{Role, Trust, matches_any};
+pub(super) use choices::Choices;
+pub(super) use functions::{Frame, Trap};
+pub(super) use state::{Directories, State, merge_directories};
+
+use super::data::{Entry, Role};
 use super::files::Use;
-use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Word};
-use super::value::{Certainty, Value};
+use super::syntax::{self, Body, Clarity, Command, Condition, Part, Pipeline, Redirect, Source, Word};
+use super::value::Value;
 use super::{Analyzer, parse};
 use crate::inspector_signal::Signal;
 
-/// The maximum number of possible working directories. Any further ones become one unknown one.
-const DIRECTORIES_MAX: usize = 8;
-
-/// What is known about the shell at one point of a script.
-#[derive(Clone, PartialEq)]
-pub(super) struct State {
-    /// The possible working directories, the most likely first. `None` is an unknown directory.
-    pub directories: Rc<[Option<String>]>,
-    pub variables: Rc<BTreeMap<String, Value>>,
-}
-
-impl State {
-    pub fn new(directory: Option<&str>) -> Self {
-        Self {
-            directories: Rc::new([directory.map(String::from)]),
-            variables: Rc::default(),
-        }
-    }
-
-    pub fn directory_value(&self) -> Value {
-        match self.directories.first() {
-            Some(Some(directory)) => Value::new(directory, Certainty::Likely),
-            _ => Value::unknown(),
-        }
-    }
-
-    /// Makes this state also cover `other`.
-    fn merge(&mut self, other: &Self) {
-        self.merge_directories(&other.directories);
-        if Rc::ptr_eq(&self.variables, &other.variables) {
-            return;
-        }
-        let variables = Rc::make_mut(&mut self.variables);
-        for (name, value) in variables.iter_mut() {
-            if other.variables.get(name) != Some(value) {
-                value.certainty = value.certainty.max(Certainty::Likely);
-            }
-        }
-        for (name, theirs) in other.variables.iter() {
-            let ours = variables
-                .entry(name.clone())
-                .or_insert_with(|| theirs.clone().into_likely());
-            ours.origin.add(theirs.origin);
-            // The text is still used to find risks.
-            if ours.text != theirs.text || theirs.is_unknown() {
-                ours.certainty = Certainty::Unknown;
-            }
-        }
-    }
-
-    fn merge_directories(&mut self, others: &Rc<[Option<String>]>) {
-        if !Rc::ptr_eq(&self.directories, others) {
-            let new = others.iter().filter(|other| !self.directories.contains(other));
-            let mut all: Vec<_> = self.directories.iter().chain(new).cloned().collect();
-            if all.len() > DIRECTORIES_MAX {
-                all.truncate(DIRECTORIES_MAX - 1);
-                all.push(None);
-            }
-            self.directories = all.into();
-        }
-    }
-
-    /// Estimates the cost of copying or merging the variables.
-    fn size(&self) -> usize {
-        self.variables
-            .values()
-            .map(|value| 4 + value.text.len() / 32)
-            .sum()
-    }
-}
+/// The number of passes over a loop after which the values that still change become unknown.
+const EXACT_PASSES: u32 = 2;
 
 impl Analyzer<'_> {
     /// Analyzes a script that reads `input`, and returns its output. An input of `None` is the
@@ -92,10 +30,50 @@ impl Analyzer<'_> {
         let script = parse::parse(text)?;
         self.inexact_if(script.clarity == Clarity::Inexact);
         self.unresolved_if(script.clarity == Clarity::Ambiguous);
-        self.list(&script.list, input)
+        self.state.is_volatile |= script.clarity == Clarity::Ambiguous;
+        let mut output = Value::default();
+        for line in script.list.chunk_by(|_, next| !next.starts_line) {
+            self.resume_after_error()?;
+            output.append(&self.list(line, input)?);
+        }
+        self.resume_after_error()?;
+        Some(output)
+    }
+
+    /// Records that an error can occur here, after which Bash continues with the next line.
+    pub(super) fn may_abandon_line(&mut self) -> Option<()> {
+        let abandoned = self.abandoned.take();
+        self.abandoned = Some(self.merged_with(abandoned)?);
+        Some(())
+    }
+
+    /// Makes unknown what the rest of an abandoned line would have changed.
+    fn resume_after_error(&mut self) -> Option<()> {
+        // An error in a function or in `eval` can also abandon the line of the caller.
+        let abandoned = if self.depth == 0 {
+            self.abandoned.take()
+        } else {
+            self.abandoned.clone()
+        };
+        if let Some(mut abandoned) = abandoned {
+            self.fuel.take(self.state.merge_cost(&abandoned))?;
+            merge_directories(&mut self.state.directories, &abandoned.directories);
+            abandoned.directories.clone_from(&self.state.directories);
+            self.state.widen(&abandoned);
+            self.state.has_exited &= abandoned.has_exited;
+        }
+        Some(())
     }
 
     pub(super) fn list(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<Value> {
+        let (output, failed) = self.condition(list, input)?;
+        self.merge(&failed)?;
+        Some(output)
+    }
+
+    /// Analyzes a list, and continues in the state in which it has succeeded. Returns its output and the
+    /// state in which it has failed.
+    fn condition(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<(Value, State)> {
         let mut output = Value::default();
         // `self.state` is the state if the previous pipeline succeeded, and this one if it failed.
         let mut failed = self.state.clone();
@@ -112,14 +90,20 @@ impl Analyzer<'_> {
                 Condition::OnFailure => Some(std::mem::replace(&mut self.state, failed)),
             };
             let before = self.state.clone();
-            output.append(&self.nested(|this| this.pipeline(&pipeline.commands, input))?);
+            let mut printed = self.nested(|this| this.pipeline(&pipeline.commands, input))?;
+            printed.guess_if(pipeline.condition != Condition::Always || pipeline.is_background);
+            output.append(&printed);
             failed = self.state.clone();
-            failed.merge_directories(&before.directories);
+            failed.has_exited |= always_succeeds(pipeline);
+            merge_directories(&mut failed.directories, &before.directories);
             self.fuel
-                .take(self.merge_cost(&before) + output.text.len() / 4096)?;
-            // A failed redirection skips the command. Only some shells run the last command of a
-            // pipeline in the current process.
-            if !matches!(pipeline.commands.as_slice(), [only] if only.redirects.is_empty()) {
+                .take(self.state.merge_cost(&before) + output.text.len() / 4096)?;
+            if pipeline
+                .commands
+                .iter()
+                .flat_map(|command| &command.redirects)
+                .any(may_fail)
+            {
                 failed.merge(&before);
             }
             if pipeline.is_negated {
@@ -127,7 +111,7 @@ impl Analyzer<'_> {
             }
             match (skipped, pipeline.condition) {
                 (Some(skipped), Condition::OnSuccess) => {
-                    self.fuel.take(self.merge_cost(&skipped))?;
+                    self.fuel.take(failed.merge_cost(&skipped))?;
                     failed.merge(&skipped);
                 }
                 (Some(skipped), _) => self.merge(&skipped)?,
@@ -137,24 +121,22 @@ impl Analyzer<'_> {
                 (self.state, failed) = (start.clone(), start.clone());
             }
         }
-        self.merge(&failed)?;
-        Some(output)
+        Some((output, failed))
     }
 
     /// Makes the current state also cover `other`.
     pub(super) fn merge(&mut self, other: &State) -> Option<()> {
-        self.fuel.take(self.merge_cost(other))?;
+        self.fuel.take(self.state.merge_cost(other))?;
         self.state.merge(other);
         Some(())
     }
 
-    fn merge_cost(&self, other: &State) -> usize {
-        let is_shared = Rc::ptr_eq(&self.state.variables, &other.variables);
-        if is_shared {
-            1
-        } else {
-            self.state.size() + other.size()
-        }
+    /// Returns a state that covers the current one and `other`.
+    fn merged_with(&mut self, other: Option<State>) -> Option<State> {
+        let mut merged = other.unwrap_or_else(|| self.state.clone());
+        self.fuel.take(merged.merge_cost(&self.state))?;
+        merged.merge(&self.state);
+        Some(merged)
     }
 
     fn pipeline(&mut self, commands: &[Command<'_>], input: Option<&Value>) -> Option<Value> {
@@ -166,6 +148,7 @@ impl Analyzer<'_> {
         }
         let before = self.state.clone();
         let output = self.command(last, piped.as_ref().or(input))?;
+        // Only some shells run the last command of a pipeline in the current process.
         if !others.is_empty() {
             self.merge(&before)?;
         }
@@ -174,12 +157,26 @@ impl Analyzer<'_> {
     }
 
     fn command(&mut self, command: &Command<'_>, input: Option<&Value>) -> Option<Value> {
+        self.run_traps()?;
+        let output = self.for_each_choice(|this| this.redirected_command(command, input))?;
+        self.run_traps()?;
+        Some(output)
+    }
+
+    fn redirected_command(&mut self, command: &Command<'_>, input: Option<&Value>) -> Option<Value> {
         self.fuel.take(32)?;
         let (mut redirected, mut targets) = (None, Vec::new());
         for redirect in &command.redirects {
             self.redirect(redirect, &mut redirected, &mut targets)?;
         }
-        let output = self.body(&command.body, redirected.as_ref().or(input))?;
+        let mut output = self.body(&command.body, redirected.as_ref().or(input))?;
+        // Without a command, Bash performs the assignments before the redirections.
+        if matches!(&command.body, Body::Simple { assignments, words } if words.is_empty() && !assignments.is_empty())
+        {
+            for redirect in &command.redirects {
+                self.redirect(redirect, &mut redirected, &mut targets)?;
+            }
+        }
         let overwrites = matches!(
             command.redirects.as_slice(),
             [Redirect::Write(_)] | [Redirect::Read(_), Redirect::Write(_)]
@@ -196,6 +193,7 @@ impl Analyzer<'_> {
                 .or_default()
                 .append(&output);
         }
+        output.guess_if(command.redirects_output || command.redirects.iter().any(may_fail));
         Some(output)
     }
 
@@ -246,60 +244,131 @@ impl Analyzer<'_> {
             Body::Simple { assignments, words } => self.simple_command(assignments, words, input),
             Body::Subshell(list) => self.in_subshell(|this| this.list(list, input)),
             Body::Group(list) => self.list(list, input),
-            Body::Branches(words, lists) => {
-                words
-                    .iter()
-                    .try_for_each(|word| self.expand_text(word).map(drop))?;
-                let mut output = Value::default();
-                for list in lists {
-                    output.append(&self.optional(|this| this.list(list, input))?);
+            Body::Test(words) => {
+                for word in words {
+                    let value = self.expand_text(word)?;
+                    self.arithmetic(&value.text)?;
                 }
-                Some(output)
-            }
-            Body::Loop(list) => {
-                let before = self.state.clone();
-                let output = self.iteration(list, input)?;
-                // A second pass finds the risks that depend on the effects of the first.
-                if self.state.directories != before.directories {
-                    self.iteration(list, input)?;
-                }
-                Some(output)
-            }
-            Body::For(name, words, list) => {
-                let mut output = Value::default();
-                let mut values = self.expand_words(words)?;
-                // An inexact word may expand to any number of words.
-                self.inexact_if(values.is_empty());
-                values.extend(values.is_empty().then(Value::unknown));
-                let before = self.state.clone();
-                for value in values {
-                    self.assign(
-                        name,
-                        if value.has_wildcard {
-                            value.into_likely()
-                        } else {
-                            value
-                        },
-                        false,
-                        true,
-                    )?;
-                    output.append(&self.iteration(list, input)?);
-                }
-                // `break` can end the loop at any of the values.
-                self.set_variable(name, Value::unknown())?;
-                self.merge(&before)?;
-                Some(output)
-            }
-            Body::Function(name, body) => {
-                // The body is analyzed here and not at each call, so the analysis is not exact.
-                self.inexact_if(true);
-                self.risks
-                    .insert_if(Signal::ShellForkBomb, forks_itself(name, body));
-                self.functions.insert(name.clone());
-                self.optional(|this| this.nested(|this| this.command(body, None)))?;
                 Some(Value::default())
             }
+            Body::If(branches, otherwise) => {
+                let (mut output, mut ends) = (Value::default(), None);
+                for (condition, list) in branches {
+                    let (printed, failed) = self.condition(condition, input)?;
+                    output.append(&printed);
+                    output.append(&self.list(list, input)?);
+                    ends = Some(self.merged_with(ends)?);
+                    self.state = failed;
+                }
+                output.append(&self.list(otherwise, input)?);
+                self.state = self.merged_with(ends)?;
+                output.guess_if(true);
+                Some(output)
+            }
+            Body::Case {
+                words,
+                lists,
+                falls_through,
+            } => {
+                for word in words {
+                    self.optional(|this| this.expand_text(word))?;
+                }
+                let (mut output, mut ends, mut start) = (Value::default(), None, self.state.clone());
+                for list in lists {
+                    if *falls_through {
+                        start = self.merged_with(Some(start))?;
+                    }
+                    self.state = start.clone();
+                    output.append(&self.list(list, input)?);
+                    ends = Some(self.merged_with(ends)?);
+                }
+                self.state = ends?;
+                output.guess_if(true);
+                Some(output)
+            }
+            Body::Loop(condition, list) => self.jump_target(|this| {
+                let mut output = this.iteration(condition, input)?;
+                output.append(&this.repeat(|this| {
+                    let output = this.iteration(list, input)?;
+                    this.iteration(condition, input)?;
+                    Some(output)
+                })?);
+                Some(output)
+            }),
+            Body::For(name, words, list) => self.jump_target(|this| this.for_loop(name, words, list, input)),
+            Body::Function(name, body, text) => {
+                self.define_function(name, body, text).map(|()| Value::default())
+            }
         }
+    }
+
+    fn for_loop(
+        &mut self,
+        name: &str,
+        words: &[Word<'_>],
+        list: &[Pipeline<'_>],
+        input: Option<&Value>,
+    ) -> Option<Value> {
+        let mut values = self.expand_words(words)?;
+        self.inexact_if(values.is_empty());
+        values.extend(values.is_empty().then(Value::unknown));
+        let mut output = Value::default();
+        for value in values {
+            let value = if value.has_wildcard {
+                value.into_likely()
+            } else {
+                value
+            };
+            let once = |this: &mut Self| {
+                this.assign(name, value.clone(), false, true)?;
+                this.iteration(list, input)
+            };
+            // An inexact word may expand to any number of words.
+            output.append(&if value.is_exact() {
+                once(self)?
+            } else {
+                self.repeat(once)?
+            });
+        }
+        Some(output)
+    }
+
+    /// Analyzes something that runs any number of times, until another pass would find nothing new.
+    fn repeat(&mut self, analyze: impl Fn(&mut Self) -> Option<Value>) -> Option<Value> {
+        let (mut output, mut passes) = (Value::default(), 0);
+        loop {
+            let before = self.state.clone();
+            output.add_alternative(&analyze(self)?);
+            self.state = self.merged_with(Some(before.clone()))?;
+            self.fuel.take(self.state.merge_cost(&before))?;
+            passes += 1;
+            if self.state == before || passes >= EXACT_PASSES && before.covers(&self.state) {
+                return Some(output);
+            }
+            if passes >= EXACT_PASSES {
+                self.state.widen(&before);
+            }
+        }
+    }
+
+    /// Records that `break`, `continue` or `return` may skip the following commands.
+    fn jump(&mut self) -> Option<()> {
+        let jumped = self.jumped.take();
+        self.jumped = Some(self.merged_with(jumped)?);
+        Some(())
+    }
+
+    /// Analyzes a loop or a function, at whose end a jump can arrive. A jump can leave several of them,
+    /// so the enclosing ones also receive it.
+    fn jump_target(&mut self, analyze: impl FnOnce(&mut Self) -> Option<Value>) -> Option<Value> {
+        let outer = self.jumped.take();
+        let output = analyze(self)?;
+        let inner = std::mem::replace(&mut self.jumped, outer);
+        if let Some(inner) = inner {
+            self.merge(&inner)?;
+            self.jump()?;
+        }
+        Some(output)
     }
 
     /// Analyzes something that may or may not run.
@@ -312,7 +381,7 @@ impl Analyzer<'_> {
 
     fn iteration(&mut self, list: &[Pipeline<'_>], input: Option<&Value>) -> Option<Value> {
         let was_repeated = std::mem::replace(&mut self.is_repeated, true);
-        let output = self.optional(|this| this.list(list, input));
+        let output = self.jump_target(|this| this.list(list, input));
         self.is_repeated = was_repeated;
         output
     }
@@ -323,101 +392,96 @@ impl Analyzer<'_> {
         words: &[Word<'_>],
         input: Option<&Value>,
     ) -> Option<Value> {
-        let line = self.expand_words(words)?;
-        let before = (!assignments.is_empty() && !line.is_empty()).then(|| self.state.clone());
+        let line = self.expand_line(words)?;
+        let mut earlier = Vec::new();
         for word in assignments {
             let assignment = self.expand_text(word)?;
+            let name = variables::assigned_name(&assignment);
             // `IFS=… read` affects only how that command splits its input.
-            if !(assignment.text.starts_with("IFS=") && self.reads_variables(&line)) {
-                self.assignment(&assignment, !line.is_empty(), false)?;
+            if name == "IFS" && self.reads_variables(&line) {
+                continue;
+            }
+            let before = self.state.variable(name);
+            self.assignment(&assignment, !line.is_empty(), false)?;
+            if !line.is_empty() {
+                self.variable_mut(name)?.is_exported = true;
+                earlier.push((name.to_owned(), before));
+            }
+            if matches!(
+                word.last(),
+                Some(Part::Expansion {
+                    source: Source::Array(_),
+                    ..
+                })
+            ) {
+                self.variable_mut(name)?.is_special = true;
             }
         }
-        let output = self.run(&line, input, false)?;
+        if earlier.is_empty() {
+            return self.run_function_or_program(&line, input);
+        }
+        let assigned = self.state.clone();
+        let had_temporary_variables = std::mem::replace(&mut self.has_temporary_variables, true);
+        let output = self.run_function_or_program(&line, input)?;
+        self.has_temporary_variables = had_temporary_variables;
         // Whether an assignment before a command lasts depends on the command and on the shell.
-        if let Some(before) = before {
-            let directories = Rc::clone(&self.state.directories);
-            self.merge(&before)?;
-            self.state.directories = directories;
+        let may_last = self.state.variables != assigned.variables
+            || self.entry(&line).is_some_and(|entry| entry.keeps_assignments)
+            || self.is_function(line.first()?);
+        for (name, before) in earlier.into_iter().rev() {
+            let variable = self.variable_mut(&name)?;
+            if may_last {
+                variable.merge(&before);
+            } else {
+                variable.clone_from(&before);
+            }
+            // A jump or an error inside the command also ends the assignment.
+            for state in [&mut self.jumped, &mut self.abandoned].into_iter().flatten() {
+                state.variable_mut(&name).merge(&before);
+            }
         }
         Some(output)
     }
 
+    /// Expands the words of a command. The assignments after a command such as `export` are not split.
+    fn expand_line(&mut self, words: &[Word<'_>]) -> Option<Vec<Value>> {
+        let (program, arguments) = words.split_at_checked(1).unwrap_or_default();
+        let mut line = self.expand_words(program)?;
+        let operands = self
+            .entry(&line)
+            .and_then(|entry| entry.behavior.operands.as_ref());
+        let declares = operands.is_some_and(|operands| operands.roles == [Role::Assign])
+            && matches!(program.first().map(Vec::as_slice), Some([Part::Bare(_)]));
+        for word in arguments {
+            let has_braces = || {
+                word.iter()
+                    .any(|part| matches!(part, Part::Bare(text) if text.contains('{')))
+            };
+            if declares && parse::is_assignment(word) && !has_braces() {
+                let value = self.expand_text(word)?;
+                // Older versions of dash split them.
+                let is_unquoted = word
+                    .iter()
+                    .any(|part| matches!(part, Part::Expansion { is_quoted: false, .. }));
+                self.inexact_if(is_unquoted || value.text.contains(['*', '?', '[']));
+                line.push(value);
+            } else {
+                line.extend(self.expand_words(std::slice::from_ref(word))?);
+            }
+        }
+        Some(line)
+    }
+
+    fn entry(&self, line: &[Value]) -> Option<&'static Entry> {
+        self.data.programs.subcommands.get(&line.first()?.text)
+    }
+
     /// Returns whether a command reads its input into variables.
     fn reads_variables(&self, line: &[Value]) -> bool {
-        let entry = line
-            .first()
-            .and_then(|program| self.data.programs.subcommand(&program.text));
+        let entry = self.entry(line);
         let operands = entry.and_then(|entry| entry.behavior.operands.as_ref());
         operands.is_some_and(|operands| operands.roles == [Role::Variable])
             && entry.is_some_and(|entry| entry.behavior.stdin == Some(Role::Text))
-    }
-
-    /// Analyzes `name=value`. `is_argument` is true if it is an argument of a command such as
-    /// `export`, where a name alone exports the current value.
-    pub(super) fn assignment(
-        &mut self,
-        assignment: &Value,
-        is_exported: bool,
-        is_argument: bool,
-    ) -> Option<()> {
-        let (name, mut value) = match assignment.text.split_once('=') {
-            Some((name, text)) => (name, assignment.with_text(text)),
-            None => {
-                let current = self.state.variables.get(&assignment.text).cloned();
-                (assignment.text.as_str(), current.unwrap_or_else(Value::unknown))
-            }
-        };
-        // dash splits the arguments of `export` into words.
-        self.inexact_if(is_argument && (value.may_split || value.has_wildcard));
-        if name.ends_with('+') {
-            value = Value::unknown();
-            self.inexact_if(true);
-        }
-        self.assign(name.trim_end_matches('+'), value, is_exported, is_argument)
-    }
-
-    /// Judges an assignment and stores the value. `is_implicit` is true if the assignment is part of
-    /// a loop or a command, so that a harmless one needs no entry of its own on the allowlist.
-    pub(super) fn assign(
-        &mut self,
-        name: &str,
-        value: Value,
-        is_exported: bool,
-        is_implicit: bool,
-    ) -> Option<()> {
-        self.fuel.take(256 + name.len() * 16 + value.text.len() / 4)?;
-        let (variables, text) = (&self.data.variables, format!("{name}={}", value.text));
-        let is_harmless = variables.harmless.iter().any(|pattern| {
-            let has_value = pattern.contains('=');
-            super::data::matches(pattern, if has_value { &text } else { name })
-                && (!has_value || value.is_exact())
-        });
-        let is_dangerous = !is_harmless && matches_any(&variables.dangerous, name);
-        self.unresolved_if(
-            is_dangerous || !name.is_empty() && !syntax::is_name(name) || hides_command(&value.text),
-        );
-        // A variable with an uppercase name might already be exported.
-        let is_local = !is_exported && !name.contains(|c: char| c.is_ascii_uppercase());
-        let trust = if is_harmless || is_local {
-            Trust::ReadOnly
-        } else {
-            Trust::Workspace
-        };
-        let is_listed =
-            is_implicit && trust == Trust::ReadOnly || self.is_assignment_listed(name, &text, trust)?;
-        self.record(trust, is_listed);
-        // The body of a loop is analyzed with the values from before the loop.
-        self.inexact_if(self.is_repeated);
-        if is_exported {
-            self.mention(&value.text, false)?;
-        }
-        self.set_variable(name, value)
-    }
-
-    pub(super) fn set_variable(&mut self, name: &str, value: Value) -> Option<()> {
-        self.fuel.take(self.state.size())?;
-        Rc::make_mut(&mut self.state.variables).insert(name.to_owned(), value);
-        Some(())
     }
 }
 
@@ -434,20 +498,33 @@ pub(super) fn hides_command(text: &str) -> bool {
     })
 }
 
-/// Returns whether the body of a function runs the function in a pipeline or in the background.
-fn forks_itself(name: &str, body: &Command<'_>) -> bool {
-    let (Body::Group(list) | Body::Subshell(list)) = &body.body else {
-        return false;
+/// Returns whether a redirection can fail, which skips its command.
+fn may_fail(redirect: &Redirect<'_>) -> bool {
+    match redirect {
+        Redirect::Read(word) | Redirect::Write(word) | Redirect::Append(word) | Redirect::Duplicate(word) => {
+            let is_duplicate = matches!(redirect, Redirect::Duplicate(_));
+            !matches!(
+                (word.as_slice(), is_duplicate),
+                ([Part::Bare("/dev/null")], false) | ([Part::Bare("1" | "2")], true)
+            )
+        }
+        Redirect::HereString(_) | Redirect::HereDocument(_) => false,
+    }
+}
+
+/// Returns whether a pipeline only assigns variables, without running a command.
+fn always_succeeds(pipeline: &Pipeline<'_>) -> bool {
+    let is_plain = |part: &Part<'_>| {
+        matches!(
+            part,
+            Part::Bare(_)
+                | Part::Quoted(_)
+                | Part::Expansion {
+                    source: Source::Variable(_),
+                    ..
+                }
+        )
     };
-    let forking = list
-        .iter()
-        .filter(|pipeline| pipeline.is_background || pipeline.commands.len() > 1);
-    forking
-        .flat_map(|pipeline| &pipeline.commands)
-        .any(|command| match &command.body {
-            Body::Simple { words, .. } => {
-                words.first().and_then(|word| syntax::literal(word)).as_deref() == Some(name)
-            }
-            _ => false,
-        })
+    matches!(pipeline.commands.as_slice(), [Command { body: Body::Simple { assignments, words }, redirects, .. }]
+        if words.is_empty() && redirects.is_empty() && assignments.iter().flatten().all(is_plain))
 }

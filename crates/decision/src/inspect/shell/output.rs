@@ -18,10 +18,21 @@ impl Analyzer<'_> {
         let mut output = match (kind, operands) {
             (Some(Output::Nothing), _) => Value::default(),
             (Some(Output::Arguments), _) => {
-                let is_option =
-                    |word: &&Value| matches!(word.text.as_str(), "-n" | "-e" | "-E" | "-ne" | "-en");
+                let is_option = |word: &&Value| {
+                    let letters = word.text.strip_prefix('-').unwrap_or_default();
+                    !letters.is_empty() && letters.chars().all(|c| "neE".contains(c))
+                };
                 let joined = Value::join(operands.iter().copied().skip_while(is_option));
-                joined.with_text(unescape(&joined.text) + "\n")
+                let mut options = operands.iter().copied().take_while(is_option);
+                let end = if options.any(|word| word.text.contains('n')) {
+                    ""
+                } else {
+                    "\n"
+                };
+                let mut output = joined.with_text(unescape(&joined.text) + end);
+                // Shells differ in whether they decode escape sequences.
+                output.guess_if(joined.text.contains('\\'));
+                output
             }
             (Some(Output::Format), [format, arguments @ ..]) => self.format(format, arguments)?,
             (Some(Output::Input), []) => input(),
@@ -31,7 +42,7 @@ impl Analyzer<'_> {
                 decode_base64(&input.text).map_or_else(Value::unknown, |text| input.with_text(text))
             }
             (Some(Output::Location), [name]) => name.with_text(format!("/usr/local/bin/{}", name.text)),
-            (Some(Output::Directory), _) => self.state.directory_value(),
+            (Some(Output::Directory), _) => self.working_directory()?,
             (Some(Output::Temporary), _) => Value::new("/tmp/tmp.XXXXXXXXXX", Certainty::Likely),
             _ => Value::unknown(),
         };
@@ -50,6 +61,7 @@ impl Analyzer<'_> {
             unescape(&format.text).replace("%%", "\u{1}"),
             format.with_text(""),
         );
+        let mut is_guess = false;
         let has_only_strings = template.matches('%').count() == template.matches("%s").count();
         loop {
             self.fuel.take(template.len() + 8)?;
@@ -70,8 +82,14 @@ impl Analyzer<'_> {
                     arguments = more;
                 }
                 output.text.push_str(rest.get(1..).unwrap_or_default());
+                is_guess |= !segment.starts_with('s');
             }
             if arguments.is_empty() || arguments.len() == remaining {
+                // A conversion can pad even an empty argument.
+                output
+                    .text
+                    .extend((is_guess && output.text.is_empty()).then_some(' '));
+                output.guess_if(is_guess);
                 return Some(output.with_text(output.text.replace('\u{1}', "%")));
             }
         }

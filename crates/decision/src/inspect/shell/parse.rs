@@ -6,9 +6,11 @@
 //! them. It does not backtrack, so it takes linear time at each level of nesting.
 
 mod here_document;
+mod windows;
 mod word;
 
 use here_document::PendingDocument;
+pub(super) use windows::from_windows;
 pub(super) use word::unescape;
 
 use super::syntax::{
@@ -69,13 +71,15 @@ impl<'t> Parser<'t> {
     fn list(&mut self) -> Option<List<'t>> {
         let (mut list, mut condition) = (Vec::new(), Condition::Always);
         loop {
+            self.skip_blanks();
+            let starts_line = self.rest.starts_with('\n') && condition == Condition::Always;
             self.skip_lines()?;
             let is_closed = [")", ";;", ";&"].iter().any(|token| self.rest.starts_with(token));
             if self.rest.is_empty() || is_closed || CLOSING_WORDS.contains(&self.peek_word()) {
                 self.doubt_if(condition != Condition::Always);
                 return Some(list);
             }
-            let mut pipeline = self.pipeline(condition)?;
+            let mut pipeline = self.pipeline(condition, starts_line)?;
             condition = Condition::Always;
             if self.eat("&&") {
                 condition = Condition::OnSuccess;
@@ -91,7 +95,7 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn pipeline(&mut self, condition: Condition) -> Option<Pipeline<'t>> {
+    fn pipeline(&mut self, condition: Condition, starts_line: bool) -> Option<Pipeline<'t>> {
         let mut is_negated = false;
         while self.eat_word("!") {
             self.doubt_if(is_negated);
@@ -104,6 +108,7 @@ impl<'t> Parser<'t> {
         }
         Some(Pipeline {
             condition,
+            starts_line,
             is_negated,
             is_background: false,
             commands,
@@ -121,9 +126,7 @@ impl<'t> Parser<'t> {
         } else if self.eat_word("if") {
             self.if_command()?
         } else if self.eat_word("while") || self.eat_word("until") {
-            let mut list = self.list_until("do")?;
-            list.extend(self.list_until("done")?);
-            Body::Loop(list)
+            Body::Loop(self.list_until("do")?, self.list_until("done")?)
         } else if self.eat_word("for") {
             self.for_command()?
         } else if self.eat_word("case") {
@@ -136,9 +139,13 @@ impl<'t> Parser<'t> {
         } else {
             return self.simple_command();
         };
-        let mut redirects = Vec::new();
-        while self.redirect(&mut redirects)? {}
-        Some(Command { body, redirects })
+        let (mut redirects, mut redirects_output) = (Vec::new(), false);
+        while self.redirect(&mut redirects, &mut redirects_output)? {}
+        Some(Command {
+            body,
+            redirects,
+            redirects_output,
+        })
     }
 
     /// Parses a list and the token that must follow it.
@@ -154,16 +161,18 @@ impl<'t> Parser<'t> {
     }
 
     fn if_command(&mut self) -> Option<Body<'t>> {
-        let mut lists = vec![self.list_until("then")?, self.list()?];
+        let mut branches = vec![(self.list_until("then")?, self.list()?)];
         while self.eat_word("elif") {
-            lists.extend([self.list_until("then")?, self.list()?]);
+            branches.push((self.list_until("then")?, self.list()?));
         }
-        if self.eat_word("else") {
-            lists.push(self.list()?);
-        }
+        let otherwise = if self.eat_word("else") {
+            self.list()?
+        } else {
+            Vec::new()
+        };
         let is_closed = self.eat_word("fi");
         self.doubt_if(!is_closed);
-        Some(Body::Branches(Vec::new(), lists))
+        Some(Body::If(branches, otherwise))
     }
 
     fn for_command(&mut self) -> Option<Body<'t>> {
@@ -198,7 +207,7 @@ impl<'t> Parser<'t> {
         self.doubt_if(!has_subject);
         let (mut words, mut lists) = (vec![self.word()?], Vec::new());
         self.skip_lines()?;
-        let mut has_item = self.eat_word("in");
+        let (mut has_item, mut falls_through) = (self.eat_word("in"), false);
         while has_item {
             self.skip_lines()?;
             if self.peek_word() == "esac" {
@@ -214,11 +223,20 @@ impl<'t> Parser<'t> {
             let has_pattern = self.eat(")") && !expects_word;
             self.doubt_if(!has_pattern);
             lists.push(self.list()?);
-            has_item = self.eat(";;&") || self.eat(";;") || self.eat(";&");
+            let continues = self.eat(";;&") || self.eat(";&");
+            falls_through |= continues;
+            has_item = continues || self.eat(";;");
         }
         let is_closed = self.eat_word("esac");
         self.doubt_if(!is_closed);
-        Some(Body::Branches(words, lists))
+        if !words.iter().skip(1).any(|pattern| is_bare(pattern, "*")) {
+            lists.push(Vec::new());
+        }
+        Some(Body::Case {
+            words,
+            lists,
+            falls_through,
+        })
     }
 
     /// Parses `[[ … ]]`. It can evaluate arithmetic, and dash reads its operators as redirections
@@ -236,7 +254,7 @@ impl<'t> Parser<'t> {
                 self.advance(1);
             }
         }
-        Some(Body::Branches(words, Vec::new()))
+        Some(Body::Test(words))
     }
 
     /// Parses `(( … ))`, which dash runs as two subshells. The tree has that reading unless the
@@ -248,10 +266,7 @@ impl<'t> Parser<'t> {
         if after.starts_with("))") && (inside.contains(['=', '<', '>']) || inside.contains("++")) {
             self.advance(2);
             let (source, is_quoted) = (self.arithmetic()?, true);
-            return Some(Body::Branches(
-                vec![vec![Part::Expansion { source, is_quoted }]],
-                Vec::new(),
-            ));
+            return Some(Body::Test(vec![vec![Part::Expansion { source, is_quoted }]]));
         }
         self.doubt_if(true);
         self.advance(1);
@@ -262,8 +277,14 @@ impl<'t> Parser<'t> {
     fn function(&mut self, name: &Word<'t>) -> Option<Body<'t>> {
         self.eat_empty_parentheses();
         self.skip_lines()?;
+        let start = self.rest;
         let body = self.nested(Self::command)?;
-        Some(Body::Function(literal(name).unwrap_or_default(), Box::new(body)))
+        let text = start.get(..start.len() - self.rest.len())?;
+        Some(Body::Function(
+            literal(name).unwrap_or_default(),
+            Box::new(body),
+            text,
+        ))
     }
 
     fn eat_empty_parentheses(&mut self) -> bool {
@@ -281,10 +302,11 @@ impl<'t> Parser<'t> {
         let (mut assignments, mut words, mut redirects) = (Vec::new(), Vec::<Word<'t>>::new(), Vec::new());
         // In dash, `&>` ends the command, so any words after it are another command.
         let mut has_ended_in_dash = false;
+        let mut redirects_output = false;
         loop {
             self.skip_blanks();
             has_ended_in_dash |= self.rest.starts_with("&>");
-            if self.redirect(&mut redirects)? {
+            if self.redirect(&mut redirects, &mut redirects_output)? {
                 continue;
             }
             if !self.is_at_word() {
@@ -293,7 +315,10 @@ impl<'t> Parser<'t> {
             self.doubt_if(has_ended_in_dash);
             // The reserved word `time` can precede a compound command.
             let is_timed = matches!(words.as_slice(), [word] if is_bare(word, "time"));
-            if is_timed && matches!(self.peek_word(), "{" | "for" | "while" | "if") {
+            if is_timed
+                && (matches!(self.peek_word(), "{" | "for" | "while" | "until" | "if" | "case")
+                    || is_assignment(&[Part::Bare(self.peek_word())]))
+            {
                 return self.nested(Self::command);
             }
             let mut word = self.word()?;
@@ -318,7 +343,11 @@ impl<'t> Parser<'t> {
             }
             _ => Body::Simple { assignments, words },
         };
-        Some(Command { body, redirects })
+        Some(Command {
+            body,
+            redirects,
+            redirects_output,
+        })
     }
 
     /// Parses the elements of `name=(…)`, if there are any, as a value that is not computed.
@@ -331,14 +360,14 @@ impl<'t> Parser<'t> {
             let is_closed = self.eat(")");
             self.doubt_if(!is_closed);
             self.lower_if(Clarity::Inexact, true);
-            let (source, is_quoted) = (Source::Computed(elements), true);
+            let (source, is_quoted) = (Source::Array(elements), true);
             assignment.push(Part::Expansion { source, is_quoted });
         }
         Some(())
     }
 
     /// Parses a redirection if one follows, and returns whether it did.
-    fn redirect(&mut self, redirects: &mut Vec<Redirect<'t>>) -> Option<bool> {
+    fn redirect(&mut self, redirects: &mut Vec<Redirect<'t>>, redirects_output: &mut bool) -> Option<bool> {
         const OPERATORS: [&str; 12] = [
             "<<<", "<<-", "<<", "<&", "<>", "<", "&>>", "&>", ">>", ">&", ">|", ">",
         ];
@@ -357,6 +386,7 @@ impl<'t> Parser<'t> {
         // Only Bash accepts a descriptor with several digits. The analysis assumes that input
         // redirections apply to the standard input.
         self.doubt_if(digits > 1 || digits == 1 && operator.starts_with('<') && !self.rest.starts_with('0'));
+        *redirects_output |= self.rest.starts_with(['1', '>', '&']);
         self.advance(digits + operator.len());
         // In zsh, `>!` overwrites the file in the next word.
         let is_forced = self.eat("!");

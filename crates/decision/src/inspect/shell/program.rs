@@ -4,7 +4,7 @@ use super::arguments::{Group, Invocation, assign_roles};
 use super::data::{Behavior, Entry, Output, Role, Trust};
 use super::files::Use;
 use super::flow::State;
-use super::value::{Certainty, Origin, Value};
+use super::value::{Certainty, Origin, Value, known_parts};
 use super::{Analyzer, specific_risks};
 
 use crate::inspector_signal::{Signal, Signals};
@@ -103,6 +103,9 @@ impl Analyzer<'_> {
                 this.nested(|this| this.run_guess(program, arguments))
             })?;
         }
+        // A name that is not known can be that of a built-in command, and `a[0]=b` is an assignment.
+        let may_change_shell =
+            program.is_unknown() && !program.text.contains('/') || program.text.contains('=');
         let directory = program.text.rsplit_once('/').map(|(directory, _)| directory);
         let is_file = directory.is_some_and(|directory| !SYSTEM_DIRECTORIES.contains(&directory));
         // The highest trust, and the trust of a program without an entry.
@@ -130,7 +133,7 @@ impl Analyzer<'_> {
                 Trust::None
             };
             (trust, trust)
-        } else if is_tool || self.functions.contains(&program.text) {
+        } else if is_tool {
             (Trust::Workspace, Trust::Workspace)
         } else {
             // On most systems, `LS` is not `ls`, and `ls2` is not a version of it.
@@ -168,7 +171,18 @@ impl Analyzer<'_> {
         if entry.is_none() && default == Trust::None {
             self.search_arguments(arguments)?;
         }
-        self.nested(|this| this.call(line, &invocation, &behavior, input, entry.is_some()))
+        let before = self.state.clone();
+        let mut output =
+            self.nested(|this| this.call(line, &invocation, &behavior, input, entry.is_some()))?;
+        if may_change_shell {
+            self.run_unknown_code()?;
+        }
+        // Another spelling, such as `/usr/bin/cd`, is not the built-in command.
+        if !self.data.programs.subcommands.contains_key(&program.text) {
+            self.merge(&before)?;
+            output.guess_if(is_file || directory.is_none());
+        }
+        Some(output)
     }
 
     /// Finds the risks that a command has if the shell expands its name as an alias.
@@ -183,19 +197,16 @@ impl Analyzer<'_> {
         let script: String = std::iter::once(text.clone()).chain(quoted).collect();
         self.search_for(specific_risks(), |this| this.script(&script, input))?;
         self.aliases.insert(name, text);
-        Some(())
+        self.state.is_volatile = true;
+        self.run_unknown_code()
     }
 
     fn run_guess(&mut self, program: &Value, arguments: &[Value]) -> Option<Value> {
-        let known_parts = program
-            .text
-            .split("${")
-            .map(|part| part.split_once('}').map_or(part, |(_, after)| after));
         let is_haltgate = program.origin.has(Origin::HALTGATE);
         let name: String = if is_haltgate {
             "haltgate".into()
         } else {
-            known_parts.collect()
+            known_parts(&program.text)
         };
         let name = (!name.is_empty()).then(|| Value::new(name, Certainty::Exact));
         self.run(
@@ -251,7 +262,9 @@ impl Analyzer<'_> {
         if is_shell && self.written.contains_key(file.file_name()) {
             // Without its entry, a script that runs itself is not analyzed again.
             let entry = self.written.remove_entry(file.file_name());
-            self.search_for(specific_risks(), |this| this.script(&contents.text, None))?;
+            self.search_for(specific_risks(), |this| {
+                this.in_new_shell(&[], &contents.text, None)
+            })?;
             self.written.extend(entry);
         }
         let is_stream = file.text.starts_with("/dev/") || file.text.starts_with("/proc/");
@@ -323,13 +336,19 @@ impl Analyzer<'_> {
         if call.has_role(&Role::Assign) && call.groups.len() > 1 {
             self.state.variables = before.variables;
         }
+        self.apply_effect(&call)?;
         let is_listed = self.is_command_listed(line, &call.spelled)?;
         self.record(call.trust, is_listed);
         let mut output = match call.output.take() {
             Some(output) => output,
-            None if call.has_role(&Role::Search) => search_results(&call),
+            None if call.has_role(&Role::Search) && behavior.output.is_none() => search_results(&call),
             None => self.output(behavior.output, invocation.operands(), input)?,
         };
+        // Options can change the text, or send it elsewhere.
+        output.guess_if(
+            matches!(behavior.output, Some(Output::Input | Output::Format)) && !invocation.options.is_empty(),
+        );
+        call.origin.remove(Origin::GUESS);
         output.origin.add(call.origin);
         Some(output)
     }
@@ -376,7 +395,7 @@ pub(super) fn search_results(call: &Call<'_>) -> Value {
     let mut results = if roots.is_empty() {
         Value::new("./*", Certainty::Likely)
     } else {
-        Value::join(&roots)
+        Value::join(&roots).with_text(Vec::from_iter(roots.iter().map(|root| root.text.as_str())).join("\n"))
     };
     results.has_wildcard = true;
     results.origin = call.origin;

@@ -1,8 +1,12 @@
 //! Judges each argument of a command according to its role.
 
-use super::data::{self, Output, Role, Trust};
+mod items;
+
+use super::data::{self, Effect, Output, Role, Syntax, Trust};
 use super::files::Use;
-use super::program::{Call, search_results};
+use super::flow::merge_directories;
+use super::parse::from_windows;
+use super::program::Call;
 use super::value::{Certainty, Origin, UNKNOWN, Value};
 use super::{Analyzer, specific_risks};
 use crate::inspect::file_path::Location;
@@ -11,6 +15,15 @@ use crate::inspector_signal::Signal;
 impl Analyzer<'_> {
     pub(super) fn apply_roles<'c>(&mut self, call: &mut Call<'c>) -> Option<()> {
         let invocation = call.invocation;
+        if call.behavior.effect == Some(Effect::ClearEnvironment) {
+            self.change_variables(|_, variable| variable.is_exported = false)?;
+        }
+        if call.has_role(&Role::Chdir) {
+            merge_directories(&mut self.earlier_directories, &self.state.directories);
+        }
+        if invocation.entries().any(|entry| entry.names_revisions) {
+            self.files_in_revisions(call)?;
+        }
         // These change the meaning of the other arguments, wherever they appear.
         call.values_with(&Role::Cwd)
             .try_for_each(|directory| self.change_directory(directory))?;
@@ -74,7 +87,8 @@ impl Analyzer<'_> {
                 self.risks.insert_if(Signal::ShellTooComplex, is_interactive);
                 let input = input.clone().into_likely();
                 if role.is_code() {
-                    let output = self.on_host(invocation.entry, |this| this.code(role, &input, None))?;
+                    let code = self.in_posix_syntax(call, role, &input);
+                    let output = self.on_host(invocation.entry, |this| this.code(role, &code, &[], None))?;
                     call.output = Some(output);
                 } else {
                     self.unresolved_if(true);
@@ -170,14 +184,21 @@ impl Analyzer<'_> {
             }
             Role::Chdir => self.change_directory(value)?,
             Role::Execute => self.script_file(call, value)?,
-            Role::Assign => self.assignment(value, true, true)?,
+            Role::Assign => self.declare(
+                value,
+                call.behavior
+                    .effect
+                    .filter(|effect| *effect != Effect::ClearEnvironment),
+            )?,
+            Role::Variable if call.behavior.effect == Some(Effect::Unset) => self.unset(&value.text)?,
             Role::Variable => {
                 // A loop that reads the results of a search gets one of them.
                 let result = call
                     .input
-                    .filter(|input| input.origin.has(Origin::SEARCH) && !input.text.contains(' '));
+                    .filter(|input| input.origin.has(Origin::SEARCH) && !input.text.contains([' ', '\n']));
                 let mut contents = result.cloned().unwrap_or_else(Value::unknown);
                 contents.origin = call.origin;
+                contents.origin.remove(Origin::GUESS);
                 self.assign(&value.text, contents, false, true)?;
             }
             Role::Url => {
@@ -322,100 +343,91 @@ impl Analyzer<'_> {
     }
 
     fn run_code(&mut self, call: &mut Call<'_>, role: &Role, code: &Value) -> Option<()> {
+        let arguments = Vec::from_iter(call.values_with(&Role::Args).cloned());
+        let code = self.in_posix_syntax(call, role, code);
+        let is_trap = matches!(call.behavior.effect, Some(Effect::Trap | Effect::ExitTrap));
         let output = self.on_host(call.invocation.entry, |this| {
-            if *role != Role::Shell {
-                return this.code(role, code, call.input);
+            if is_trap {
+                this.in_subshell(|this| this.code(&Role::Eval, &code, &[], None))?;
+                return Some(Value::unknown());
             }
-            this.in_subshell(|this| {
-                for (index, value) in call.values_with(&Role::Args).enumerate().take(10) {
-                    this.set_variable(&index.to_string(), value.clone())?;
-                }
-                let all = Value::join(call.values_with(&Role::Args).skip(1));
-                if !all.text.is_empty() {
-                    this.set_variable("@", all)?;
-                }
-                this.code(role, code, call.input)
-            })
+            this.code(role, &code, &arguments, call.input)
         })?;
         call.output = Some(output);
         Some(())
+    }
+
+    /// Translates the code of a Windows shell, and returns any other code unchanged.
+    fn in_posix_syntax(&mut self, call: &Call<'_>, role: &Role, code: &Value) -> Value {
+        let is_windows = *role == Role::Shell && call.invocation.syntax() == Syntax::Windows;
+        self.unresolved_if(is_windows);
+        if is_windows {
+            code.with_text(from_windows(&code.text))
+        } else {
+            code.clone()
+        }
     }
 
     /// Judges the command that a wrapper runs.
-    fn inner_command(&mut self, call: &mut Call<'_>, role: &Role, mut line: Vec<Value>) -> Option<()> {
-        let (entry, mut input) = (call.invocation.entry, call.input);
-        let placeholder = call
-            .values_with(&Role::Placeholder)
-            .next()
-            .map(|value| value.text.as_str());
-        let items = if entry.appends_input {
-            Some(input.take().cloned().unwrap_or_else(Value::unknown).into_likely())
-        } else {
-            let searches = call.has_role(&Role::Search)
-                || line.iter().any(|word| word.text.contains("{}")) && call.has_role(&Role::Delete);
-            searches.then(|| search_results(call))
-        };
-        if let Some(mut items) = items {
-            let names = call
-                .values_with(&Role::Text)
-                .filter(|_| !entry.appends_input)
-                .collect::<Vec<_>>();
-            for name in names {
-                let is_secret = self.mention_risks(&name.text)?.has(Signal::PathSecret);
-                items.origin.add_if(Origin::SECRET_SEARCH, is_secret);
-            }
-            // The input selects the files, in the same way as a search does.
-            items.origin.add_if(Origin::SEARCH, items.is_unknown());
-            items.may_split = true;
-            let placeholder = placeholder.filter(|text| !text.is_empty()).unwrap_or("{}");
-            let appends = entry.appends_input && !line.iter().any(|word| word.text.contains(placeholder));
-            self.inexact_if(entry.appends_input && !appends);
-            line = self.substitute(line, placeholder, &items, appends)?;
+    fn inner_command(&mut self, call: &mut Call<'_>, role: &Role, line: Vec<Value>) -> Option<()> {
+        let entry = call.invocation.entry;
+        let input = call.input.filter(|_| !entry.appends_input);
+        let mut output = Value::default();
+        for line in self.command_lines(call, line)? {
+            output.append(&self.on_host(entry, |this| {
+                // If an unknown option takes a value, the command starts one word later.
+                if call.invocation.doubtful_word.is_some() {
+                    this.search_for(specific_risks(), |this| {
+                        this.run(line.get(1..).unwrap_or_default(), None, false)
+                    })?;
+                }
+                // `parallel` passes its command to a shell.
+                if entry.appends_input && call.is_untrusted() {
+                    this.code(&Role::Program, &Value::join(&line), &[], None)?;
+                }
+                // Only some wrappers call functions, or run the command in the current shell.
+                if line.first().is_some_and(|name| this.is_function(name)) {
+                    this.optional(|this| this.run_function_or_program(&line, input))?;
+                }
+                this.optional(|this| this.run(&line, input, *role == Role::Tool))
+            })?);
         }
-        let output = self.on_host(entry, |this| {
-            // If an unknown option takes a value, the command starts one word later.
-            if call.invocation.doubtful_word.is_some() {
-                this.search_for(specific_risks(), |this| {
-                    this.run(line.get(1..).unwrap_or_default(), None, false)
-                })?;
-            }
-            // Only some wrappers run the command in the current shell.
-            this.optional(|this| this.run(&line, input, *role == Role::Tool))
-        })?;
+        output.guess_if(entry.appends_input || call.has_role(&Role::Search));
         call.output = Some(output);
         Some(())
     }
 
-    /// Replaces a placeholder in a command line with each word of `items`, or appends the words.
-    fn substitute(
-        &mut self,
-        line: Vec<Value>,
-        placeholder: &str,
-        items: &Value,
-        appends: bool,
-    ) -> Option<Vec<Value>> {
-        let words: Vec<_> = items
-            .text
-            .split_whitespace()
-            .map(|text| items.with_text(text.trim_matches(['"', '\''])))
-            .collect();
-        self.inexact_if(words.is_empty());
-        let mut result = Vec::new();
-        for word in line {
-            if !word.text.contains(placeholder) {
-                result.push(word);
+    /// Reports the secret files in arguments such as `HEAD:.env`, `:0:.env` and `:(top).env`.
+    fn files_in_revisions(&mut self, call: &Call<'_>) -> Option<()> {
+        let options = call
+            .invocation
+            .options
+            .iter()
+            .filter(|option| option.spec.is_none());
+        let undescribed = call
+            .values_with(&Role::Text)
+            .filter(|_| call.is_untrusted())
+            .chain(options.flat_map(|option| &option.values));
+        let input = call.input.filter(|_| call.behavior.stdin == Some(Role::Text));
+        let names = call
+            .values_with(&Role::Read)
+            .chain(undescribed)
+            .map(|value| value.text.as_str());
+        for name in names.chain(input.into_iter().flat_map(|input| input.text.lines())) {
+            if [":!", ":^", ":(exclude"]
+                .iter()
+                .any(|start| name.starts_with(start))
+            {
                 continue;
             }
-            for item in &words {
-                self.fuel
-                    .take(word.text.len() + word.text.matches(placeholder).count() * item.text.len() + 16)?;
-                let mut replaced = item.with_text(word.text.replace(placeholder, &item.text));
-                replaced.certainty = replaced.certainty.max(word.certainty);
-                result.push(replaced);
+            let path = name.rsplit([':', ')']).next()?.trim_start_matches('/');
+            // Git expands wildcards and escapes itself, and its `*` also matches a leading dot.
+            for path in [path.replace('\\', ""), path.replace('*', "")] {
+                let is_secret = self.mention_risks(&format!("./{path}"))?.has(Signal::PathSecret);
+                self.risks.insert_if(Signal::ShellSecretPath, is_secret);
             }
         }
-        result.extend(words.into_iter().filter(|_| appends));
-        Some(result)
+        Some(())
     }
 }
 

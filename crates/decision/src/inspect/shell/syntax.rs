@@ -1,7 +1,6 @@
 //! The syntax tree of a shell script.
 //!
-//! The tree keeps only what the analysis needs. For example, `if` and `case` are both a list of
-//! parts that may or may not run.
+//! The tree keeps only what the analysis needs. For example, `while` and `until` are the same.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -29,6 +28,8 @@ pub(super) type List<'t> = Vec<Pipeline<'t>>;
 /// Commands that are connected by pipes.
 pub(super) struct Pipeline<'t> {
     pub condition: Condition,
+    /// Whether the pipeline is on a new line and does not continue `&&` or `||`.
+    pub starts_line: bool,
     pub is_negated: bool,
     pub is_background: bool,
     pub commands: Vec<Command<'t>>,
@@ -47,6 +48,8 @@ pub(super) enum Condition {
 pub(super) struct Command<'t> {
     pub body: Body<'t>,
     pub redirects: Vec<Redirect<'t>>,
+    /// Whether one of the redirections applies to the standard output.
+    pub redirects_output: bool,
 }
 
 pub(super) enum Body<'t> {
@@ -57,13 +60,23 @@ pub(super) enum Body<'t> {
     },
     Subshell(List<'t>),
     Group(List<'t>),
-    /// `if`, `case`, `[[ … ]]` or `(( … ))`: words that are expanded, and lists that may run.
-    Branches(Vec<Word<'t>>, Vec<List<'t>>),
+    /// The words of `[[ … ]]` or `(( … ))`.
+    Test(Vec<Word<'t>>),
+    /// The conditions with their lists, and the list after `else`.
+    If(Vec<(List<'t>, List<'t>)>, List<'t>),
+    /// One of the lists runs, or several if the command falls through. The last list is empty if it is
+    /// possible that no pattern matches.
+    Case {
+        words: Vec<Word<'t>>,
+        lists: Vec<List<'t>>,
+        falls_through: bool,
+    },
     /// The condition and the body of `while` or `until`.
-    Loop(List<'t>),
+    Loop(List<'t>, List<'t>),
     /// The variable, the words and the body of `for`.
     For(&'t str, Vec<Word<'t>>, List<'t>),
-    Function(String, Box<Command<'t>>),
+    /// The name, the body and the text of the body.
+    Function(String, Box<Command<'t>>, &'t str),
 }
 
 pub(super) enum Redirect<'t> {
@@ -99,8 +112,14 @@ pub(super) enum Source<'t> {
     /// `<(…)` or `>(…)`.
     Process(List<'t>),
     /// `${name:-word}` and similar forms, whose value is the variable's if it is set.
-    Default(&'t str, Word<'t>),
-    /// A value that is not computed, such as `$((…))`, with the expansions inside it.
+    Default {
+        name: &'t str,
+        operator: &'t str,
+        word: Word<'t>,
+    },
+    /// The elements of `name=(…)`.
+    Array(Word<'t>),
+    /// A value that is not computed, such as `$((…))`, with the text inside it.
     Computed(Word<'t>),
 }
 
@@ -149,8 +168,19 @@ fn collect_command(command: &Command<'_>, found: &mut Vec<SimpleCommand>) -> Opt
             found.extend((!words.is_empty()).then(|| words.iter().map(|word| literal(word)).collect()));
             collect_words(assignments.iter().chain(words), found)?;
         }
-        Body::Subshell(list) | Body::Group(list) | Body::Loop(list) => collect_list(list, found)?,
-        Body::Branches(words, lists) => {
+        Body::Subshell(list) | Body::Group(list) => collect_list(list, found)?,
+        Body::Loop(condition, list) => {
+            collect_list(condition, found)?;
+            collect_list(list, found)?;
+        }
+        Body::Test(words) => collect_words(words, found)?,
+        Body::If(branches, otherwise) => {
+            let lists = branches.iter().flat_map(|(condition, list)| [condition, list]);
+            lists
+                .chain([otherwise])
+                .try_for_each(|list| collect_list(list, found))?;
+        }
+        Body::Case { words, lists, .. } => {
             collect_words(words, found)?;
             lists.iter().try_for_each(|list| collect_list(list, found))?;
         }
@@ -158,7 +188,7 @@ fn collect_command(command: &Command<'_>, found: &mut Vec<SimpleCommand>) -> Opt
             collect_words(words, found)?;
             collect_list(list, found)?;
         }
-        Body::Function(_, body) => collect_command(body, found)?,
+        Body::Function(_, body, _) => collect_command(body, found)?,
     }
     let targets = command.redirects.iter().filter_map(|redirect| match redirect {
         Redirect::Read(word)
@@ -181,7 +211,9 @@ fn collect_words<'w, 't: 'w>(
             Source::Variable(_) => Some(()),
             Source::Command(list) | Source::Process(list) => collect_list(list, found),
             Source::Backquoted(text) => simple_commands(text).map(|inner| found.extend(inner)),
-            Source::Default(_, word) | Source::Computed(word) => collect_words([word], found),
+            Source::Default { word, .. } | Source::Array(word) | Source::Computed(word) => {
+                collect_words([word], found)
+            }
         },
     })
 }

@@ -43,6 +43,8 @@ impl Origin {
     pub const HALTGATE: Self = Self(32);
     /// A shell that runs the commands in its unknown input.
     pub const INTERACTIVE_SHELL: Self = Self(64);
+    /// Output that may or may not be printed. Its text serves only to find risks.
+    pub const GUESS: Self = Self(128);
 
     pub fn has(self, other: Self) -> bool {
         self.0 & other.0 != 0
@@ -50,6 +52,10 @@ impl Origin {
 
     pub fn add(&mut self, other: Self) {
         self.0 |= other.0;
+    }
+
+    pub fn remove(&mut self, other: Self) {
+        self.0 &= !other.0;
     }
 
     pub fn add_if(&mut self, other: Self, condition: bool) {
@@ -98,6 +104,26 @@ impl Value {
         self.origin.add(other.origin);
     }
 
+    /// Marks the text as a [guess](Origin::GUESS), unless there is none.
+    pub fn guess_if(&mut self, condition: bool) {
+        if condition && !self.text.is_empty() {
+            self.certainty = Certainty::Unknown;
+            self.origin.add(Origin::GUESS);
+        }
+    }
+
+    /// Makes this output also cover `other`, with each alternative on its own line.
+    pub fn add_alternative(&mut self, other: &Self) {
+        if self.text == other.text {
+            return self.append(&other.with_text(""));
+        }
+        if !self.text.is_empty() && !self.text.ends_with('\n') {
+            self.text.push('\n');
+        }
+        self.append(other);
+        self.guess_if(true);
+    }
+
     /// Returns the value with a certainty of at most `Likely`.
     pub fn into_likely(mut self) -> Self {
         self.certainty = self.certainty.max(Certainty::Likely);
@@ -121,4 +147,14 @@ impl Value {
     pub fn file_name(&self) -> &str {
         self.text.rsplit(['/', '\\']).next().unwrap_or_default()
     }
+}
+
+/// Returns text without its unknown parts.
+pub(super) fn known_parts(text: &str) -> String {
+    let mut parts = text.split("${");
+    let first = parts.next();
+    first
+        .into_iter()
+        .chain(parts.map(|part| part.split_once('}').map_or(part, |(_, after)| after)))
+        .collect()
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::{
-    Behavior, Data, Entry, Language, LanguageRule, Operands, OptionSpec, Options, Output, PROGRAM_FILES,
-    Role, Rule, Syntax, Term, Test, Trust, Variables,
+    Behavior, Data, Effect, Entry, Language, LanguageRule, Operands, OptionSpec, Options, Output,
+    PROGRAM_FILES, Role, Rule, Syntax, Term, Test, Trust, Variables,
 };
 use crate::inspector_signal::{Signal, Signals};
 
@@ -26,6 +26,7 @@ struct EntryText {
     rules: Vec<RuleText>,
     stdin: Option<String>,
     output: Option<Output>,
+    effect: Option<Effect>,
     syntax: Option<Syntax>,
     #[serde(default)]
     remote: bool,
@@ -33,6 +34,10 @@ struct EntryText {
     appends_input: bool,
     #[serde(default)]
     stops_processes: bool,
+    #[serde(default)]
+    keeps_assignments: bool,
+    #[serde(default)]
+    names_revisions: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -49,6 +54,7 @@ struct RuleText {
     operands: Option<String>,
     stdin: Option<String>,
     output: Option<Output>,
+    effect: Option<Effect>,
 }
 
 #[derive(Default, Deserialize)]
@@ -67,6 +73,7 @@ struct VariablesText {
     harmless: String,
     r#unsafe: String,
     secret: String,
+    automatic: String,
 }
 
 /// Parses all files. The error has one line for each invalid entry.
@@ -116,6 +123,7 @@ pub(super) fn load() -> Result<Data, String> {
             harmless: words(variables.harmless),
             dangerous: words(variables.r#unsafe),
             secret: words(variables.secret),
+            automatic: words(variables.automatic),
         },
     })
 }
@@ -137,11 +145,14 @@ fn insert(entry: &mut Entry, words: &[&str], new: &Entry) -> Result<(), String> 
     entry.is_remote |= new.is_remote;
     entry.appends_input |= new.appends_input;
     entry.stops_processes |= new.stops_processes;
+    entry.keeps_assignments |= new.keeps_assignments;
+    entry.names_revisions |= new.names_revisions;
     entry.behavior.risks |= new.behavior.risks;
     set_once("trust", &mut entry.behavior.trust, &new.behavior.trust)?;
     set_once("operands", &mut entry.behavior.operands, &new.behavior.operands)?;
     set_once("stdin", &mut entry.behavior.stdin, &new.behavior.stdin)?;
     set_once("output", &mut entry.behavior.output, &new.behavior.output)?;
+    set_once("effect", &mut entry.behavior.effect, &new.behavior.effect)?;
     set_once("other_options", &mut entry.other_options, &new.other_options)?;
     set_once("syntax", &mut entry.syntax, &new.syntax)
 }
@@ -195,6 +206,7 @@ impl Loader {
                 operands: text.operands,
                 stdin: text.stdin,
                 output: text.output,
+                effect: text.effect,
                 ..RuleText::default()
             })?,
             options: Vec::from_iter((!options.is_empty()).then(|| Arc::new(options))),
@@ -203,6 +215,8 @@ impl Loader {
             is_remote: text.remote,
             appends_input: text.appends_input,
             stops_processes: text.stops_processes,
+            keeps_assignments: text.keeps_assignments,
+            names_revisions: text.names_revisions,
             ..Entry::default()
         })
     }
@@ -254,6 +268,7 @@ impl Loader {
             operands: text.operands.map(|roles| self.operands(&roles)).transpose()?,
             stdin: text.stdin.map(|role| self.role(&role)).transpose()?,
             output: text.output,
+            effect: text.effect,
         })
     }
 

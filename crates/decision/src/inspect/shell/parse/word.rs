@@ -134,13 +134,18 @@ impl<'t> Parser<'t> {
         let is_ordinary = name == "#"
             || self
                 .rest
-                .starts_with([':', '-', '+', '?', '#', '%', '/', '^', ',', '[']);
-        let assigns = self.rest.starts_with(":=") || self.rest.starts_with("::=");
+                .starts_with([':', '=', '-', '+', '?', '#', '%', '/', '^', ',', '[']);
+        let assigns = self.rest.starts_with("::=");
         self.doubt_if(name.is_empty() || name == "!" || !is_ordinary || assigns);
         self.lower_if(Clarity::Inexact, true);
-        let has_default = self.eat(":-") || self.eat("-");
-        let is_required = !has_default && (self.eat(":?") || self.eat("?"));
+        let operator = [":-", "-", ":=", "=", ":?", "?"]
+            .into_iter()
+            .find(|operator| self.eat(operator));
         let mut word = Vec::new();
+        // `${name[0]:=word}` assigns to the variable, as arithmetic with the same text would.
+        if operator.is_none() && self.rest.starts_with('[') {
+            word.push(Part::Quoted(name.into()));
+        }
         loop {
             let end = self.rest.find(['}', '\'', '"', '\\', '$', '`']);
             word.push(Part::Quoted(self.advance(end.unwrap_or(self.rest.len())).into()));
@@ -155,10 +160,9 @@ impl<'t> Parser<'t> {
                 self.quote_or_expansion(&mut word)?;
             }
         }
-        Some(match (has_default, is_required) {
-            (true, _) => Source::Default(name, word),
-            (_, true) if word.len() == 1 => Source::Variable(name),
-            _ => Source::Computed(word),
+        Some(match operator {
+            Some(operator) => Source::Default { name, operator, word },
+            None => Source::Computed(word),
         })
     }
 
@@ -170,6 +174,7 @@ impl<'t> Parser<'t> {
         while open > 0 && !self.rest.is_empty() {
             let end = self.rest.find(['(', ')', '$', '`']);
             let text = self.advance(end.unwrap_or(self.rest.len()));
+            word.extend([Part::Quoted(text.into()), Part::Quoted(" ".into())]);
             let is_numeric = text.chars().all(|c| c.is_ascii_digit() || " +-*/%".contains(c));
             self.lower_if(Clarity::Inexact, !is_numeric);
             self.doubt_if(text.contains(['\'', '"', '\\', '[', '\n', '#']));
