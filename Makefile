@@ -204,6 +204,17 @@ bench-report: ## Produce the tables and the chart of the last `make bench` from 
 score-presets: build ## Measure the error rates of the presets; CASES names another data directory.
 	@scripts/score-presets $(CARGO_TARGET_DIR)/debug/haltgate $(CASES)
 
+.PHONY: bench-commands
+bench-commands: setup-build ## Search for a tenant's slowest command; DURATION replaces 600 seconds.
+	@$(CARGO) test --locked --release --package haltgate-state-machine --test command_cost -- \
+	  --ignored --nocapture
+
+.PHONY: bench-flood
+bench-flood: release setup-test ## Time the kill switch while a tenant floods a cluster with expensive calls.
+	@HALTGATE_BIN=$(CARGO_TARGET_DIR)/release/haltgate UV_PYTHON_DOWNLOADS=never \
+	  uv run --quiet --no-project --with './sdk/python[test]' \
+	  python -B -m pytest -qs sdk/python/tests/integration/benchmark_flood.py
+
 .PHONY: bench-embedded
 bench-embedded: setup-build ## Measure the time of a verdict in the embedded Rust library.
 	@$(CARGO) bench --locked --package haltgate-embedded --bench verdict

@@ -53,6 +53,10 @@ pub struct CallMetadata<'f> {
     pub guards: Vec<Digest>,
     /// The model that the agent named for the call.
     pub model: Option<&'f str>,
+    /// That name without the prefix of the model's provider, if it has that prefix.
+    pub unprefixed_model: Option<&'f str>,
+    /// The other names that the price table gave the model.
+    pub model_aliases: Vec<String>,
     /// The agent's estimate of the call's token usage.
     pub estimated_tokens: Option<u64>,
     /// The version of the argument inspectors, or 0 if no guard inspects arguments.
@@ -283,7 +287,7 @@ maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
-        22 hosted_tools,
+        22 hosted_tools, 9 unprefixed_model, 10 model_aliases,
         50 proposal, 80 proposal_summary,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.

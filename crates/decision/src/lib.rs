@@ -127,8 +127,9 @@ pub use value::id::{
     AgentId, ApprovalId, AttemptToken, CredentialId, GuardId, IdError, KeyId, Keyword, MeterName,
     OrganizationId, RequestId, RuleId, SessionId, SessionKey, ToolName,
 };
+pub use value::model_aliases::ModelAliases;
 pub use value::money::{Limit, NanoUsd, PerBillion};
 pub use value::time::{DurationNs, Timestamp};
 pub use value::time_zone::TimeZone;
-pub use value::wildcard_pattern::{Pattern, ToolPattern};
+pub use value::wildcard_pattern::{MatchCost, Pattern, ToolPattern};
 pub use verdict::{DenyReason, HaltScope, Reason, ReasonClass, Verdict};

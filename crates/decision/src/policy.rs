@@ -49,7 +49,7 @@ use crate::session_labels::Labels;
 use crate::tool_catalog::{LEVEL_MAX, Tool};
 use crate::value::id::{Keyword, RuleId, ToolName};
 use crate::value::money::NanoUsd;
-use crate::value::wildcard_pattern::{Pattern, ToolPattern};
+use crate::value::wildcard_pattern::{MatchCost, Pattern, ToolPattern};
 use crate::work_limit::Fuel;
 
 /// The maximum number of rules in a guard. [`Hits`] has one bit for each.
@@ -67,8 +67,13 @@ pub const RULE_MESSAGE_MAX: usize = 512;
 
 /// Evaluates rules whose only conditions are tools, tags and predicates.
 pub fn evaluate(rules: &[Rule], call: &CallInput<'_>) -> Matched {
-    Hits::evaluate_call(rules, call, &CallContext::default(), &mut Fuel::default())
-        .effects(rules, call.params.is_some())
+    Hits::evaluate_call(
+        rules,
+        call,
+        &CallContext::default(),
+        &mut Fuel::for_params(call.params),
+    )
+    .effects(rules, call.params.is_some())
 }
 
 crate::stored! {
@@ -414,6 +419,9 @@ impl Rule {
         if !(self.stops_calls() || self.affects_level()) || self.ignore_unresolved == Some(true) {
             return false;
         }
+        if fuel.take_for_condition(self.pattern_steps(call, risks)).is_none() {
+            return true;
+        }
         let mut may_match = |assumed: Signals| {
             let signals = context.signals | assumed;
             self.call_conditions_met(call, &CallContext { signals, ..*context }, fuel) != Some(false)
@@ -435,6 +443,7 @@ impl Rule {
         context: &CallContext<'_>,
         fuel: &mut Fuel,
     ) -> Option<bool> {
+        fuel.take_for_condition(self.pattern_steps(call, context.signals))?;
         if !self.applies_to(call.tool) || !self.tags.iter().all(|tag| tag.matches(call.tags)) {
             return Some(false);
         }
@@ -448,13 +457,29 @@ impl Rule {
             return (is_fully_scanned || patterns.iter().all(is_tool_signal)).then_some(false);
         }
         for predicate in &self.when {
-            if !predicate.evaluate(call.params?)? {
+            if !predicate.evaluate(call.params?, fuel)? {
                 return Some(false);
             }
         }
         self.expr
             .as_ref()
             .map_or(Some(true), |expr| expr.evaluate(call, context, fuel))
+    }
+
+    /// Estimates the steps to match the rule's patterns for tools, tags and signals.
+    fn pattern_steps(&self, call: &CallInput<'_>, signals: Signals) -> usize {
+        let tools: MatchCost = self.tools.iter().map(ToolPattern::cost).sum();
+        let tools = tools
+            .times(call.tool.spelling_count())
+            .steps(call.tool.as_str().len());
+        let tags = self.tags.iter().map(|tag| tag.pattern.cost().steps(TEXT_MAX));
+        let signals = self.signals.iter().flat_map(|patterns| {
+            let cost: MatchCost = patterns.iter().map(Pattern::cost).sum();
+            signals
+                .iter()
+                .map(move |signal| cost.steps(signal.as_str().len()))
+        });
+        tags.chain(signals).fold(tools, usize::saturating_add)
     }
 
     /// Validates the rule.

@@ -14,14 +14,21 @@ pub const CALL_STEPS_MAX: usize = 200_000;
 /// It is enough to scan text in any language and long lists of URLs.
 pub const STEPS_PER_BYTE: usize = 8;
 
+/// How many times more steps the patterns and predicates of rules get than their expressions. They
+/// have their own counter, so that an expensive expression does not make unrelated rules fail.
+const CONDITION_FACTOR: usize = 4;
+
 /// The number of remaining steps, or `None` once they have run out. The default is
 /// [`CALL_STEPS_MAX`].
 #[derive(Debug)]
-pub struct Fuel(Option<usize>);
+pub struct Fuel {
+    steps: Option<usize>,
+    condition_steps: Option<usize>,
+}
 
 impl Default for Fuel {
     fn default() -> Self {
-        Self(Some(CALL_STEPS_MAX))
+        Self::for_params(None)
     }
 }
 
@@ -29,14 +36,25 @@ impl Fuel {
     /// Returns the fuel for one phase of a call with these arguments.
     pub fn for_params(params: Option<&Value<'_>>) -> Self {
         let steps = params.map_or(0, size).saturating_mul(STEPS_PER_BYTE);
-        Self(Some(steps.max(CALL_STEPS_MAX)))
+        let steps = steps.max(CALL_STEPS_MAX);
+        Self {
+            steps: Some(steps),
+            condition_steps: Some(steps.saturating_mul(CONDITION_FACTOR)),
+        }
     }
 
     /// Consumes `steps`. Returns `None` if too few remain, and on every later call.
     #[must_use]
     pub(crate) fn take(&mut self, steps: usize) -> Option<()> {
-        self.0 = self.0?.checked_sub(steps);
-        self.0.map(drop)
+        self.steps = self.steps?.checked_sub(steps);
+        self.steps.map(drop)
+    }
+
+    /// Consumes steps for a rule's patterns or predicates, in the same way as [`take`](Self::take).
+    #[must_use]
+    pub(crate) fn take_for_condition(&mut self, steps: usize) -> Option<()> {
+        self.condition_steps = self.condition_steps?.checked_sub(steps);
+        self.condition_steps.map(drop)
     }
 }
 

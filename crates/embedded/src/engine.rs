@@ -175,9 +175,13 @@ impl State {
         if now >= self.next_heartbeat {
             self.next_heartbeat = now.plus(HEARTBEAT_INTERVAL);
             self.stops.retain(|_, stop| !stop.is_closed());
-            let sessions = self.stops.keys().cloned().collect();
-            self.node
-                .apply(Command::RecordHeartbeats(RecordHeartbeats { sessions }))?;
+            let mut sessions = self.stops.keys().cloned().collect();
+            while let Some(machine::Reply::HeartbeatsLeft(rest)) = self
+                .node
+                .apply(Command::RecordHeartbeats(RecordHeartbeats { sessions }))?
+            {
+                sessions = rest;
+            }
         }
         self.node.fire_timers()
     }

@@ -16,6 +16,7 @@ use crate::row::{Credential, Fault, Read as _, Revoked, Rows};
 use crate::row_overlay::Overlay;
 use crate::step::audit_usage::UsageCounter;
 use crate::step::{command_signature, credential};
+use crate::work_limit::Shares;
 use crate::{op, version};
 
 /// The results of a batch, apart from the row changes, which are left in the overlay.
@@ -46,6 +47,7 @@ pub fn apply<'c, R: Rows>(
 ) -> Result<Applied, Fault> {
     let mut replies = Vec::with_capacity(batch.commands.len());
     let mut ctx = ApplyContext::open(rows, context.into())?;
+    let mut shares = Shares::default();
     let mut usage = UsageCounter::default();
     for (ordinal, command) in (0..).zip(&batch.commands) {
         // The first batch determines the version that the cluster starts with.
@@ -60,7 +62,13 @@ pub fn apply<'c, R: Rows>(
             replies.push(Reply::OtherVersion(active));
             continue;
         }
+        if let Err(refusal) = shares.check(command) {
+            replies.push(Reply::Refused(refusal));
+            continue;
+        }
         ctx.begin(batch, ordinal);
+        ctx.limit_steps();
+        let steps_before = ctx.rows.steps().get();
         let admitted = check_not_revoked(&mut ctx, command);
         let admitted = admitted.and_then(|()| command_signature::check_signature(&mut ctx, command));
         let reply = match admitted.and_then(|()| dispatch(&mut ctx, command)) {
@@ -70,6 +78,7 @@ pub fn apply<'c, R: Rows>(
         };
         ctx.end();
         usage.count(&ctx, command, &reply)?;
+        shares.count(command, ctx.rows.steps().get().saturating_sub(steps_before));
         replies.push(reply);
     }
     usage.save(&mut ctx);

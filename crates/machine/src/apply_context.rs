@@ -23,6 +23,7 @@ use crate::row::{
 use crate::row_overlay::RowsMut;
 use crate::scope::Scope;
 use crate::signed_command;
+use crate::work_limit::{AUDIT_ENTRY_STEPS, COMMAND_STEPS_MAX};
 
 /// The position of a batch in the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,11 +134,14 @@ pub(crate) struct ApplyContext<'t> {
     /// entries.
     deferred_entries: Vec<Entry>,
     events: Vec<Event>,
+    /// The count at which the current command runs out of steps. A restore has no limit.
+    step_limit: usize,
 }
 
 impl<'t> ApplyContext<'t> {
     /// Starts a batch by loading the cluster and chain rows, which `close` saves again.
     pub fn open(rows: &'t mut dyn RowsMut, input: ApplyInput<'t>) -> Result<Self, Fault> {
+        rows.steps().reset();
         let cluster = rows.cluster()?;
         let initialized = cluster.is_some();
         let cluster = cluster.unwrap_or_default();
@@ -161,6 +165,7 @@ impl<'t> ApplyContext<'t> {
             entries: Vec::new(),
             deferred_entries: Vec::new(),
             events: Vec::new(),
+            step_limit: usize::MAX,
         })
     }
 
@@ -224,6 +229,17 @@ impl<'t> ApplyContext<'t> {
     /// Returns the Raft IDs of the voters and learners, in ascending order.
     pub fn members(&self) -> &[u64] {
         self.input.members
+    }
+
+    /// Gives the current command its [steps](crate::work_limit), starting now.
+    pub fn limit_steps(&mut self) {
+        self.step_limit = self.rows.steps().get().saturating_add(COMMAND_STEPS_MAX);
+    }
+
+    /// Returns whether the command must leave the rest of its work to a later one. A loop does at
+    /// least one item before it asks, so that it always makes progress.
+    pub fn is_out_of_steps(&self) -> bool {
+        self.rows.steps().get() >= self.step_limit
     }
 
     // Rows and timers.
@@ -450,6 +466,9 @@ impl<'t> ApplyContext<'t> {
     /// Appends an entry to the audit chain and returns its sequence number. The entry is first
     /// completed with the log position and with how the caller was authenticated.
     pub fn record(&mut self, mut entry: Entry) -> u64 {
+        self.rows.steps().add(
+            AUDIT_ENTRY_STEPS + entry.tool_name.len() + entry.facts.as_ref().map_or(0, |facts| facts.len()),
+        );
         entry.log_term = self.input.at.term;
         entry.log_index = self.input.at.index;
         entry.authenticated_by_node = self.authenticated_by_node.cloned().unwrap_or_default();

@@ -29,14 +29,13 @@ use audit::signed_command::TrustStore;
 use decision::policy::{Hits, Matched};
 use decision::{
     AgentId, ApprovalId, AttemptToken, CredentialId, Digest, DurationNs, GuardId, Keyword, MeterName,
-    NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp, ToolName,
-    ToolPattern,
+    ModelAliases, NanoUsd, Number, OrganizationId, RequestId, SessionId, SessionKey, Signals, Timestamp,
+    ToolName, ToolPattern,
 };
 pub use decision::{HaltMode, Limit};
 use minicbor::bytes::ByteArray;
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
-use crate::row::Guard;
 pub use crate::row::Successor;
 use crate::row::credential::TokenAccess;
 use crate::row::detector::Severity;
@@ -45,7 +44,9 @@ use crate::row::meter::Meter;
 use crate::row::outcome::ReconciledOutcome;
 use crate::row::price::{Quote, Tokens};
 use crate::row::proposal::Proposal;
+use crate::row::{Guard, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
+use crate::work_limit::BUNDLE_STEPS_MAX;
 
 decision::stored! {
     /// The payload of one Raft log entry: a list of commands, stamped by the leader.
@@ -405,6 +406,8 @@ decision::stored! {
         20 model_call: Option<Box<ModelCall>>,
         /// The agent's justification of the call.
         21 proposal: Option<Box<Proposal>>,
+        /// The other names of `model`.
+        22 model_aliases: ModelAliases,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -482,7 +485,14 @@ impl PreExec {
             model_call: None,
             tags: None,
             proposal: None,
+            model_aliases: ModelAliases::default(),
         }
+    }
+
+    /// Returns the names of the call's model to which restrictions apply.
+    pub(crate) fn model_names(&self) -> Vec<String> {
+        self.model_aliases
+            .restricted_names(self.model.as_deref().unwrap_or_default())
     }
 
     /// Returns the subagent's name without its `#INSTANCE` suffix. Approvals are bound to this name,
@@ -607,6 +617,8 @@ decision::stored! {
         6 details: Vec<String>,
         /// The list price of the usage. A retry through another node can have a different one.
         7 quote: Option<Box<Quote>>,
+        /// The other names of `model`.
+        8 model_aliases: ModelAliases,
     }
 
     /// Records the heartbeats that one node has received since its previous command of this kind.
@@ -919,6 +931,14 @@ decision::stored! {
 pub const BUNDLE_GUARDS_MAX: usize = 16;
 
 impl PutBundle {
+    /// Returns whether one bundle can contain all of these changes.
+    pub fn has_room_for(puts: &[PutGuard]) -> bool {
+        let steps = puts
+            .iter()
+            .map(|put| SharedGuard::from(put.guard.clone()).steps().total);
+        puts.len() <= BUNDLE_GUARDS_MAX && steps.sum::<usize>() <= BUNDLE_STEPS_MAX
+    }
+
     /// Returns a separate command for each guard of the bundle.
     pub fn puts(&self) -> Vec<PutGuard> {
         let put = |(scope, guard)| PutGuard {

@@ -5,6 +5,7 @@
 pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod argument_amounts;
+pub(crate) mod call_steps;
 pub(crate) mod charged_accounts;
 pub mod evaluate;
 pub(crate) mod evidence;
@@ -14,4 +15,5 @@ pub(crate) mod model_cost;
 pub mod model_price;
 pub mod owners;
 pub mod run_limits;
+pub mod tree;
 pub(crate) mod unresolved;

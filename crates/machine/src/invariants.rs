@@ -16,6 +16,7 @@ mod guards_and_sessions;
 mod meters;
 mod outcomes;
 mod runs;
+mod summaries;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,6 +99,10 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         ),
         current_usage_range(None, None),
         usage::all_periods(),
+        (
+            Key::GuardDependent(GuardScope::Default, 0, GuardScope::Default),
+            Key::UnfinishedRevocation(char::MAX.to_string()),
+        ),
         TrackedCalls::range(None),
         (Key::AllowedCall((0, 0)), Key::AllowedCall((u64::MAX, u64::MAX))),
         revocation_range(None),
@@ -150,6 +155,7 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
     // stored amounts.
     check.allocations();
     check.delegations();
+    check.summaries();
     check.meters();
     check.outcomes();
     check.detectors();
@@ -254,9 +260,10 @@ impl Check<'_> {
             });
         }
         let ended = session.status == SessionStatus::Terminated;
-        self.require(ended == session.ended_at.is_some(), || {
-            format!("session {id}: status and ended_at are inconsistent")
-        });
+        self.require(
+            ended == (session.ended_at.is_some() || ended && self.has_end_timer(id)),
+            || format!("session {id}: status and ended_at are inconsistent"),
+        );
         let index = Key::SessionIndex(session.organization.clone(), session.agent.clone(), id.clone());
         let indexed = self.rows.contains_key(&index);
         self.require(indexed, || format!("session {id} is not in its agent's index"));

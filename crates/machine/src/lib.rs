@@ -59,6 +59,7 @@ mod step;
 mod stops;
 pub mod ticket_check;
 pub mod version;
+mod work_limit;
 
 pub use active_halts::{ActiveHalts, full_scope, is_from_halted_agent};
 pub use apply::{Applied, apply};

@@ -78,6 +78,10 @@ pub enum Refusal {
     #[error("other calls have reserved what is left of {0}; retry when they have finished")]
     #[n(8)]
     BudgetHeld(#[n(0)] String),
+    /// The command had no effect, because earlier work of its caller or its session must finish first.
+    #[error("the cluster is still busy with earlier requests of this organization; retry the request")]
+    #[n(9)]
+    Busy,
 }
 
 decision::stored! {
@@ -258,6 +262,8 @@ decision::stored! {
         16 TooManyMeters(usize),
         #[error("the guard has {0} bytes, but the limit is {1}; move some of its rules to a parent guard or a child guard")]
         17 GuardTooLarge(usize, usize),
+        #[error("{0}: too expensive to evaluate ({1} steps together with what it is combined with, but the limit is {2}); use fewer or shorter items, and fewer patterns with several wildcards")]
+        170 TooExpensive(String, usize, usize),
         #[error("{0}")]
         18 Breakers(String),
         #[error("{0}")]
@@ -471,7 +477,7 @@ decision::stored! {
         41 GuardHasAllocation(GuardScope),
         #[error("cannot create guard {0} under a different parent yet, because the cluster still stores ended sessions of the deleted guard with that name; use another name, or wait until those sessions are removed")]
         42 DeletedGuardInUse(GuardScope),
-        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents or guards; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
+        #[error("cannot check whether the guard is in use, because organization {0} has more than {1} agents; remove the guard's `agents` key to retire it, and use a new name for its replacement")]
         43 TooManyToCheck(OrganizationId, usize),
         #[error("cannot delete account {0}, because {1} USD is reserved for running calls or allocations; suspend the account, wait for its calls to finish and return its allocations")]
         44 AccountHasHolds(AccountId, NanoUsd),
@@ -512,8 +518,9 @@ decision::stored! {
 
 impl InvalidError {
     /// Returns the request field that the API reports with this error, if there is one.
-    pub const fn field(&self) -> Option<&'static str> {
+    pub fn field(&self) -> Option<&str> {
         match self {
+            Self::TooExpensive(field, ..) => Some(field),
             Self::CallNumberTooHigh { .. } | Self::CallNumberTooLow { .. } => Some("call_number"),
             Self::CheckInScope => Some("scope"),
             Self::CheckInPeriod => Some("period_seconds"),

@@ -24,8 +24,8 @@ use crate::op;
 use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::key::token_index_range;
 use crate::row::{
-    Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SessionStatus, SharedGuard,
-    TokenAccess, Unsettled,
+    Chain, Credential, Fault, Hold, Key, Read as _, Record, Rows, Session, SharedGuard, TokenAccess,
+    Unsettled,
 };
 use crate::row_overlay::Overlay;
 use crate::scope::{GuardScope, Scope};
@@ -222,7 +222,7 @@ impl Restore {
     /// labels remain with its run.
     fn end_session(&self, ctx: &mut ApplyContext<'_>, id: &SessionId) -> Result<(), Fault> {
         let session = ctx.require::<Session>(id)?;
-        if session.status == SessionStatus::Terminated {
+        if session.ended_at.is_some() {
             return Ok(());
         }
         terminate(ctx, session, &self.by.name, REASON, WORK_PER_COMMAND_MAX).map(drop)

@@ -40,6 +40,7 @@ pub mod run;
 pub mod scope_state;
 pub mod session;
 pub(crate) mod shared_guard;
+pub(crate) mod steps;
 pub mod ticket;
 pub mod usage;
 

@@ -10,10 +10,13 @@ use std::ops::Range;
 
 use crate::encoding::append;
 use crate::row::{Fault, Key, Row, Rows};
+use crate::work_limit::StepCounter;
 
-/// The most guards or agents that one command reads to find out whether a guard or an account is
-/// in use. Other commands wait while it does so.
+/// The most guards that a cluster operator's command reads to find out whether an account is in
+/// use. Other commands wait while it does so.
 pub(crate) const SCAN_MAX: usize = 4_096;
+/// The steps to start a scan of the database.
+const SEEK_STEPS: usize = 300;
 
 /// A change to one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +38,8 @@ pub trait RowsMut: Rows {
     /// CBOR pair of the key and the row, or null for a deletion. The chain row is left out, because
     /// it stores the digest of these changes.
     fn finish_batch(&mut self) -> &[u8];
+    /// Returns the counter to which every read and write adds its steps.
+    fn steps(&self) -> &StepCounter;
 }
 
 /// Lets an overlay be the base of another one, which can validate changes without applying them.
@@ -74,18 +79,21 @@ pub struct Overlay<'a, R> {
     /// Without this, firing many timers would take quadratic time, because each scan would reread
     /// all timers that have already been deleted.
     shadowed: RefCell<Option<(Key, Key)>>,
+    steps: StepCounter,
 }
 
 impl<R: Rows> Rows for Overlay<'_, R> {
     fn read(&self, key: &Key) -> Result<Option<Row>, Fault> {
-        match self
+        let row = match self
             .positions
             .get(key)
             .and_then(|position| self.entries.get(*position))
         {
-            Some(entry) => Ok(entry.row.clone()),
-            None => self.base.read(key),
-        }
+            Some(entry) => entry.row.clone(),
+            None => self.base.read(key)?,
+        };
+        self.steps.add_row(key, row.as_ref());
+        Ok(row)
     }
 
     fn scan(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<(Key, Row)>, Fault> {
@@ -115,7 +123,12 @@ impl<R: Rows> Rows for Overlay<'_, R> {
                 None => rows.remove(key),
             };
         }
-        Ok(rows.into_iter().take(limit).collect())
+        let rows = Vec::from_iter(rows.into_iter().take(limit));
+        self.steps.add(SEEK_STEPS);
+        for (key, row) in &rows {
+            self.steps.add_row(key, Some(row));
+        }
+        Ok(rows)
     }
 }
 
@@ -128,6 +141,7 @@ impl<'a, R: Rows> Overlay<'a, R> {
             entries: Vec::new(),
             encoded: Vec::new(),
             shadowed: RefCell::default(),
+            steps: StepCounter::default(),
         }
     }
 
@@ -162,6 +176,7 @@ impl<'a, R: Rows> Overlay<'a, R> {
     }
 
     fn set(&mut self, key: Key, row: Option<Row>) {
+        self.steps.add_row(&key, row.as_ref());
         let position = *self.positions.entry(key).or_insert(self.entries.len());
         let changed = OverlayEntry { row, encoding: None };
         match self.entries.get_mut(position) {
@@ -184,6 +199,10 @@ impl<R: Rows> RowsMut for Overlay<'_, R> {
 
     fn delete(&mut self, key: Key) {
         self.set(key, None);
+    }
+
+    fn steps(&self) -> &StepCounter {
+        &self.steps
     }
 
     fn finish_batch(&mut self) -> &[u8] {

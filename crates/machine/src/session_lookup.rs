@@ -75,7 +75,8 @@ pub(crate) fn needs_renewal(
     session: &Session,
     now: Timestamp,
 ) -> Result<bool, Fault> {
-    if !register.renew_daily || session.ended_at.is_some() {
+    // A renewal would end the session's descendants, which can take several commands.
+    if !register.renew_daily || session.ended_at.is_some() || session.children.is_some() {
         return Ok(false);
     }
     let day = |time: Timestamp| time.nanos().checked_div(DAY.nanos());

@@ -5,6 +5,7 @@
 
 use decision::SessionId;
 
+use crate::row::delegation::TREE_SESSIONS_MAX;
 use crate::row::{Fault, Key, Read as _, Record, Rows, Session};
 
 /// Loads the ancestors of a session, from its parent to the root.
@@ -28,12 +29,15 @@ pub(crate) fn ancestors(
 
 /// Returns the IDs of a session and of its open descendants.
 pub(crate) fn subtree(rows: &(impl Rows + ?Sized), top: &Record<Session>) -> Result<Vec<SessionId>, Fault> {
-    let mut found = vec![top.id.clone()];
-    let mut unvisited = top.children().to_vec();
-    while let Some(id) = unvisited.pop() {
-        let children = rows.get::<Session>(&id)?.and_then(|session| session.children);
-        unvisited.extend(children.into_iter().flatten());
-        found.push(id);
-    }
-    Ok(found)
+    let key = |id| Key::Descendant(top.id.clone(), id);
+    let index = rows.scan(
+        &key(SessionId::below_all()),
+        &key(SessionId::above_all()),
+        TREE_SESSIONS_MAX,
+    )?;
+    let descendants = index.into_iter().filter_map(|(key, _)| match key {
+        Key::Descendant(_, id) => Some(id),
+        _ => None,
+    });
+    Ok(std::iter::once(top.id.clone()).chain(descendants).collect())
 }

@@ -52,7 +52,9 @@ impl Stops {
             trip: session.trip.clone(),
             failed_permission: failed_permission(session, path),
             liveness: match session.status {
-                _ if is_expired => Status::Terminated,
+                _ if is_expired || path.ancestors().iter().any(|ancestor| ancestor.is_ending()) => {
+                    Status::Terminated
+                }
                 SessionStatus::Terminated => Status::Terminated,
                 SessionStatus::Stale => Status::Stale,
                 SessionStatus::Active | SessionStatus::Paused => Status::Active,

@@ -365,6 +365,7 @@ impl Script {
             follow_approval: flag(args, "follow")?,
             subagent: args.take_key("subagent").map(str::to_owned),
             has_error_signal: false,
+            model_aliases: Default::default(),
             proposal: None,
             model_call: None,
             tags: args.take_key("tags").map(|tags| Digest::sha256(tags.as_bytes())),

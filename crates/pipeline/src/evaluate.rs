@@ -101,6 +101,11 @@ pub fn evaluate_call<R: Rows>(
     };
     let tags = BTreeMap::from_iter(input.tags.clone());
     let path = GuardPath::for_session(rows, &session)?;
+    let session = Record::new(call.session.clone(), session);
+    // The state machine refuses such a call without the results.
+    if path.call_steps(rows, &session, call)?.is_err() {
+        return Ok(None);
+    }
     let arguments = (&tags, input.params.as_ref());
     let surroundings = Surroundings {
         cwd: input.cwd,
@@ -109,7 +114,6 @@ pub fn evaluate_call<R: Rows>(
         protected_ports: &protected.ports,
     };
     let mut facts = evaluate_arguments(&path, &session, call, arguments, surroundings, inspectors);
-    let session = Record::new(call.session.clone(), session);
     add_amounts(rows, &session, &path, call, input.params.as_ref(), &mut facts)?;
     Ok(facts)
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use decision::{Digest, NanoUsd};
+use decision::{Digest, ModelAliases, NanoUsd};
 use genai_prices::{Calculator, PriceCalculation, PriceRequest, Usage};
 use machine::row::price::{ListPrice, Quote, Tokens};
 use wire::agent::report::PriceDetails;
@@ -165,6 +165,13 @@ impl PriceTable {
             .unwrap_or(LARGE_CONTEXT_WINDOW)
     }
 
+    /// Returns the other names of a model. There are none if the table does not list it.
+    pub fn aliases(&self, model: &str, provider: &str) -> ModelAliases {
+        self.find(model, provider)
+            .map(|entry| entry.aliases(model))
+            .unwrap_or_default()
+    }
+
     fn to_quote(
         &self,
         model: &str,
@@ -188,6 +195,7 @@ impl PriceTable {
             ),
             surcharge_percent: percent,
             requested_model: None,
+            aliases: entry.map(|entry| entry.aliases(model)).unwrap_or_default(),
         }
     }
 
@@ -318,6 +326,25 @@ struct Entry<'t> {
 }
 
 impl Entry<'_> {
+    /// Returns the other names of this model, which the caller named `model`.
+    fn aliases(&self, model: &str) -> ModelAliases {
+        let prefixed = model
+            .split_once(['/', ':'])
+            .filter(|(prefix, _)| *prefix == self.provider);
+        let unprefixed = prefixed.map(|(_, name)| name);
+        // The IDs of a gateway have prefixes too, as in `anthropic/claude-sonnet-4.5`.
+        let last_part = self.id.rsplit('/').next().unwrap_or_default();
+        let qualified = format!("{}/{}", self.provider, self.id);
+        let mut others =
+            Vec::from([self.name.trim(), &self.id, last_part, &qualified].map(str::to_lowercase));
+        others.retain(|name| name != model && Some(name.as_str()) != unprefixed);
+        others.dedup();
+        ModelAliases {
+            unprefixed: unprefixed.map(str::to_owned),
+            others,
+        }
+    }
+
     /// Returns the cost of a request's input, and the highest price that its output can have.
     fn worst_case(
         &self,

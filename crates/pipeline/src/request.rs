@@ -24,6 +24,9 @@ pub fn parse_call<'m>(
     let mut request = wire::agent::pre_exec(message, caller)?;
     if let (Some(parsed), Some(model_call)) = (&mut request.call.model_call, &message.model_call) {
         parsed.quote = prices.quote(&message.model, model_call);
+        request.call.model_aliases = parsed.quote.aliases.clone();
+    } else if let Some(model) = &request.call.model {
+        request.call.model_aliases = prices.aliases(model, "");
     }
     Ok(request)
 }
@@ -38,8 +41,11 @@ pub enum ReportedModel {
     Unlisted,
 }
 
-/// Adds the list price to a report that has usage but no cost.
+/// Resolves the model of a report, and adds the list price if the report has usage but no cost.
 pub fn quote_report(report: &mut PostExec, details: &PriceDetails, prices: &PriceTable) -> ReportedModel {
+    if let Some(usage) = report.usage.as_mut().filter(|usage| !usage.model.is_empty()) {
+        usage.model_aliases = prices.aliases(&usage.model, &details.provider);
+    }
     let tokens = report.tokens();
     let has_usage = (tokens.input, tokens.output) != (0, 0) || !details.units.is_empty();
     let needs_price = has_usage && report.actual.is_none();

@@ -60,6 +60,9 @@ pub(crate) mod table {
     pub const TRACKED_CALLS: u8 = 150;
     pub const CHECK_IN: u8 = 160;
     pub const ALLOWED_CALL: u8 = 161;
+    pub const GUARD_DEPENDENT: u8 = 170;
+    pub const DESCENDANT: u8 = 171;
+    pub const UNFINISHED_REVOCATION: u8 = 172;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -185,6 +188,16 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .text(organization)
             .text(id.as_str()),
         Key::Erasure(scope) => writer.byte(table::ERASURE).text(scope),
+        Key::GuardDependent(guard, rank, dependent) => writer
+            .byte(table::GUARD_DEPENDENT)
+            .guard_scope(guard)
+            .number(*rank)
+            .guard_scope(dependent),
+        Key::Descendant(ancestor, id) => writer
+            .byte(table::DESCENDANT)
+            .text(ancestor.as_str())
+            .text(id.as_str()),
+        Key::UnfinishedRevocation(key) => writer.byte(table::UNFINISHED_REVOCATION).text(key),
     };
     writer.0
 }
@@ -234,6 +247,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
+        table::GUARD_DEPENDENT => {
+            Key::GuardDependent(reader.guard_scope()?, reader.number()?, reader.guard_scope()?)
+        }
+        table::DESCENDANT => Key::Descendant(reader.session()?, reader.session()?),
+        table::UNFINISHED_REVOCATION => Key::UnfinishedRevocation(reader.text()?),
         _ => return Err(KeyError::Malformed),
     };
     if reader.0.is_empty() {
@@ -359,6 +377,7 @@ impl Writer {
             Timer::PeriodEnd(id) => self.byte(14).account(id),
             Timer::UsageHourEnd(owner) => self.byte(20).usage_owner(owner),
             Timer::UsageExpiry(interval, start) => self.byte(21).interval(*interval).number(start.nanos()),
+            Timer::Revocation(key) => self.byte(170).text(key),
             Timer::CheckInDeadline((organization, name)) => {
                 self.byte(160).text(organization.as_str()).text(name.as_str())
             }
@@ -530,6 +549,7 @@ impl Reader<'_> {
                 Timestamp::from_nanos(self.number()?),
             )),
             160 => Ok(Timer::CheckInDeadline((self.organization()?, self.agent()?))),
+            170 => Ok(Timer::Revocation(self.text()?)),
             _ => Err(KeyError::Malformed),
         }
     }

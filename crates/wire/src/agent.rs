@@ -256,6 +256,7 @@ pub fn pre_exec(
         approval,
         numbers,
         rules: None,
+        model_aliases: decision::ModelAliases::default(),
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
         tags: attributes_digest(message),

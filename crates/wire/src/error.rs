@@ -192,6 +192,7 @@ impl From<Refusal> for RpcError {
             Refusal::Invalid(_) => Code::InvalidRequest,
             Refusal::NotFound(_) => Code::NotFound,
             Refusal::BudgetHeld(_) => Code::BudgetHeld,
+            Refusal::Busy => Code::DaemonUnavailable,
         };
         let field = match &refusal {
             Refusal::Invalid(error) => error.field(),

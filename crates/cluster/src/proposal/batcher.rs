@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
-use machine::{Batch, Reply};
+use machine::{Batch, Refusal, Reply};
 use openraft::errors::{ClientWriteError, RaftError};
 use store::{Payload, injected_bug};
 use tokio::time::{Instant, sleep_until};
@@ -295,6 +295,7 @@ fn respond_all(responders: Vec<Responder>, replies: Vec<Reply>) {
             // A new state machine version was activated while the entry was in flight. The command
             // had no effect, and `NoLeader` makes the caller propose it again.
             Some(Reply::OtherVersion(_)) => Err(Unavailable::NoLeader),
+            Some(Reply::Refused(Refusal::Busy)) => Err(Unavailable::Overloaded),
             Some(reply) => Ok(reply),
             None => Err(Unavailable::Stopped(
                 "the state machine returned fewer replies than commands".to_owned(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use decision::SessionId;
-use machine::Command;
 use machine::command::RecordHeartbeats;
+use machine::{Command, Reply};
 use parking_lot::Mutex;
 
 use crate::proposal::batcher::Priority;
@@ -34,19 +34,19 @@ impl HeartbeatBuffer {
     pub async fn run(self: Arc<Self>, submitter: Arc<Submitter>) {
         while submitter.replica.is_running() {
             tokio::time::sleep(FLUSH_INTERVAL).await;
-            loop {
-                let sessions = self.take_batch();
-                if sessions.is_empty() {
-                    break;
-                }
+            let mut sessions = self.take_batch();
+            while !sessions.is_empty() {
                 let command = Command::RecordHeartbeats(RecordHeartbeats {
                     sessions: sessions.clone(),
                 });
-                let reply = submitter.propose(command, Priority::Call, FLUSH_TIMEOUT).await;
-                if reply.is_err() {
-                    self.0.lock().extend(sessions);
-                    break;
-                }
+                sessions = match submitter.propose(command, Priority::Call, FLUSH_TIMEOUT).await {
+                    Ok(Reply::HeartbeatsLeft(rest)) => rest,
+                    Ok(_) => self.take_batch(),
+                    Err(_) => {
+                        self.0.lock().extend(sessions);
+                        break;
+                    }
+                };
             }
         }
     }

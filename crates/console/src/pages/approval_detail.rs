@@ -512,7 +512,10 @@ async fn lowest_budget(
         for (meter, state) in wire::admin::meter::account_meters(account) {
             let is_money = wire::admin::meter::unit(meter.unit) == admin::MeterUnit::Usd;
             let counts_tool = tool.as_ref().is_none_or(|tool| meter.counts_tool(tool));
-            if is_money && counts_tool && meter.counts_model(&approval.model) {
+            if is_money
+                && counts_tool
+                && meter.counts_model(&decision::ModelAliases::default().restricted_names(&approval.model))
+            {
                 candidates.push((state.available, &account.scope, format!("limit “{}”", meter.name)));
             }
         }

@@ -20,10 +20,10 @@ use cluster::{NewRecord, Unavailable};
 use decision::inspect::Inspectors;
 use decision::{SessionId, Verdict};
 use machine::command::{PreExec, RuleFacts};
-use machine::query;
 use machine::recorded_call::{CallAttributes, Stage};
 use machine::reply::VerdictReply;
 use machine::row::{Fault, Read as _, Rows};
+use machine::{ActiveHalts, query};
 use pipeline::evaluate::{self, evaluate_call};
 use store::{ParamsKind, StateView};
 use wire::RpcError;
@@ -167,6 +167,15 @@ fn evaluate_rules<R: Rows>(
     rows: &R,
     request: &ParsedPreExec<'_>,
 ) -> Result<Option<RuleFacts>, Fault> {
+    // The state machine denies a halted call without the results, and asks for them if the halt has
+    // been released in the meantime.
+    let id = &request.call.session;
+    if state.node.progress().halt_epoch > 0
+        && let Some(session) = rows.session(id)?
+        && ActiveHalts::load(rows, &session, Some(id))?.halt.is_some()
+    {
+        return Ok(None);
+    }
     let mut inspectors = Inspectors::default();
     let facts = evaluate_call(
         rows,

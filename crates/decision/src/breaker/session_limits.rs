@@ -84,6 +84,11 @@ struct RateSlot {
 const RATE_SLOTS: u64 = 64;
 
 impl RateWindow {
+    /// Returns the number of slots, which determines the size of the window.
+    pub fn slot_count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns whether the rate limit is reached at `now`.
     pub fn is_full(&self, now: Timestamp, rate: Rate) -> bool {
         self.calls_in_window(now, rate) >= rate.calls
@@ -147,6 +152,8 @@ crate::stored! {
         0 start: Timestamp,
         /// The number of allowed calls in the window.
         1 calls: u32,
+        /// Whether an enforced guard limited the latest call, and not only one in observe mode.
+        2 is_enforced: bool,
     }
 }
 
@@ -155,7 +162,10 @@ impl Window {
     #[must_use]
     pub fn at(self, now: Timestamp, duration: DurationNs) -> Window {
         if self.calls == 0 || now.since(self.start) >= duration {
-            Window { start: now, calls: 0 }
+            Window {
+                start: now,
+                ..Window::default()
+            }
         } else {
             self
         }
@@ -170,8 +180,8 @@ impl Window {
     #[must_use]
     pub const fn with_call(self) -> Window {
         Window {
-            start: self.start,
             calls: self.calls.saturating_add(1),
+            ..self
         }
     }
 

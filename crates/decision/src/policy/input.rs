@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crate::inspector_signal::Signals;
 use crate::params::json::Value;
 use crate::value::id::ToolName;
+use crate::value::model_aliases::ModelAliases;
 use crate::value::money::NanoUsd;
 
 /// The tool, tags and arguments of a call.
@@ -30,6 +31,8 @@ pub struct CallContext<'a> {
     pub target: Option<&'a [String]>,
     /// The model that the caller specified.
     pub model: &'a str,
+    /// The other names of that model.
+    pub model_aliases: Option<&'a ModelAliases>,
     /// The estimated cost from the request, or otherwise the price of the tool.
     pub estimate: NanoUsd,
     /// The ID of the agent.

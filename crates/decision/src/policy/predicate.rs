@@ -9,6 +9,7 @@ use crate::params::json::Value;
 use crate::policy::decimal::Decimal;
 use crate::policy::value::{Operand, Scalar};
 use crate::value::wildcard_pattern::Pattern;
+use crate::work_limit::Fuel;
 
 /// The maximum number of keys in a path.
 pub const PATH_MAX: usize = 8;
@@ -58,10 +59,20 @@ crate::stored! {
 }
 
 impl Predicate {
-    /// Evaluates the predicate. Returns `None` if the value is missing or has the wrong type.
-    pub(crate) fn evaluate(&self, params: &Value<'_>) -> Option<bool> {
+    /// Evaluates the predicate. Returns `None` if the value is missing or has the wrong type, or if
+    /// the fuel runs out.
+    pub(crate) fn evaluate(&self, params: &Value<'_>, fuel: &mut Fuel) -> Option<bool> {
         let found = Operand::from_json(params).find(&self.path)?;
         let value = found.as_ref();
+        fuel.take_for_condition(match (&self.test, value) {
+            (Test::Exists | Test::Absent, _) | (_, None) => self.path.len(),
+            (Test::Matches(pattern) | Test::NotMatches(pattern), Some(value)) => {
+                pattern.fuel_cost(value.text()?)
+            }
+            (Test::OneOf(choices) | Test::NoneOf(choices), Some(Operand::Text(_))) => choices.len(),
+            (Test::OneOf(choices) | Test::NoneOf(choices), Some(value)) => choices.len() * value.fuel_cost(),
+            (_, Some(value)) => value.fuel_cost(),
+        })?;
         let order = |limit: &Decimal| value?.order(&Operand::Number(limit.as_str().into()));
         match &self.test {
             Test::Exists => Some(value.is_some()),

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
+use crate::value::spelling_cache::SpellingCache;
+
 /// An identifier has an invalid length or contains invalid characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} must be {rule}")]
@@ -19,12 +21,18 @@ pub struct IdError {
 }
 
 /// Declares an identifier type from its name, its kind, its maximum length in characters, a
-/// description of its format, and a validation function.
+/// description of its format, a validation function, and optionally a cache of derived values.
 macro_rules! id {
-    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:literal, $rule:literal, $is_valid:expr) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:literal, $rule:literal, $is_valid:expr $(, $cache:ty)?) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(Arc<str>);
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(Arc<str> $(, pub(super) $cache)?);
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_tuple(stringify!($name)).field(&self.0).finish()
+            }
+        }
 
         impl<C> Encode<C> for $name {
             fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
@@ -54,7 +62,7 @@ macro_rules! id {
                 if length == 0 || length > $max || !is_valid(text) {
                     return Err(IdError { kind: $kind, rule: $rule });
                 }
-                Ok($name(text.into()))
+                Ok($name(text.into() $(, <$cache>::default())?))
             }
 
             /// Returns the identifier as a string.
@@ -69,12 +77,12 @@ macro_rules! id {
 
             /// Returns a lower bound for range scans. It sorts before every valid identifier.
             pub fn below_all() -> Self {
-                $name(Arc::default())
+                $name(Arc::default() $(, <$cache>::default())?)
             }
 
             /// Returns an upper bound for range scans. It sorts after every valid ASCII identifier.
             pub fn above_all() -> Self {
-                $name(char::MAX.to_string().into())
+                $name(char::MAX.to_string().into() $(, <$cache>::default())?)
             }
         }
 
@@ -159,7 +167,7 @@ id!(
     /// The name of a tool, as spelled by the agent.
     ToolName, "tool_name", 128, "1 to 128 characters without control characters", |text| {
         !text.chars().any(char::is_control)
-    }
+    }, SpellingCache
 );
 id!(
     /// Identifies a meter (a usage limit per calendar period) within its budget account.
@@ -192,7 +200,7 @@ impl ToolName {
     pub fn for_model_call(model: &str) -> ToolName {
         let name = Self::MODEL_CALL_PREFIX.chars().chain(model.chars());
         let name: String = name.filter(|c| !c.is_control()).take(Self::LEN_MAX).collect();
-        ToolName(name.into())
+        ToolName(name.into(), SpellingCache::default())
     }
 
     /// Returns whether this is the name of an MCP tool, in any spelling.

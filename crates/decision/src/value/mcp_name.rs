@@ -22,13 +22,36 @@ impl ToolName {
         test(self.as_str()) || self.other_spellings().any(|(_, spelling)| test(&spelling))
     }
 
+    /// Returns the number of spellings, including this one.
+    pub fn spelling_count(&self) -> usize {
+        match self.as_str().get(..PREFIX.len()) {
+            Some(prefix) if prefix.eq_ignore_ascii_case(PREFIX) => self.lowercase_spellings().len(),
+            _ => 1,
+        }
+    }
+
+    /// Returns all spellings of this name in ASCII lowercase. They are computed on first use.
+    pub fn lowercase_spellings(&self) -> &[String] {
+        self.1.get().lowercase.get_or_init(|| {
+            let others = self
+                .other_spellings()
+                .map(|(_, spelling)| spelling.to_ascii_lowercase());
+            std::iter::once(self.as_str().to_ascii_lowercase())
+                .chain(others)
+                .collect()
+        })
+    }
+
     /// Returns the other spelling that no other name shares, if this is the name of an MCP tool.
     /// Use this for permissions.
-    pub(crate) fn unambiguous_spelling(&self) -> Option<String> {
-        let (server, spelling) = self.other_spellings().next()?;
-        // A trailing underscore would become part of the separator `__`.
-        let has_separator = server.contains('.') || server.contains("__") || server.ends_with('_');
-        (!has_separator).then_some(spelling)
+    pub(crate) fn unambiguous_spelling(&self) -> Option<&str> {
+        let spelling = self.1.get().unambiguous.get_or_init(|| {
+            let (server, spelling) = self.other_spellings().next()?;
+            // A trailing underscore would become part of the separator `__`.
+            let has_separator = server.contains('.') || server.contains("__") || server.ends_with('_');
+            (!has_separator).then_some(spelling)
+        });
+        spelling.as_deref()
     }
 
     /// Returns the server's name and the other spelling for each way to split this name into a

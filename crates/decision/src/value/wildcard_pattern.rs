@@ -4,8 +4,9 @@
 //! excessive backtracking.
 
 use std::fmt;
+use std::sync::Arc;
 
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::value::id::ToolName;
 
@@ -13,9 +14,15 @@ use crate::value::id::ToolName;
 ///
 /// All other characters match literally and case-sensitively. There is no escape syntax, so a
 /// literal `*` can only be matched by a wildcard.
-#[derive(Encode, Decode, Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cbor(transparent)]
-pub struct Pattern(#[n(0)] String);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Pattern {
+    text: Arc<str>,
+    /// The text in ASCII lowercase, if that differs.
+    lowercase: Option<Arc<str>>,
+    wildcards: usize,
+    /// The positions of the first and the last wildcard.
+    outer_wildcards: Option<(usize, usize)>,
+}
 
 impl Pattern {
     /// The maximum length, in bytes.
@@ -32,9 +39,19 @@ impl Pattern {
         without_control_characters(text)
     }
 
+    fn new(text: &str) -> Self {
+        let has_uppercase = text.bytes().any(|byte| byte.is_ascii_uppercase());
+        Self {
+            text: text.into(),
+            lowercase: has_uppercase.then(|| text.to_ascii_lowercase().into()),
+            wildcards: text.bytes().filter(|byte| *byte == b'*').count(),
+            outer_wildcards: text.find('*').zip(text.rfind('*')),
+        }
+    }
+
     /// Returns the pattern as it was written.
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 
     /// Returns whether the entire text matches, in time linear in the lengths of text and pattern.
@@ -42,46 +59,114 @@ impl Pattern {
     /// Each segment between two wildcards is matched at its first occurrence. A later occurrence
     /// would only leave less text for the remaining segments, so no backtracking is needed.
     pub fn matches(&self, text: &str) -> bool {
-        let Some((head, rest)) = self.0.split_once('*') else {
-            return self.0 == text;
-        };
-        let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let Some(mut remaining) = text.strip_prefix(head).and_then(|rest| rest.strip_suffix(tail)) else {
-            return false;
-        };
-        for segment in middle.split('*') {
-            match remaining.split_once(segment) {
-                Some((_, after)) => remaining = after,
-                None => return false,
-            }
-        }
-        true
+        self.match_as(&self.text, text).is_some()
+    }
+
+    /// Returns whether a text that is already in ASCII lowercase matches, ignoring ASCII case.
+    pub fn matches_lowercase(&self, text: &str) -> bool {
+        self.match_as(self.lowercase.as_ref().unwrap_or(&self.text), text)
+            .is_some()
     }
 
     /// Returns whether the entire text matches, ignoring ASCII case.
     pub fn matches_ignore_case(&self, text: &str) -> bool {
-        let Some((head, _)) = self.0.split_once('*') else {
-            return self.0.eq_ignore_ascii_case(text);
-        };
-        text.get(..head.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(head))
-            && Pattern(self.0.to_ascii_lowercase()).matches(&text.to_ascii_lowercase())
+        match text.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            true => self.matches_lowercase(&text.to_ascii_lowercase()),
+            false => self.matches_lowercase(text),
+        }
     }
 
-    /// Estimates the number of steps needed to match `text`, which the caller charges to the work
-    /// limit (fuel) of the call. Only segments between two wildcards require a search, so a pattern
-    /// with fewer wildcards is much cheaper.
-    pub(crate) fn fuel_cost(&self, text: &str) -> usize {
-        match self.0.bytes().filter(|byte| *byte == b'*').count() {
-            0 | 1 => 4 + self.0.len() / 16 + text.len() / 256,
-            stars => stars * 8 + text.len() / 4,
+    /// Matches `pattern`, which is this pattern's text in either case.
+    fn match_as(&self, pattern: &str, text: &str) -> Option<()> {
+        let Some((first, last)) = self.outer_wildcards else {
+            return (pattern == text).then_some(());
+        };
+        let mut remaining = text
+            .strip_prefix(pattern.get(..first)?)?
+            .strip_suffix(pattern.get(last + 1..)?)?;
+        if let Some(middle) = pattern.get(first + 1..last) {
+            for segment in middle.split('*').filter(|segment| !segment.is_empty()) {
+                remaining = remaining.split_once(segment)?.1;
+            }
         }
+        Some(())
+    }
+
+    /// Returns the cost of one match. Only segments between two wildcards require a search, so a
+    /// pattern with fewer wildcards is much cheaper.
+    pub fn cost(&self) -> MatchCost {
+        match self.wildcards {
+            0 | 1 => MatchCost {
+                fixed: 4 + self.text.len() / 16,
+                searches: 0,
+            },
+            wildcards => MatchCost {
+                fixed: wildcards * 8 + self.text.len() / 2,
+                searches: 1,
+            },
+        }
+    }
+
+    /// Estimates the number of [steps](crate::work_limit) needed to match `text`.
+    pub(crate) fn fuel_cost(&self, text: &str) -> usize {
+        self.cost().steps(text.len()) + text.len() / 256
     }
 }
 
 impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
+    }
+}
+
+impl fmt::Debug for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Pattern").field(&self.text).finish()
+    }
+}
+
+impl<C> Encode<C> for Pattern {
+    fn encode<W: encode::Write>(&self, e: &mut Encoder<W>, _: &mut C) -> Result<(), encode::Error<W::Error>> {
+        e.str(&self.text)?.ok()
+    }
+}
+
+impl<'b, C> Decode<'b, C> for Pattern {
+    fn decode(d: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        d.str().map(Self::new)
+    }
+}
+
+/// The cost of matching some patterns against a text, as a function of the text's length.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MatchCost {
+    fixed: usize,
+    /// The number of times that the whole text is searched.
+    searches: usize,
+}
+
+impl MatchCost {
+    /// Returns the [steps](crate::work_limit) for a text of this many bytes.
+    pub const fn steps(self, bytes: usize) -> usize {
+        self.fixed.saturating_add(self.searches.saturating_mul(bytes) / 4)
+    }
+
+    /// Returns the cost of matching the same patterns `count` times.
+    #[must_use]
+    pub const fn times(self, count: usize) -> Self {
+        Self {
+            fixed: self.fixed.saturating_mul(count),
+            searches: self.searches.saturating_mul(count),
+        }
+    }
+}
+
+impl std::iter::Sum for MatchCost {
+    fn sum<I: Iterator<Item = Self>>(costs: I) -> Self {
+        costs.fold(Self::default(), |sum, cost| Self {
+            fixed: sum.fixed.saturating_add(cost.fixed),
+            searches: sum.searches.saturating_add(cost.searches),
+        })
     }
 }
 
@@ -115,7 +200,7 @@ impl ToolPattern {
     pub fn matches(&self, tool: &ToolName) -> bool {
         let matches_spelling = || {
             tool.unambiguous_spelling()
-                .is_some_and(|spelling| self.0.matches(&spelling))
+                .is_some_and(|spelling| self.0.matches(spelling))
         };
         !tool.is_model_call() && (self.0.matches(tool.as_str()) || matches_spelling())
     }
@@ -125,7 +210,16 @@ impl ToolPattern {
     /// Ignoring ASCII case prevents a call to `Pay` from bypassing a rule for `pay`. Non-ASCII
     /// letters are always compared exactly. The name of an MCP tool matches in every spelling.
     pub fn matches_ignore_case(&self, tool: &ToolName) -> bool {
-        !tool.is_model_call() && tool.any_spelling(|spelling| self.0.matches_ignore_case(spelling))
+        !tool.is_model_call()
+            && tool
+                .lowercase_spellings()
+                .iter()
+                .any(|spelling| self.0.matches_lowercase(spelling))
+    }
+
+    /// Returns the cost of matching one spelling of a name.
+    pub fn cost(&self) -> MatchCost {
+        self.0.cost()
     }
 }
 
@@ -139,7 +233,7 @@ fn without_control_characters(text: &str) -> Result<Pattern, PatternError> {
     if text.chars().any(char::is_control) {
         return Err(PatternError::Control);
     }
-    Ok(Pattern(text.to_owned()))
+    Ok(Pattern::new(text))
 }
 
 /// The reason why a string is not a valid pattern.

@@ -170,7 +170,8 @@ impl GuardPath {
         self.in_mode(mode).flat_map(move |guard| guard.windows_for(tool))
     }
 
-    fn in_mode(&self, mode: Mode) -> impl Iterator<Item = &Guard> {
+    /// Iterates over the enforced guards. `Mode::Observe` includes those in observe mode.
+    pub(crate) fn in_mode(&self, mode: Mode) -> impl Iterator<Item = &Guard> {
         let all = self.guards.iter().map(|(_, guard)| &**guard);
         all.filter(move |guard| mode == Mode::Observe || guard.mode == Mode::Enforce)
     }
@@ -237,7 +238,7 @@ impl GuardPath {
     /// default cost, unless the guard requires that a call costs at least its hold.
     pub fn price(&self, tool: &ToolName, estimate: Option<NanoUsd>) -> NanoUsd {
         let listed = self.listed_price(
-            |guard| guard.prices.tool_cost(tool),
+            |_, guard| guard.prices.tool_cost(tool),
             &Setting::default_cost,
             |guard| guard.default_cost,
         );
@@ -269,13 +270,13 @@ impl GuardPath {
     /// lower guard could otherwise reduce the price by listing the item.
     pub(super) fn listed_price(
         &self,
-        listed: impl Fn(&Guard) -> Option<NanoUsd>,
+        listed: impl Fn(&GuardScope, &Guard) -> Option<NanoUsd>,
         setting: &Setting,
         unlisted: impl Fn(&Guard) -> NanoUsd,
     ) -> Option<NanoUsd> {
         let (mut highest, mut minimum) = (None, NanoUsd::ZERO);
-        for (_, guard) in self.enforced() {
-            highest = highest.max(listed(guard));
+        for (scope, guard) in self.enforced() {
+            highest = highest.max(listed(scope, guard));
             if highest.is_none() && guard.explicit_settings().contains(setting) {
                 minimum = minimum.max(unlisted(guard));
             }
@@ -332,7 +333,10 @@ impl GuardPath {
     /// Returns whether this is a model call whose model some guard does not allow.
     pub(crate) fn refuses_model(&self, call: &PreExec, mode: Mode) -> bool {
         let model = call.model.as_deref().unwrap_or_default();
-        call.model_call.is_some() && !self.in_mode(mode).all(|guard| guard.allows_model(model))
+        call.model_call.is_some()
+            && !self
+                .in_mode(mode)
+                .all(|guard| guard.allows_model(model, &call.model_aliases))
     }
 
     /// Returns the digest of all guards on the path. Rule results and tickets are valid only for

@@ -26,12 +26,13 @@
 //! guard in observe mode only records what it would deny. A label is a mark on a session that
 //! policy rules can test, for example that it has read untrusted data.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::facts::Mode;
 use decision::inspect::{Context, INSPECTORS_VERSION, Inspectors, can_be_workspace};
 use decision::params::json::Value;
-use decision::policy::{CallContext, CallInput, Hits, Matched, Prerequisite, Rule, evaluate};
+use decision::policy::{CallContext, CallInput, Hits, Matched, Prerequisite, Rule};
 use decision::session_labels::{Findings, Inconclusive};
 use decision::tool_catalog::Tool;
 use decision::work_limit::Fuel;
@@ -96,6 +97,7 @@ pub fn evaluate_arguments(
     if path.requires_inspection() {
         let context = CallContext {
             model: call.model.as_deref().unwrap_or_default(),
+            model_aliases: Some(&call.model_aliases),
             estimate: match &call.model_call {
                 Some(model_call) => ModelCost::new(path, call, model_call).cost(model_call.max_output_tokens),
                 None => path.price(&call.tool, call.estimate),
@@ -107,8 +109,15 @@ pub fn evaluate_arguments(
         };
         facts.inspected = Some(inspect(path, (&input, surroundings), context, inspectors));
     } else if path.has_rules() {
-        for (_, guard) in path.guards() {
-            facts.matched.push(evaluate(&guard.rules, &input));
+        facts.matched = vec![Matched::default(); path.guards().len()];
+        for mode in [Mode::Enforce, Mode::Observe] {
+            let mut fuel = Fuel::for_params(params);
+            for (index, guard) in path.top_down().filter(|(_, guard)| guard.mode == mode) {
+                if let Some(matched) = facts.matched.get_mut(index) {
+                    let hits = Hits::evaluate_call(&guard.rules, &input, &CallContext::default(), &mut fuel);
+                    *matched = hits.effects(&guard.rules, params.is_some());
+                }
+            }
         }
     } else {
         return None;
@@ -338,13 +347,11 @@ impl RuleEvaluation {
             .observed()
             .map(|_| self.describe_tool(path, Mode::Observe, call));
         let observed_tool = observed_tool.as_ref().unwrap_or(&enforced_tool);
-        let may_add = |mode: Mode, label: &Keyword| {
-            let enforced_rules = path.enforced().flat_map(|(_, guard)| &guard.rules);
-            mode == Mode::Enforce
-                || enforced_rules
-                    .flat_map(Rule::required_labels)
-                    .all(|tested| tested != label)
-        };
+        let tested_labels = LazyCell::new(|| {
+            let rules = path.enforced().flat_map(|(_, guard)| &guard.rules);
+            BTreeSet::from_iter(rules.flat_map(Rule::required_labels))
+        });
+        let may_add = |mode: Mode, label: &Keyword| mode == Mode::Enforce || !tested_labels.contains(label);
         for label in &observed_tool.adds_labels {
             if enforced_tool.adds_labels.contains(label) || may_add(Mode::Observe, label) {
                 self.findings.labels.add(label);

@@ -48,11 +48,20 @@ impl PriceSource<'_> {
     }
 }
 
+/// The prices that one guard lists for a model.
+struct GuardPrices<'p> {
+    scope: &'p GuardScope,
+    prices: Vec<TokenPrice>,
+    /// Whether these are the operator's prices, which may be lower than those of the table.
+    replaces_table: bool,
+}
+
 impl GuardPath {
     /// Returns the highest prices that a model call can have. `input` has the input tokens, and
     /// the most of them that may be written to a cache. Its other counts are ignored.
     pub fn model_rate(&self, model: &str, input: Tokens, quote: &Quote) -> ModelRate {
-        let cost = |tokens, listed| self.token_cost(model, tokens, listed, quote);
+        let prices = self.matching_prices(model, quote);
+        let cost = |tokens, listed| self.token_cost(&prices, tokens, listed, quote);
         let listed = quote.listed.as_ref();
         // The provider decides whether it writes to its cache, and that can be the cheaper case.
         let writes = [
@@ -88,43 +97,60 @@ impl GuardPath {
     /// Returns the cost of reported usage, and where its price comes from.
     pub fn usage_cost(&self, model: &str, tokens: Tokens, quote: &Quote) -> (NanoUsd, PriceSource<'_>) {
         let listed = quote.listed.as_ref().map(|listed| listed.tokens);
-        let (cost, source) = self.token_cost(model, tokens, listed, quote);
+        let (cost, source) = self.token_cost(&self.matching_prices(model, quote), tokens, listed, quote);
         (cost.saturating_add(quote.other_units), source)
     }
 
+    /// Returns the prices of the enforced guards that list the model under any of its names.
+    fn matching_prices(&self, model: &str, quote: &Quote) -> Vec<GuardPrices<'_>> {
+        // A response often names a dated version of the model that a guard lists.
+        let id = quote.listed.as_ref().map(|listed| listed.model.as_str());
+        let names = [
+            Some(model),
+            id,
+            quote.requested_model.as_deref(),
+            quote.aliases.unprefixed.as_deref(),
+        ];
+        let mut names = Vec::from_iter(names.into_iter().flatten().map(str::to_ascii_lowercase));
+        names.dedup();
+        let matching = self.enforced().map(|(scope, guard)| {
+            let (mut prices, mut is_named) = (Vec::new(), false);
+            for row in &guard.prices.models {
+                let matches = |names: &[String]| names.iter().any(|name| row.model.matches_lowercase(name));
+                let matches_name = matches(&names);
+                is_named |= matches_name;
+                // The other aliases can raise the price of the table, but do not replace it.
+                if matches_name || matches(&quote.aliases.others) {
+                    prices.push(row.price);
+                }
+            }
+            let replaces_table = is_named && (scope.organization().is_none() || guard.prices.by_operator);
+            GuardPrices {
+                scope,
+                prices,
+                replaces_table,
+            }
+        });
+        matching.filter(|found| !found.prices.is_empty()).collect()
+    }
+
     /// Returns the cost of tokens whose cost in the price table is `in_table`.
-    fn token_cost(
+    fn token_cost<'p>(
         &self,
-        model: &str,
+        prices: &[GuardPrices<'p>],
         tokens: Tokens,
         in_table: Option<NanoUsd>,
         quote: &Quote,
-    ) -> (NanoUsd, PriceSource<'_>) {
+    ) -> (NanoUsd, PriceSource<'p>) {
         let cost = |price: TokenPrice| price.cost(tokens, quote.surcharge_percent);
-        // A response often names a dated version of the model that a guard lists.
-        let id = quote.listed.as_ref().map(|listed| listed.model.as_str());
-        let names = [Some(model), id, quote.requested_model.as_deref()];
-        let in_guard = |guard: &Guard| {
-            let rows = guard.prices.models.iter();
-            rows.filter(|row| {
-                names
-                    .iter()
-                    .flatten()
-                    .any(|name| row.model.matches_ignore_case(name))
-            })
-            .map(|row| cost(row.price))
-            .max()
-        };
-        let guard_prices = self.enforced().filter_map(|(scope, guard)| {
-            let is_operator_price = scope.organization().is_none() || guard.prices.by_operator;
-            Some((in_guard(guard)?, scope, is_operator_price))
-        });
-        let has_operator_price = guard_prices
-            .clone()
-            .any(|(_, _, is_operator_price)| is_operator_price);
-        let highest = guard_prices
-            .map(|(cost, scope, _)| (cost, scope))
-            .max_by_key(|(cost, _)| *cost);
+        let costs = prices
+            .iter()
+            .filter_map(|found| Some((found.prices.iter().copied().map(cost).max()?, found.scope)));
+        let costs = Vec::from_iter(costs);
+        let in_guard =
+            |scope: &GuardScope, _: &Guard| Some(costs.iter().find(|(_, other)| *other == scope)?.0);
+        let has_operator_price = prices.iter().any(|found| found.replaces_table);
+        let highest = costs.iter().copied().max_by_key(|(cost, _)| *cost);
         let fallback = |guard: &Guard| cost(guard.prices.other_models);
         match (highest, in_table) {
             (Some((cost, scope)), Some(in_table)) if has_operator_price || cost >= in_table => {

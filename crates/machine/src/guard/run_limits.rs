@@ -19,8 +19,10 @@ use decision::session_labels::LABELS_MAX;
 
 use crate::refusal::{InvalidError, PreconditionError, Refusal};
 use crate::row::guard::{BudgetScope, Guard, Setting, SettingSet, Unsettled};
+use crate::row::steps::GuardSteps;
 use crate::row::{Fault, Read as _, Rows, Run, SharedGuard};
 use crate::scope::{GuardScope, RunId};
+use crate::work_limit::{self, BRANCH_STEPS_MAX};
 
 /// The maximum number of layers of one run. Every call of the run evaluates all of them.
 pub const LIMIT_LAYERS_MAX: u8 = 8;
@@ -172,7 +174,11 @@ pub(crate) fn changes(
             let error = PreconditionError::TooManyLimitLayers(run.clone(), LIMIT_LAYERS_MAX);
             return Ok(Err(error.into()));
         }
-        changes.push((count, next_version(limits.only(lists))));
+        let layer = next_version(limits.only(lists));
+        if let Err(error) = check_steps(&layer, layers.iter().map(|(_, layer)| layer.steps().total).sum()) {
+            return Ok(Err(error.into()));
+        }
+        changes.push((count, layer));
     }
     Ok(Ok(changes))
 }
@@ -188,8 +194,19 @@ fn check(limits: &Guard) -> Result<(), InvalidError> {
             LABELS_MAX,
         ));
     }
-    limits.check()?;
-    limits.check_size()
+    limits.check_size()?;
+    check_steps(limits, 0)?;
+    limits.check()
+}
+
+/// Checks the cost of a layer together with the `earlier` steps of the layers before it.
+fn check_steps(layer: &Guard, earlier: usize) -> Result<(), InvalidError> {
+    let steps = GuardSteps::new(layer, layer.body().len());
+    work_limit::check(
+        &format!("limits.{}", steps.field),
+        earlier + steps.total,
+        BRANCH_STEPS_MAX,
+    )
 }
 
 fn next_version(guard: Guard) -> Guard {

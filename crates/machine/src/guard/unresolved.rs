@@ -8,6 +8,7 @@ use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::row::outcome::{OpenCall, TRACKED_CALLS_MAX, TrackedCalls, UnresolvedPolicy};
 use crate::row::{Call, Fault, Read as _, Rows, Session};
+use crate::work_limit::MATCH_STEPS_MAX;
 
 /// Returns what prevents a new call, if anything does.
 pub(crate) fn check_new_call(
@@ -72,6 +73,10 @@ pub(crate) fn tracks(path: &GuardPath, tool: &ToolName) -> bool {
 /// Returns whether the catalog exempts a tool. A guard below the one that sets `unresolved` cannot
 /// exempt a tool, because that would loosen the higher guard.
 fn is_read_only(path: &GuardPath, tool: &ToolName) -> bool {
+    // The guards can have grown since an allowed call was checked against this limit.
+    if path.tool_steps(tool) > MATCH_STEPS_MAX {
+        return false;
+    }
     let (mut is_exempt, mut may_exempt) = (false, true);
     for (_, guard) in path.enforced() {
         for entry in guard

@@ -14,9 +14,9 @@ use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::row::reply::Reply;
 use crate::row::{Fault, Hold, IdempotencyRecord, Key, Timer};
 use crate::step::outcomes::enforce_deadline;
-use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, remove, settle_ended};
+use crate::step::session::{WORK_PER_COMMAND_MAX, check_idle, continue_ending, remove};
 use crate::step::{
-    approval, credential, detectors, guard_audit, halts, hold_expiry, labels, meters, runs, usage,
+    approval, credential, detectors, guard_audit, halts, hold_expiry, labels, meters, revocation, runs, usage,
 };
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
@@ -26,7 +26,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
     let mut row_budget = WORK_PER_COMMAND_MAX;
     let mut has_more = timers.len() == WORK_PER_COMMAND_MAX;
     for (key, _) in timers {
-        if row_budget == 0 {
+        if row_budget == 0 || ctx.is_out_of_steps() {
             has_more = true;
             break;
         }
@@ -38,7 +38,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
         let processed = fire(ctx, timer, row_budget)?;
         row_budget = row_budget.saturating_sub(processed.max(1));
     }
-    Ok(Reply::TimersFired(has_more))
+    Ok(Reply::TimersFired(has_more || ctx.is_out_of_steps()))
 }
 
 /// Fires one timer and returns the number of rows that it processed. `row_budget` is the
@@ -46,7 +46,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>) -> ApplyResult {
 fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<usize, Fault> {
     match timer {
         Timer::SessionIdle(id) => return check_idle(ctx, id, row_budget),
-        Timer::SessionEnd(id) => return settle_ended(ctx, &id, row_budget),
+        Timer::SessionEnd(id) => return continue_ending(ctx, &id, row_budget),
         Timer::SessionRemoval(id) => return remove(ctx, id, row_budget),
         Timer::RestoredGuards => return guard_audit::record_restored(ctx),
         Timer::PeriodEnd(id) => return meters::end_periods(ctx, &id),
@@ -63,6 +63,7 @@ fn fire(ctx: &mut ApplyContext<'_>, timer: Timer, row_budget: usize) -> Result<u
         Timer::ApprovalExpiry(id) => approval::expire(ctx, &id)?,
         Timer::ApprovalRemoval(id) => approval::remove(ctx, id)?,
         Timer::LabelsExpiry(organization, agent) => labels::expire(ctx, organization, agent)?,
+        Timer::Revocation(key) => revocation::cancel_pending_actions(ctx, &key)?,
         Timer::RunExpiry(id) => runs::expire(ctx, &id)?,
         Timer::DrainEnd(scope) => halts::end_drain(ctx, &scope)?,
         Timer::CheckInDeadline(id) => detectors::handle_deadline(ctx, &id)?,

@@ -53,6 +53,7 @@ fn release_once(
 ) -> ApplyResult {
     let halt = ctx.find::<Halt>(scope)?.filter(|halt| halt.engaged);
     let mut halt = halt.ok_or_else(|| NotFoundError::Halt(release.scope.clone()))?;
+    pending_actions::check_not_revoked(ctx, &PendingAction::Release(halt.id.clone()))?;
     let (user, now) = (&release.by.name, ctx.now());
     let first_request = halt.release_requested.as_ref();
     let is_confirmed = first_request.is_some_and(|request| request.is_confirmed_by(user, now));

@@ -18,6 +18,8 @@
 //! that apply to it. A meter limits an account's cost, tokens or calls per calendar period. A label
 //! is a mark on a session that policy rules can test, for example that it has read untrusted data.
 
+use std::collections::BTreeSet;
+
 use audit::facts::{CostSource, Map as _, Usage};
 use audit::{Detail, Entry, Kind};
 use decision::session_labels::LABELS_MAX;
@@ -194,7 +196,9 @@ fn settle_call(
         let guards = path.guards().iter().map(|(_, guard)| guard);
         session.update_successes(&call.tool, succeeded, ctx.now(), guards);
     }
+    let released_tokens = hold.model_tokens.filter(|_| !report.partial && !charge.is_late);
     if let Some(mut root) = tree_counters::root(ctx, &session)? {
+        root.held.release(before.released(&hold), released_tokens);
         let tokens = match charge.is_late {
             true => tree_counters::uncounted_tokens(&mut hold, tokens(report)),
             false => tokens(report),
@@ -203,6 +207,13 @@ fn settle_call(
         record_outcome_on_root(report, path, &mut root, &call);
         tree_counters::count_usage(ctx, root, path, amount, tokens)?;
     } else {
+        session.held.release(before.released(&hold), released_tokens);
+        if charge.is_late && !report.partial {
+            session.held.unreported_tokens = session
+                .held
+                .unreported_tokens
+                .saturating_sub(hold.tokens_at_expiry());
+        }
         trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
     }
     let uncharged = charge.amount.saturating_sub(amount).max(NanoUsd::ZERO);
@@ -353,6 +364,9 @@ fn charge_accounts_and_meters<'r>(
             .unwrap_or_default(),
         model => model,
     };
+    let model_names = usage
+        .map(|usage| usage.model_aliases.restricted_names(model))
+        .unwrap_or_default();
     let is_completed = report.execution == Execution::Completed;
     let usage = Usage {
         basis: Some(charge.source),
@@ -372,7 +386,7 @@ fn charge_accounts_and_meters<'r>(
             .and_then(|quote| quote.listed.as_ref())
             .map_or("", |listed| &listed.model),
         error_signal: report.success && report.error_signal,
-        closed_periods: meters::settle(ctx, hold, meter_settlement, model, tokens(report))?,
+        closed_periods: meters::settle(ctx, hold, meter_settlement, &model_names, tokens(report))?,
         execution: (!is_completed).then_some(report.execution),
     };
     Ok((amount, usage))
@@ -458,9 +472,14 @@ fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Sessio
 /// Splits the reported labels into those that a guard defines and the others. Agents cannot invent
 /// labels.
 fn partition_labels(report: &PostExec, path: &GuardPath) -> (Vec<Keyword>, Vec<Keyword>) {
-    let defined = || path.guards().iter().flat_map(|(_, guard)| guard.used_labels());
-    let reported = report.labels.iter().flatten().cloned();
-    reported.partition(|label| defined().any(|defined| defined == label))
+    let Some(reported) = &report.labels else {
+        return Default::default();
+    };
+    let defined = BTreeSet::from_iter(path.guards().iter().flat_map(|(_, guard)| guard.used_labels()));
+    reported
+        .iter()
+        .cloned()
+        .partition(|label| defined.contains(label))
 }
 
 /// What a report adds to the charges of its call.

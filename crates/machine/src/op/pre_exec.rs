@@ -41,7 +41,8 @@ use crate::row::guard::{RecordArguments, not_negative_or_unset};
 use crate::row::key::CallFingerprint;
 use crate::row::reply::{Reply, VerdictReply, Warning};
 use crate::row::{
-    Approval, Authorization, Call, CallOwner, Fault, Nonces, Phase, Record, Session, Ticket, TripPolicy,
+    Approval, Authorization, Call, CallOwner, Fault, Nonces, PendingAction, Phase, Record, Session, Ticket,
+    TripPolicy,
 };
 use crate::step::accounts::{Accounts, Demand};
 use crate::step::counters_and_breaker::{
@@ -56,7 +57,7 @@ use crate::step::facts::{CallApproval, CallFacts, has_max_pending, rule_cost, ru
 use crate::step::model_call::{ModelPlan, is_budget_rule};
 use crate::step::retry::answer_retry;
 use crate::step::verdict_audit::{self, blocked_by};
-use crate::step::{approval, labels, outcomes, tree_counters, usage};
+use crate::step::{approval, labels, outcomes, pending_actions, tree_counters, usage};
 use crate::stops::Stops;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
@@ -73,17 +74,28 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         CallLookup::New(stored) => (None, stored),
     };
     let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
+    // A halt denies every call, so no patterns or rules are evaluated for a halted caller.
+    let is_halted = stops.halts.halt.is_some();
+    if !is_halted {
+        ctx.rows
+            .steps()
+            .add(path.call_steps(&*ctx.rows, &session, call)??);
+    }
     // The call's parameters are not in the Raft log, so the node that received the call has already
     // matched them against the policy rules. If a guard has changed since then, that node must
     // match them again. The sequence number 0 means that no audit entry was written.
-    if !is_up_to_date(ctx, &session, &path, call)? {
+    if !is_halted && !is_up_to_date(ctx, &session, &path, call)? {
         return Ok(Reply::Reevaluate(ctx.position(0)));
     }
     if let Some(root) = path.root() {
         tree_counters::copy(root, &mut session, &path);
     }
     // Complete that node's results with the conditions on replicated state, such as labels.
-    let evaluation = &RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?;
+    let evaluation = &match is_halted {
+        true => RuleEvaluation::default(),
+        false => RuleEvaluation::new(&*ctx.rows, &path, &session, call, ctx.now())?,
+    };
     let approval = CallApproval::find(
         ctx,
         &session,
@@ -92,10 +104,15 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         same_number_call.as_ref(),
         path.effective(),
     )?;
-    let (model, accounts) = load_accounts(ctx, call, &session, &path, evaluation, &approval)?;
+    if let Some(id) = approval.granted().filter(|_| !is_halted) {
+        pending_actions::check_not_revoked(ctx, &PendingAction::Approval(id.clone()))?;
+    }
+    let (model, accounts) = match is_halted {
+        true => (None, Accounts::own_only(ctx, &session, &path)?),
+        false => load_accounts(ctx, call, &session, &path, evaluation, &approval)?,
+    };
     let shortage = model.as_ref().and_then(|plan| plan.shortage.as_ref());
     let mut nonces = nonces(ctx, &call.session, call.nonce)?;
-    let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
     let fingerprints = fingerprints(&session, &path, call);
     // Treating the nonce as used makes `decide` deny the call. A denial does not save the nonces.
     if was_allowed(ctx, &fingerprints)? {
@@ -113,7 +130,10 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         evaluation,
         stops,
         nonces: &nonces,
-        outcome_block: check_new_call(&*ctx.rows, &session, &path, call)?,
+        outcome_block: match is_halted {
+            true => None,
+            false => check_new_call(&*ctx.rows, &session, &path, call)?,
+        },
         now: ctx.now(),
         random_draw: u32::from_be_bytes([a, b, c, d]),
         pending_limit_reached: false,
@@ -213,8 +233,13 @@ fn look_up(
             .iter()
             .any(|approval| approval.call_number == stored.id.1),
     };
-    // A call that must be reevaluated because its guards changed must not change any state.
-    if !is_affected || !is_up_to_date(ctx, session, &GuardPath::for_session(&*ctx.rows, session)?, call)? {
+    if !is_affected {
+        return Ok(found);
+    }
+    // A call that is refused or must be reevaluated must not change any state.
+    let path = GuardPath::for_session(&*ctx.rows, session)?;
+    path.call_steps(&*ctx.rows, session, call)??;
+    if !is_up_to_date(ctx, session, &path, call)? {
         return Ok(found);
     }
     approval::withdraw(ctx, session, obsolete)?;
@@ -408,6 +433,9 @@ impl UnappliedDecision<'_> {
     ) -> Result<Outcome, Fault> {
         let (guard, observed) = (self.path.effective(), self.path.observed());
         accounts.hold(ctx, self.call, self.path)?;
+        session
+            .held
+            .add(accounts.hold, self.model.map(|_| accounts.tokens()));
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, self.path, ctx.now());

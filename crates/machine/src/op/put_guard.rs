@@ -13,7 +13,7 @@
 //! kill switch. A label is a mark on a session that policy rules can test, for example that it has
 //! read untrusted data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use audit::Kind;
 use decision::facts::Mode;
@@ -24,16 +24,21 @@ use crate::apply_context::{ApplyContext, ApplyError, ApplyResult};
 use crate::command::{PutBundle, PutGuard};
 use crate::event::Event;
 use crate::guard::applicable_guards::{GUARD_DEPTH_MAX, ancestry};
-use crate::guard::{ancestors, owners};
+use crate::guard::{ancestors, owners, tree};
 use crate::refusal::{AccessError, ConflictError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::guard::BudgetScope;
 use crate::row::level::{matches_user, needs_ownership};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Guard, Key, Read as _, Record, Requester, Row, Rows, SharedGuard};
-use crate::row_overlay::SCAN_MAX;
-use crate::row_overlay::{Overlay, RowsMut as _};
+use crate::row::{Fault, Guard, Key, Read as _, Requester, Row, Rows, SharedGuard};
+use crate::row_overlay::Overlay;
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
+use crate::work_limit::{self, BRANCH_STEPS_MAX, BUNDLE_STEPS_MAX, COMMAND_STEPS_MAX, PAGE_ROWS};
+
+/// The steps to verify an Ed25519 signature.
+const SIGNATURE_STEPS: usize = 12_000;
+/// The most steps for reading the stored guards against which a tenant's bundle is checked.
+const BUNDLE_CHECK_STEPS_MAX: usize = 2 * COMMAND_STEPS_MAX;
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> ApplyResult {
     let error = || AccessError::Guard(put.scope.clone());
@@ -66,18 +71,26 @@ pub(crate) fn apply_bundle(ctx: &mut ApplyContext<'_>, bundle: &PutBundle) -> Ap
 /// Validates all guards before any is written. Each guard is checked as if the preceding ones had
 /// been written, but signatures are checked against the policy keys from before the bundle.
 fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutBundle>) -> ApplyResult<()> {
+    let steps = puts
+        .iter()
+        .map(|put| SharedGuard::from(put.guard.clone()).steps().total)
+        .sum();
+    ctx.rows.steps().add(steps);
+    if puts.len() > 1 && puts.iter().any(|put| put.by.organization.is_some()) {
+        work_limit::check("guards", steps, BUNDLE_STEPS_MAX)?;
+    }
     let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
-    // Many guards can list the same key, so cache the result of verifying the signature with it.
-    let mut signed_by_key = BTreeMap::new();
+    // The bundle has one signature, so the key that made it is verified once, and no other is tried.
+    let (mut signer, counter) = (None, ctx.rows.steps());
     let mut has_signed = |key: &[u8; 32]| {
-        let Some((bundle, signature)) = &signed else {
-            return false;
-        };
-        *signed_by_key
-            .entry(*key)
-            .or_insert_with(|| bundle.is_signed(key, signature))
+        if let (None, Some((bundle, signature))) = (signer, &signed) {
+            counter.add(SIGNATURE_STEPS);
+            signer = bundle.is_signed(key, signature).then_some(*key);
+        }
+        signer == Some(*key)
     };
     let before = &*ctx.rows;
+    let steps_before = counter.get();
     let mut after = Overlay::over(&before);
     for put in puts {
         let result = check_ownership(&before, put)
@@ -87,8 +100,16 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
             return Err(ctx.permission_denied(&put.by, error));
         }
         result?;
-        let row = Row::SharedGuard(stored_form(put, before.guard_or_deletion(&put.scope)?.as_deref()).into());
-        after.put(Key::Guard(put.scope.clone()), row);
+        let guard = stored_form(put, before.guard_or_deletion(&put.scope)?.as_deref());
+        tree::put(&mut after, &put.scope, guard.into())?;
+        // Each guard is checked against its ancestors, so a bundle of small guards can be expensive too.
+        if puts.len() > 1 && put.by.organization.is_some() {
+            work_limit::check(
+                "guards",
+                counter.get().saturating_sub(steps_before),
+                BUNDLE_CHECK_STEPS_MAX,
+            )?;
+        }
     }
     Ok(())
 }
@@ -123,6 +144,9 @@ fn check_policy_signature(
 ) -> ApplyResult<()> {
     for (signer_scope, signer) in ancestors::guards_that_must_sign(rows, &put.scope, &put.guard)? {
         let Some(keys) = &signer.policy_keys else { continue };
+        if keys.iter().any(&mut *has_signed) {
+            continue;
+        }
         let signer_ancestors = ancestors::parents(rows, &signer_scope, &signer)?;
         let signer_is_descendant = put.scope.named().is_some()
             && signer_ancestors
@@ -130,7 +154,7 @@ fn check_policy_signature(
                 .any(|(ancestor, _)| *ancestor == put.scope);
         let is_exempt =
             put.by.name.starts_with("cluster/admin/") && (signer_scope == put.scope || signer_is_descendant);
-        if !is_exempt && !keys.iter().any(&mut *has_signed) {
+        if !is_exempt {
             let error = AccessError::GuardSignatureMissing(put.scope.clone(), signer_scope);
             return Err(Refusal::PermissionDenied(error).into());
         }
@@ -163,8 +187,10 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
         let earlier = earlier.ok_or_else(|| NotFoundError::Guard(put.scope.clone()))?;
         return check_deletion(rows, put, &earlier);
     }
-    put.guard.check()?;
+    let guard = SharedGuard::from(stored_form(put, stored.as_deref()));
     put.guard.check_size()?;
+    work_limit::check(guard.steps().field, guard.steps().total, BRANCH_STEPS_MAX)?;
+    put.guard.check()?;
     let has_misplaced_owners = !put.guard.owners.is_empty() && put.scope.named().is_none();
     if has_misplaced_owners || owners::forbidden_setting(&put.guard).is_some() {
         return Err(InvalidError::Owners.into());
@@ -186,6 +212,18 @@ pub(crate) fn check(rows: &impl Rows, put: &PutGuard, is_signed: bool) -> ApplyR
         if has_stored_sessions(rows, organization, id)? {
             return Err(PreconditionError::DeletedGuardInUse(put.scope.clone()).into());
         }
+    }
+    // A tenant must not be able to block the cluster's operator by filling a branch.
+    if put.by.organization.is_some() {
+        let before = earlier
+            .as_ref()
+            .map(|earlier| tree::branch_steps(rows, &put.scope, earlier));
+        let max = before.transpose()?.unwrap_or(0).max(BRANCH_STEPS_MAX);
+        work_limit::check(
+            guard.steps().field,
+            tree::branch_steps(rows, &put.scope, &guard)?,
+            max,
+        )?;
     }
     check_label_count(rows, put)?;
     check_leaves_no_halt(rows, put, earlier.as_deref())
@@ -216,7 +254,7 @@ fn write(ctx: &mut ApplyContext<'_>, put: &PutGuard) -> Result<(Guard, u64), Fau
     if put.guard.parent != earlier.as_ref().and_then(|earlier| earlier.parent.clone()) {
         ctx.emit(Event::ApplicableHaltsChanged);
     }
-    ctx.save(Record::new(put.scope.clone(), SharedGuard::from(guard.clone())));
+    tree::put(ctx.rows, &put.scope, guard.clone().into())?;
     Ok((guard, sequence))
 }
 
@@ -274,74 +312,47 @@ fn find_dependent(
     organization: &OrganizationId,
     id: &GuardId,
 ) -> ApplyResult<Option<GuardScope>> {
-    let mut guards = Vec::new();
-    for scope in [
-        GuardScope::Ceiling,
-        GuardScope::Default,
-        GuardScope::Organization(organization.clone()),
-    ] {
-        guards.extend(rows.guard(&scope)?.map(|guard| (scope, guard)));
-    }
-    let agent = |agent| Key::Guard(GuardScope::Agent(organization.clone(), agent));
-    let named = |named| Key::Guard(GuardScope::Named(organization.clone(), named));
-    let agents = scan_all(
-        rows,
-        organization,
-        &agent(AgentId::below_all()),
-        &agent(AgentId::above_all()),
-    )?;
-    let others = scan_all(
-        rows,
-        organization,
-        &named(GuardId::below_all()),
-        &named(GuardId::above_all()),
-    )?;
-    for row in agents.into_iter().chain(others) {
-        if let (Key::Guard(scope), Row::SharedGuard(guard)) = row {
-            guards.push((scope, guard));
+    for scope in [GuardScope::Ceiling, GuardScope::Default] {
+        if rows
+            .guard(&scope)?
+            .is_some_and(|guard| guard.required_guard.as_ref() == Some(id))
+        {
+            return Ok(Some(scope));
         }
     }
-    let mut dependents = guards.into_iter().filter(|(scope, guard)| {
-        let refers_to_it = [&guard.parent, &guard.required_guard]
-            .iter()
-            .any(|named| named.as_ref() == Some(id));
-        refers_to_it && !guard.deleted && scope.named() != Some(id)
-    });
-    Ok(dependents.next().map(|(scope, _)| scope))
+    let named = GuardScope::Named(organization.clone(), id.clone());
+    Ok(tree::first_dependent(rows, &named)?.map(|(dependent, _)| dependent))
 }
 
 /// Returns whether the cluster still stores a session, possibly an ended one, that registered under
 /// the guard `id` or below it.
 fn has_stored_sessions(rows: &impl Rows, organization: &OrganizationId, id: &GuardId) -> ApplyResult<bool> {
     let agent = |agent| Key::ScopeState(AccountId::Agent(organization.clone(), agent));
-    let agents = scan_all(
-        rows,
-        organization,
-        &agent(AgentId::below_all()),
-        &agent(AgentId::above_all()),
-    )?;
-    Ok(agents.iter().any(|(_, row)| {
-        matches!(row, Row::ScopeState(state) if state.guards.as_ref().is_some_and(|guards| guards.contains_key(id)))
-    }))
-}
-
-/// Reads a range of an organization's rows, or fails if it has more than [`SCAN_MAX`].
-fn scan_all(
-    rows: &impl Rows,
-    organization: &OrganizationId,
-    from: &Key,
-    until: &Key,
-) -> ApplyResult<Vec<(Key, Row)>> {
-    let found = rows.scan(from, until, SCAN_MAX + 1)?;
-    if found.len() > SCAN_MAX {
-        return Err(PreconditionError::TooManyToCheck(organization.clone(), SCAN_MAX).into());
+    let (mut from, until) = (agent(AgentId::below_all()), agent(AgentId::above_all()));
+    let (mut agents, mut steps) = (0, 0);
+    while steps < COMMAND_STEPS_MAX {
+        let page = rows.scan(&from, &until, PAGE_ROWS + 1)?;
+        for (_, row) in page.iter().take(PAGE_ROWS) {
+            if matches!(row, Row::ScopeState(state) if state.guards.as_ref().is_some_and(|guards| guards.contains_key(id)))
+            {
+                return Ok(true);
+            }
+            (agents, steps) = (agents + 1, steps + row.steps());
+        }
+        let Some((next, _)) = page.into_iter().nth(PAGE_ROWS) else {
+            return Ok(false);
+        };
+        from = next;
     }
-    Ok(found)
+    Err(PreconditionError::TooManyToCheck(organization.clone(), agents).into())
 }
 
 /// Checks that the guard and its ancestors together use at most `LABELS_MAX` different labels. If
 /// the ancestors alone already use more, the guard is accepted as long as it adds no new label.
 fn check_label_count(rows: &impl Rows, put: &PutGuard) -> ApplyResult<()> {
+    if put.guard.used_labels().next().is_none() {
+        return Ok(());
+    }
     let ancestors = ancestors::on_path(rows, &put.scope, &put.guard)?;
     let mut labels: BTreeSet<_> = ancestors
         .iter()

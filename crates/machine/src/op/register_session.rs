@@ -25,6 +25,7 @@ use crate::row::key::session_index_range;
 use crate::row::reply::{Registered, Reply};
 use crate::row::run::WORKER_KEY_PREFIX;
 use crate::row::scope_state::AGENT_GUARDS_MAX;
+use crate::row::steps::GuardSteps;
 use crate::row::{
     Fault, Guard, IdempotencyRecord, Key, LatchScope, Read as _, Record, Requester, Run, Session,
     SessionStatus, StoredReply, Timer,
@@ -54,6 +55,11 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, register: &Register) -> ApplyRes
     }
     let obsolete = take_obsolete_reply(ctx, register)?;
     let result = ctx.idempotent(Requester::identity(by), register.request.as_ref(), |ctx| {
+        if let Some(limits) = &register.limits {
+            ctx.rows
+                .steps()
+                .add(GuardSteps::new(limits, limits.body().len()).total);
+        }
         let limits = session_lookup::new_limits(&*ctx.rows, register)??;
         let found = session_lookup::by_key(&*ctx.rows, register, ctx.now())?;
         // Load the session again, because its staleness depends on the current log time.
@@ -143,6 +149,9 @@ fn reuse(
 ) -> ApplyResult<(SessionId, Guard, u64)> {
     if register.guard.is_some() && register.guard != session.guard {
         return Err(PreconditionError::SessionKeyInUse.into());
+    }
+    if session.is_ending() {
+        return Err(Refusal::Busy.into());
     }
     // A drain lets existing sessions continue, so it postpones the renewal.
     if session_lookup::needs_renewal(&*ctx.rows, register, &session, ctx.now())?
@@ -359,7 +368,7 @@ fn find_stale_session(
         // Evicting a parent would end its children, which may be active.
         let stale =
             session.filter(|session| session.status == SessionStatus::Stale && session.children.is_none());
-        if stale.is_some() {
+        if stale.is_some() || ctx.is_out_of_steps() {
             return Ok(stale);
         }
     }

@@ -17,9 +17,11 @@ use crate::command::{
 };
 use crate::event::Event;
 use crate::guard::applicable_guards::GuardPath;
-use crate::refusal::{AccessError, InvalidError, PreconditionError};
+use crate::refusal::{AccessError, InvalidError, PreconditionError, Refusal};
 use crate::row::reply::Reply;
-use crate::row::{Fault, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer};
+use crate::row::{
+    Fault, Hold, Phase, Record, Requester, RunPause, ScopeState, Session, SessionStatus, Timer,
+};
 use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
@@ -28,10 +30,16 @@ use crate::step::hold_expiry;
 use crate::step::runs::Target;
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
 use crate::version;
+use crate::work_limit::{self, COMMAND_STEPS_MAX};
 
 /// Updates the last activity of the sessions from which a node has received heartbeats.
 pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordHeartbeats) -> ApplyResult {
-    for id in &heartbeats.sessions {
+    for (index, id) in heartbeats.sessions.iter().enumerate() {
+        if ctx.is_out_of_steps() {
+            return Ok(Reply::HeartbeatsLeft(
+                heartbeats.sessions.iter().skip(index).cloned().collect(),
+            ));
+        }
         let Some(mut session) = ctx.find::<Session>(id)? else {
             continue;
         };
@@ -49,16 +57,21 @@ pub(crate) fn record_heartbeats(ctx: &mut ApplyContext<'_>, heartbeats: &RecordH
 pub(crate) fn renew_holds(ctx: &mut ApplyContext<'_>, renew: &RenewHolds) -> ApplyResult {
     let session = ctx.session_for_agent(&renew.by, &renew.session)?;
     let ttl = GuardPath::for_session(&*ctx.rows, &session)?.effective().hold_ttl;
-    let mut open = Vec::new();
+    let (mut holds, steps_before) = (Vec::new(), ctx.rows.steps().get());
     for request in &renew.calls {
         let call = find_call_by_request(ctx, &session.id, request)?;
         if let Some(call) = call.filter(|call| call.phase == Phase::Allowed) {
             check_owner(ctx, &call, &renew.by, renew.attempt.as_ref())?;
-            open.push(call);
+            holds.push(ctx.require::<Hold>(&call.id)?);
         }
+        work_limit::check(
+            "renew_holds",
+            ctx.rows.steps().get().saturating_sub(steps_before),
+            COMMAND_STEPS_MAX,
+        )?;
     }
-    for call in &open {
-        hold_expiry::renew(ctx, call, ttl)?;
+    for hold in holds {
+        hold_expiry::renew(ctx, hold, ttl);
     }
     Ok(Reply::Done(ctx.position(0)))
 }
@@ -124,6 +137,11 @@ fn apply_action(ctx: &mut ApplyContext<'_>, action: &ControlSession, mut target:
         // A session without a key cannot be continued after it has ended.
         SessionAction::Pause | SessionAction::Resume if target.open.is_none() && target.run.is_none() => {
             return Err(PreconditionError::SessionEnded.into());
+        }
+        SessionAction::Pause | SessionAction::Resume
+            if target.open.as_deref().is_some_and(Session::is_ending) =>
+        {
+            return Err(Refusal::Busy.into());
         }
         SessionAction::Pause => {
             pause(ctx, action, &mut target);

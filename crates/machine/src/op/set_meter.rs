@@ -9,11 +9,15 @@ use decision::Timestamp;
 
 use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::command::{MeterChange, SetMeter};
+use crate::guard::tree;
 use crate::refusal::{AccessError, InvalidError, NotFoundError, PreconditionError, Refusal};
 use crate::row::meter::{METERS_MAX, Meter, MeterState, PeriodUsage};
 use crate::row::reply::Reply;
+use crate::row::{Account, Key, Read as _, Row};
+use crate::scope::{AccountId, GuardScope};
 use crate::step::accounts::{AccountCommand, account_command};
 use crate::step::meters;
+use crate::work_limit::{self, BRANCH_STEPS_MAX, METER_STEPS_MAX};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
     let command = account_command!(set, Kind::BudgetSet);
@@ -39,6 +43,17 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
                     .iter()
                     .filter(|state| state.by_cluster_operator == by_cluster_operator && !is_named(state));
                 check_meter(meter, earlier, same_owner.count(), ctx.now())?;
+                if !by_cluster_operator {
+                    let replaced = earlier
+                        .filter(|state| !state.by_cluster_operator)
+                        .map_or(0, |state| state.meter.steps());
+                    check_steps(
+                        ctx,
+                        &set.account,
+                        &account,
+                        meter.steps().saturating_sub(replaced),
+                    )?;
+                }
                 format!("{}#{name} {meter}", set.account)
             }
             (MeterChange::Remove(_), Some(state)) => {
@@ -75,9 +90,39 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, set: &SetMeter) -> ApplyResult {
             all.sort_by_key(|state| state.id);
         }
         account.meters = (!all.is_empty()).then_some(all);
-        ctx.save(account.clone());
+        match guard_of(&set.account) {
+            Some(scope) => tree::update(
+                ctx.rows,
+                &scope,
+                Key::Account(account.id),
+                Row::Account(account.row.clone()),
+            )?,
+            None => ctx.save(account.clone()),
+        }
         Ok(Reply::Account(account.row, ctx.position(sequence)))
     })
+}
+
+/// Checks that the account and its guard's branch have room for `added` more steps.
+fn check_steps(ctx: &ApplyContext<'_>, id: &AccountId, account: &Account, added: usize) -> ApplyResult<()> {
+    work_limit::check("meter", account.tenant_meter_steps() + added, METER_STEPS_MAX)?;
+    if let Some(scope) = guard_of(id).filter(|_| added > 0)
+        && let Some(guard) = ctx.rows.guard(&scope)?
+    {
+        work_limit::check(
+            "meter",
+            tree::branch_steps(&*ctx.rows, &scope, &guard)? + added,
+            BRANCH_STEPS_MAX,
+        )?;
+    }
+    Ok(())
+}
+
+fn guard_of(account: &AccountId) -> Option<GuardScope> {
+    match account {
+        AccountId::Guard(organization, id) => Some(GuardScope::Named(organization.clone(), id.clone())),
+        _ => None,
+    }
 }
 
 /// Validates a meter. `earlier` is the meter with the same name that it replaces, whose unit,

@@ -7,7 +7,7 @@ use audit::facts::DecisionInputs;
 use decision::facts::Mode;
 use decision::params::json::Value;
 use decision::policy::{Effect, Rule};
-use decision::{Digest, NanoUsd, SessionId, ToolName, params};
+use decision::{Digest, ModelAliases, NanoUsd, SessionId, ToolName, params};
 
 use super::session::PastSession;
 use super::support;
@@ -247,6 +247,10 @@ pub(super) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreE
     Some(PreExec {
         subagent: metadata.subagent.map(str::to_owned),
         model: metadata.model.map(str::to_owned),
+        model_aliases: ModelAliases {
+            unprefixed: metadata.unprefixed_model.map(str::to_owned),
+            others: metadata.model_aliases.clone(),
+        },
         tokens: metadata.estimated_tokens,
         model_call,
         ..PreExec::new(

@@ -180,7 +180,7 @@ fn evaluate_known_inputs(call: &PastCall<'_>, node: Surroundings<'_>) -> Vec<Hit
                 &guard.rules,
                 &input,
                 &CallContext::default(),
-                &mut Fuel::default(),
+                &mut Fuel::for_params(params),
             )
         })
         .collect()

@@ -12,10 +12,11 @@ use crate::apply_context::ApplyError;
 use crate::command::{Principal, PutGuard};
 use crate::guard::ancestors::lint_warnings;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::tree;
 use crate::op::{budget, put_guard};
 use crate::refusal::{NotFoundError, Refusal};
 use crate::row::{Account, Fault, Key, Read as _, Row, Rows};
-use crate::row_overlay::{Overlay, RowsMut as _};
+use crate::row_overlay::Overlay;
 use crate::scope::{AccountId, GuardScope};
 
 /// The most guards of each kind (organization, agent or named) that a preview examines.
@@ -88,7 +89,7 @@ pub fn overlay_guards<R: Rows>(
             Err(ApplyError::Fault(fault)) => return Err(fault),
         }
         let stored = put_guard::stored_form(put, overlay.guard_or_deletion(&put.scope)?.as_deref());
-        overlay.put(Key::Guard(put.scope.clone()), Row::SharedGuard(stored.into()));
+        tree::put(overlay, &put.scope, stored.into())?;
     }
     Ok(Ok(()))
 }

@@ -75,6 +75,13 @@ decision::stored! {
 }
 
 impl Hold {
+    /// Returns the tokens that count as used if the hold expires.
+    pub(crate) fn tokens_at_expiry(&self) -> u64 {
+        self.model_tokens
+            .filter(|_| self.unsettled == Unsettled::Charge)
+            .unwrap_or(0)
+    }
+
     /// Returns whether the allocation already existed when the call was allowed.
     pub(crate) fn has_allocation(&self, allocation: &Allocation) -> bool {
         let mut allocations = self.allocations.iter().flatten();
@@ -88,5 +95,42 @@ impl Hold {
         let (_, allocation) = allocations.iter().find(|(account_id, _)| account_id == id)?;
         (account.and_then(|account| account.allocation.as_deref()) != Some(allocation))
             .then_some(&allocation.source)
+    }
+}
+
+decision::stored! {
+    /// The sums of the holds in a tree of sessions, so that a model call does not read each hold.
+    #[derive(Copy, Default)]
+    pub struct HeldTotals {
+        /// The reserved cost in billionths of a US dollar, modulo 2^64.
+        0 cost: u64,
+        /// The multiples of 2^64 in that sum. Estimates are unbounded if no account limits them.
+        1 cost_carry: u64,
+        /// The tokens that open model calls reserve.
+        2 tokens: u64,
+        /// The tokens of the root's own model calls that were charged at expiry and not reported.
+        3 unreported_tokens: u64,
+    }
+}
+
+impl HeldTotals {
+    pub(crate) fn add(&mut self, cost: NanoUsd, tokens: Option<u64>) {
+        let (sum, carry) = self.cost.overflowing_add(cost.nanos().unsigned_abs());
+        (self.cost, self.cost_carry) = (sum, self.cost_carry.saturating_add(carry.into()));
+        self.tokens = self.tokens.saturating_add(tokens.unwrap_or(0));
+    }
+
+    pub(crate) fn release(&mut self, cost: NanoUsd, tokens: Option<u64>) {
+        let (rest, borrow) = self.cost.overflowing_sub(cost.nanos().unsigned_abs());
+        (self.cost, self.cost_carry) = (rest, self.cost_carry.saturating_sub(borrow.into()));
+        self.tokens = self.tokens.saturating_sub(tokens.unwrap_or(0));
+    }
+
+    /// Returns the reserved cost, up to the largest amount.
+    pub(crate) fn total_cost(self) -> NanoUsd {
+        i64::try_from(self.cost)
+            .ok()
+            .filter(|_| self.cost_carry == 0)
+            .map_or(NanoUsd::MAX, NanoUsd::new)
     }
 }

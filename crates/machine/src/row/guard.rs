@@ -21,8 +21,8 @@ use decision::facts::Mode;
 use decision::policy::{Prerequisite, Rule, check_rules};
 use decision::tool_catalog::{CATALOG_ENTRIES_MAX, Catalog, DecisionType, ToolFact};
 use decision::{
-    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, NanoUsd, Pattern, PerBillion,
-    ToolName, ToolPattern,
+    AgentId, Breakers, Digest, DurationNs, GuardId, HitlRule, Keyword, Loops, ModelAliases, NanoUsd, Pattern,
+    PerBillion, ToolName, ToolPattern,
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
@@ -738,9 +738,13 @@ impl Guard {
     }
 
     /// Returns whether this guard's `allowed_models` permit the model.
-    pub fn allows_model(&self, model: &str) -> bool {
+    pub fn allows_model(&self, model: &str, aliases: &ModelAliases) -> bool {
         let allowed = self.allowed_models.as_ref();
-        allowed.is_none_or(|allowed| allowed.iter().any(|pattern| pattern.matches(model)))
+        allowed.is_none_or(|allowed| {
+            allowed
+                .iter()
+                .any(|pattern| aliases.is_permitted_by(pattern, model))
+        })
     }
 
     /// Returns the repeat limit for a tool, including its tool limits.

@@ -99,6 +99,13 @@ decision::stored! {
         160 CheckIn(DetectorId),
         /// An index of the calls that the sessions of each run have allowed.
         161 AllowedCall(CallFingerprint),
+        /// An index entry for a named guard and a guard that has it as its parent or requires it.
+        /// The number is the complement of the steps of that guard's branch.
+        170 GuardDependent(GuardScope, u64, GuardScope),
+        /// An index entry for a session and one of its open descendants.
+        171 Descendant(SessionId, SessionId),
+        /// Marks a revocation key whose pending actions have not all been canceled yet.
+        172 UnfinishedRevocation(String),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.
@@ -148,6 +155,8 @@ decision::stored! {
         150 CallDeadline(SessionId, u64),
         /// Pauses the scope of a detector that has not checked in.
         160 CheckInDeadline(DetectorId),
+        /// Continues to cancel the pending actions of a revocation key.
+        170 Revocation(String),
     }
 }
 

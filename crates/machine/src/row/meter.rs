@@ -193,13 +193,13 @@ impl Meter {
         if tool.is_model_call() {
             return self.tools.is_empty();
         }
-        tool.any_spelling(|spelling| matches_any(&self.tools, spelling))
+        matches_any(&self.tools, tool.lowercase_spellings())
     }
 
-    /// Returns whether the meter counts calls that use this model. A call without a model is
-    /// counted only by meters that list no models.
-    pub fn counts_model(&self, model: &str) -> bool {
-        matches_any(&self.models, model)
+    /// Returns whether the meter counts calls to the model with these lowercase names. A call
+    /// without a model is counted only by meters that list no models.
+    pub fn counts_model(&self, names: &[String]) -> bool {
+        matches_any(&self.models, names)
     }
 }
 
@@ -213,9 +213,11 @@ fn is_well_formed(zone: &TimeZone) -> bool {
             .all(|offset| offset.unsigned_abs() <= OFFSET_MINUTES_MAX)
 }
 
-fn matches_any(patterns: &[Pattern], name: &str) -> bool {
+fn matches_any(patterns: &[Pattern], names: &[String]) -> bool {
     patterns.is_empty()
-        || !name.is_empty() && patterns.iter().any(|pattern| pattern.matches_ignore_case(name))
+        || patterns
+            .iter()
+            .any(|pattern| names.iter().any(|name| pattern.matches_lowercase(name)))
 }
 
 /// Formats all settings except the name. This text is signed and written to the audit log.

@@ -5,7 +5,7 @@
 //! to reserve it for a call until the actual cost is reported. `NanoUsd` counts billionths of a US
 //! dollar.
 
-use decision::{NanoUsd, Pattern, ToolName, ToolPattern};
+use decision::{ModelAliases, NanoUsd, Pattern, ToolName, ToolPattern};
 
 decision::stored! {
     /// The price tables of a guard.
@@ -69,6 +69,8 @@ decision::stored! {
         /// For a report whose model is not in the table, the model that the call requested. The
         /// list price is then that model's.
         4 requested_model: Option<String>,
+        /// The other names of the model that was looked up.
+        5 aliases: ModelAliases,
     }
 
     /// The price of tokens according to the price table.

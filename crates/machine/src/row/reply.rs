@@ -68,6 +68,8 @@ decision::stored! {
         20 Allocated(Account, Account, CommitPosition),
         /// An allocation was returned. These are the ID and the new state of its source.
         21 Returned(AccountId, Account, CommitPosition),
+        /// The command ran out of steps. The heartbeats of these sessions must be proposed again.
+        22 HeartbeatsLeft(Vec<SessionId>),
     }
 }
 

@@ -19,6 +19,7 @@ use decision::{
 };
 
 use crate::principal::Principal;
+use crate::row::budget_hold::HeldTotals;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
 use crate::row::delegation::Delegation;
@@ -144,6 +145,10 @@ decision::stored! {
         36 children: Option<Vec<SessionId>>,
         /// The successful calls that rules look for, or `None` if there are none.
         37 successes: Option<Box<Successes>>,
+        /// What the holds of the session and its descendants reserve. Only a root's value is current.
+        38 held: HeldTotals,
+        /// The number from which calls below the window must still be deleted, after a jump.
+        39 undeleted_from: Option<u64>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
@@ -193,6 +198,8 @@ impl Session {
             delegation: None,
             children: None,
             successes: None,
+            held: HeldTotals::default(),
+            undeleted_from: None,
             blocks_key: false,
             settled_below: None,
             key: None,
@@ -245,6 +252,12 @@ impl Session {
             true => KEYED_SESSION_RETENTION,
             false => SESSION_RETENTION,
         }
+    }
+
+    /// Returns whether the session has been terminated, but a timer must still end its descendants.
+    /// None of them can make a call in the meantime.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.status == SessionStatus::Terminated && self.ended_at.is_none()
     }
 
     /// Returns whether the session has ended and its retention period is over.

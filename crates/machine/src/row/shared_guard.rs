@@ -11,6 +11,7 @@ use decision::Digest;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use crate::row::guard::{Guard, SettingSet};
+use crate::row::steps::GuardSteps;
 use crate::scope::GuardScope;
 
 /// A reference-counted guard that caches the values that are derived from it. Guards are stored in
@@ -22,6 +23,7 @@ pub struct SharedGuard(Arc<CachingGuard>);
 struct CachingGuard {
     guard: Guard,
     digest: OnceLock<Digest>,
+    steps: OnceLock<GuardSteps>,
     explicit_settings: OnceLock<SettingSet>,
     /// The combinations of the guard paths that end with this guard, oldest first.
     combinations: Mutex<Vec<(CombinationKey, Combination)>>,
@@ -64,6 +66,13 @@ impl SharedGuard {
     /// Returns the guard's digest, which is computed on first use.
     pub fn digest(&self) -> Digest {
         *self.0.digest.get_or_init(|| self.0.guard.digest())
+    }
+
+    /// Returns what the guard adds to the cost of a command, which is computed on first use.
+    pub(crate) fn steps(&self) -> &GuardSteps {
+        self.0
+            .steps
+            .get_or_init(|| GuardSteps::new(self, self.body().len()))
     }
 
     /// Returns the settings that the guard's author set, which are determined on first use.
@@ -120,6 +129,7 @@ impl From<Guard> for SharedGuard {
         Self(Arc::new(CachingGuard {
             guard,
             digest: OnceLock::new(),
+            steps: OnceLock::new(),
             explicit_settings: OnceLock::new(),
             combinations: Mutex::default(),
         }))
@@ -154,7 +164,10 @@ impl<C> Encode<C> for SharedGuard {
 
 impl<'b, C> Decode<'b, C> for SharedGuard {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
-        Guard::decode(d, ctx).map(Self::from)
+        let bytes = d.probe().bytes()?.len();
+        let guard = Self::from(Guard::decode(d, ctx)?);
+        guard.0.steps.get_or_init(|| GuardSteps::new(&guard, bytes));
+        Ok(guard)
     }
 }
 

@@ -75,7 +75,7 @@ pub(crate) struct Accounts {
 }
 
 /// What a call would reserve.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Demand {
     pub cost: NanoUsd,
     pub tokens: u64,
@@ -108,12 +108,43 @@ impl Accounts {
         path: &GuardPath,
         demand: Demand,
     ) -> Result<Self, Fault> {
-        let own_id = own_account(path.effective(), session);
-        let mut accounts = Self {
+        let mut accounts = Self::empty(session, path, demand);
+        for (id, mode) in charged_accounts(session, path) {
+            accounts.add_account(ctx, call, path, id, mode)?;
+        }
+        for (id, mode) in latched_guards(&*ctx.rows, session, path)? {
+            accounts.block(display_name(&id), mode);
+        }
+        // A call can state which guard it expects to run under. If that guard does not apply to the
+        // session, the call is blocked as if the guard had no budget.
+        if let Some(claimed) = &call.parent_guard
+            && !path.contains(claimed)
+        {
+            accounts.block(claimed.clone(), Mode::Enforce);
+        }
+        Ok(accounts)
+    }
+
+    /// Loads only the session's own account, for the reply to a call that is denied in any case.
+    pub fn own_only(
+        ctx: &ApplyContext<'_>,
+        session: &Record<Session>,
+        path: &GuardPath,
+    ) -> Result<Self, Fault> {
+        let mut accounts = Self::empty(session, path, Demand::default());
+        if let Some(own) = path.payer(&*ctx.rows, &accounts.own_id)? {
+            accounts.accounts.push(Record::new(accounts.own_id.clone(), own));
+            accounts.own_index = Some(0);
+        }
+        Ok(accounts)
+    }
+
+    fn empty(session: &Record<Session>, path: &GuardPath, demand: Demand) -> Self {
+        Self {
             accounts: Vec::with_capacity(3),
             own_index: None,
             observed: Vec::new(),
-            own_id: own_id.clone(),
+            own_id: own_account(path.effective(), session),
             denied_ancestor: None,
             observed_ancestor: None,
             organization_exceeded: false,
@@ -129,21 +160,7 @@ impl Accounts {
             invalid_amount: None,
             balances: Vec::new(),
             ignores_holds: demand.ignores_holds,
-        };
-        for (id, mode) in charged_accounts(session, path) {
-            accounts.add_account(ctx, call, path, id, mode)?;
         }
-        for (id, mode) in latched_guards(&*ctx.rows, session, path)? {
-            accounts.block(display_name(&id), mode);
-        }
-        // A call can state which guard it expects to run under. If that guard does not apply to the
-        // session, the call is blocked as if the guard had no budget.
-        if let Some(claimed) = &call.parent_guard
-            && !path.contains(claimed)
-        {
-            accounts.block(claimed.clone(), Mode::Enforce);
-        }
-        Ok(accounts)
     }
 
     /// Adds an account to the path if it exists, and checks its limit and meters.
@@ -436,7 +453,7 @@ fn account_balance(account: &Record<Account>) -> Option<Balance> {
 
 /// Returns what is left of the meters of an account that count the call.
 fn meter_balances(account: &Record<Account>, call: &PreExec, now: Timestamp) -> Vec<Balance> {
-    let model = call.model.as_deref().unwrap_or_default();
+    let model = &call.model_names();
     let states = account.meters().iter();
     states
         .filter(|state| state.meter.counts_tool(&call.tool) && state.meter.counts_model(model))

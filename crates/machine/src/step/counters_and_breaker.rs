@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use audit::{Entry, Kind};
 use decision::breaker::loops::CurrentCall;
+use decision::breaker::session_limits;
 use decision::breaker::settings_and_detectors::{Candidate, Outcome};
 use decision::facts::Mode;
 use decision::{Breakers, DurationNs, NanoUsd, PerBillion, Reason, RecentCall, Timestamp, ToolName};
@@ -124,20 +125,28 @@ fn count_in_windows(session: &mut Session, call: &PreExec, path: &GuardPath, now
         return;
     }
     if session.windows.len().saturating_add(lengths.len()) > WINDOWS_MAX {
+        let mode = if session.windows.len() > 2 * WINDOWS_MAX {
+            Mode::Enforce
+        } else {
+            Mode::Observe
+        };
+        let is_open = open_window_test(path, mode, now);
         session
             .windows
-            .retain(|key, window| is_open(path, Mode::Observe, key, window.start, now));
+            .retain(|(_, length), window| is_open(*length, window));
     }
+    let (tool, enforced) = (
+        call.lowercase_tool(),
+        window_lengths(path, &call.tool, Mode::Enforce),
+    );
     for length in lengths {
-        let key = (call.lowercase_tool(), length);
+        let (key, is_enforced) = ((tool.clone(), length), enforced.contains(&length));
         // `window_exceeded` limits the number of enforced windows. It denies nothing for a guard in
         // observe mode, so such a guard's windows are limited here.
-        if session.windows.len() < WINDOWS_MAX
-            || session.windows.contains_key(&key)
-            || is_open(path, Mode::Enforce, &key, now, now)
-        {
+        if is_enforced || session.windows.len() < WINDOWS_MAX || session.windows.contains_key(&key) {
             let window = session.windows.entry(key).or_default();
             *window = window.at(now, length).with_call();
+            window.is_enforced = is_enforced;
         }
     }
 }
@@ -146,16 +155,26 @@ fn window_lengths(path: &GuardPath, tool: &ToolName, mode: Mode) -> BTreeSet<Dur
     path.windows(tool, mode).map(|limit| limit.duration).collect()
 }
 
-/// Returns whether a window that began at `start` has not ended, and a guard still has a limit for
-/// it.
-fn is_open(
+/// Returns a test of whether a window has not ended, and a guard still has a limit of its length.
+/// It matches no patterns, because that would multiply the work of a call by the number of windows.
+fn open_window_test(
     path: &GuardPath,
     mode: Mode,
-    (tool, length): &(ToolName, DurationNs),
-    start: Timestamp,
     now: Timestamp,
-) -> bool {
-    now.since(start) < *length && path.windows(tool, mode).any(|limit| limit.duration == *length)
+) -> impl Fn(DurationNs, &session_limits::Window) -> bool {
+    let limits = path.in_mode(mode).flat_map(|guard| {
+        guard
+            .tool_limits
+            .iter()
+            .filter_map(|limit| limit.window)
+            .chain(guard.window)
+    });
+    let lengths = BTreeSet::from_iter(limits.map(|limit| limit.duration));
+    move |length, window| {
+        now.since(window.start) < length
+            && lengths.contains(&length)
+            && (window.is_enforced || mode == Mode::Observe)
+    }
 }
 
 /// Appends a call to the recent calls, and retains only the last `needed`.
@@ -183,8 +202,9 @@ pub(crate) fn window_exceeded(
     mode: Mode,
     now: Timestamp,
 ) -> bool {
+    let tool = call.lowercase_tool();
     let current = |length| {
-        let stored = session.windows.get(&(call.lowercase_tool(), length));
+        let stored = session.windows.get(&(tool.clone(), length));
         stored.copied().unwrap_or_default().at(now, length)
     };
     if path
@@ -196,11 +216,16 @@ pub(crate) fn window_exceeded(
     let lengths = window_lengths(path, &call.tool, mode).into_iter();
     let new = lengths.filter(|length| current(*length).calls == 0).count();
     let is_too_many = |existing: usize| new > 0 && existing.saturating_add(new) > WINDOWS_MAX;
-    let open = session
-        .windows
-        .iter()
-        .filter(|(key, window)| is_open(path, mode, key, window.start, now));
-    is_too_many(session.windows.len()) && is_too_many(open.count())
+    is_too_many(session.windows.len()) && {
+        let is_open = open_window_test(path, mode, now);
+        is_too_many(
+            session
+                .windows
+                .iter()
+                .filter(|((_, length), window)| is_open(*length, window))
+                .count(),
+        )
+    }
 }
 
 /// Returns the time until all full rates, or all full windows, accept another call.
@@ -211,8 +236,9 @@ pub(crate) fn retry_after(
     reason: &Reason,
     now: Timestamp,
 ) -> Option<DurationNs> {
+    let tool = call.lowercase_tool();
     let until_window_ends = |limit: Window| {
-        let window = session.windows.get(&(call.lowercase_tool(), limit.duration))?;
+        let window = session.windows.get(&(tool.clone(), limit.duration))?;
         let is_full = window.at(now, limit.duration).is_full(limit.max_calls);
         is_full.then(|| window.retry_after(now, limit.duration))
     };

@@ -22,6 +22,7 @@ use crate::row::{
     Row, Rows, Session, StoredReply,
 };
 use crate::scope::Scope;
+use crate::work_limit::PAGE_ROWS;
 
 /// The result of looking up an incoming call.
 pub(crate) enum CallLookup {
@@ -296,7 +297,10 @@ pub(crate) fn move_window(
     if number <= session.highest_call {
         return Ok(());
     }
-    let oldest = session.highest_call.saturating_sub(CALL_WINDOW);
+    let mut oldest = session
+        .undeleted_from
+        .take()
+        .unwrap_or(session.highest_call.saturating_sub(CALL_WINDOW));
     let new_oldest = number.saturating_sub(CALL_WINDOW);
     session.highest_call = number;
     let id = &session.id;
@@ -309,14 +313,24 @@ pub(crate) fn move_window(
         return Ok(());
     }
     // Call numbers can jump, so scan the rows that exist instead of trying each number.
-    let (from, below) = (Key::Call(id.clone(), oldest), Key::Call(id.clone(), new_oldest));
-    for (key, row) in ctx.scan(&from, &below, usize::MAX)? {
-        let (Key::Call(_, number), Row::Call(call)) = (&key, row) else {
-            return Err(Fault::WrongRow(key));
-        };
-        forget_call(ctx, Record::new((id.clone(), *number), *call));
+    let below = Key::Call(id.clone(), new_oldest);
+    loop {
+        let page = ctx.scan(&Key::Call(id.clone(), oldest), &below, PAGE_ROWS)?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        for (key, row) in page {
+            let (Key::Call(_, number), Row::Call(call)) = (&key, row) else {
+                return Err(Fault::WrongRow(key));
+            };
+            forget_call(ctx, Record::new((id.clone(), *number), *call));
+            oldest = number.saturating_add(1);
+            if ctx.is_out_of_steps() {
+                session.row.undeleted_from = Some(oldest);
+                return Ok(());
+            }
+        }
     }
-    Ok(())
 }
 
 /// Returns whether a call must be stored even if it is below the window.

@@ -400,6 +400,14 @@ impl CallFacts<'_> {
     /// guards in observe mode are left out, and so is a budget that only they set.
     fn facts(&self, guard: &Guard, mode: Mode) -> Facts<'_> {
         let (call, session, accounts) = (self.call, self.session, self.accounts);
+        if self.stops.halts.halt.is_some() {
+            return self.stops.restrict_new_call(Facts {
+                nonce: Some(call.nonce),
+                digest: call.digest,
+                mode,
+                ..Facts::default()
+            });
+        }
         let skip_observing_guards = mode == Mode::Enforce;
         // `Mode::Enforce` sorts first, so the first element of a set of modes is the strictest.
         let applies = |strictest: &Mode| !skip_observing_guards || *strictest == Mode::Enforce;
@@ -523,6 +531,8 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
             many => many.iter().map(|(_, guard)| guard.digest()).collect(),
         },
         model: call.model.as_deref(),
+        unprefixed_model: call.model_aliases.unprefixed.as_deref(),
+        model_aliases: call.model_aliases.others.clone(),
         estimated_tokens: call.tokens,
         subagent: call.subagent.as_deref(),
         input_tokens: model_call.map(|model_call| model_call.input_tokens),

@@ -9,6 +9,7 @@
 //! the cluster operator's guard, which applies to every session.
 
 use audit::{Detail, Entry, Kind};
+use decision::Digest;
 
 use crate::apply_context::ApplyContext;
 use crate::row::{Fault, Guard, Key, Read as _, Row, Timer};
@@ -23,11 +24,12 @@ pub(crate) fn record(ctx: &mut ApplyContext<'_>, scope: &GuardScope, guard: &Gua
         guard: scope.to_string(),
         version: guard.version,
     };
+    let body = guard.body();
     ctx.record(Entry {
         organization_id: scope.organization().map_or(String::new(), ToString::to_string),
-        policy_digest: guard.digest().as_bytes().to_vec(),
+        policy_digest: Digest::sha256(&body).as_bytes().to_vec(),
         detail: detail.to_string(),
-        facts: Some(guard.body().into()),
+        facts: Some(body.into()),
         ..entry
     })
 }

@@ -50,7 +50,7 @@ pub(crate) fn expire_hold(
     let usage = Usage {
         basis: Some(CostSource::Expired),
         // Without a report, there is no model name and no token count.
-        closed_periods: meters::settle(ctx, &mut hold, meters::Settlement::Expired, "", 0)?,
+        closed_periods: meters::settle(ctx, &mut hold, meters::Settlement::Expired, &[], 0)?,
         ..Usage::default()
     };
     let entry = Entry {
@@ -79,15 +79,18 @@ pub(crate) fn expire_hold(
     usage::count(ctx, &session, name, totals)?;
     // Count the charge, so that an agent cannot evade `max_cost` by not reporting.
     session.cost = session.cost.saturating_add(charged);
-    if let Some(root) = tree_counters::root(ctx, &session)? {
+    if let Some(mut root) = tree_counters::root(ctx, &session)? {
+        root.held.release(unsettled.released(&hold), hold.model_tokens);
         // The root cannot find this hold after the session has ended, so it counts the tokens now.
-        let tokens = hold
-            .model_tokens
-            .filter(|_| hold.unsettled == Unsettled::Charge)
-            .unwrap_or(0);
+        let tokens = hold.tokens_at_expiry();
         unsettled.carry_over(ctx, &root, &hold, tokens)?;
         tree_counters::count_usage(ctx, root, &path, charged, tokens)?;
     } else {
+        session.held.release(unsettled.released(&hold), hold.model_tokens);
+        session.held.unreported_tokens = session
+            .held
+            .unreported_tokens
+            .saturating_add(hold.tokens_at_expiry());
         trip_if_over_limit(ctx, &mut session, path.effective(), number)?;
     }
     outcomes::record_expiry(ctx, &mut session, &call)?;
@@ -100,15 +103,13 @@ pub(crate) fn expire_hold(
     Ok(true)
 }
 
-/// Makes a call's open hold expire `ttl` from now.
-pub(crate) fn renew(ctx: &mut ApplyContext<'_>, call: &Record<Call>, ttl: DurationNs) -> Result<(), Fault> {
-    let mut hold = ctx.require::<Hold>(&call.id)?;
+/// Makes an open hold expire `ttl` from now.
+pub(crate) fn renew(ctx: &mut ApplyContext<'_>, mut hold: Record<Hold>, ttl: DurationNs) {
     cancel_timer(ctx, &hold);
     hold.expires_at = ctx.now().plus(ttl);
     let (session, number) = hold.id.clone();
     ctx.schedule(hold.expires_at, Timer::HoldExpiry(session, number));
     ctx.save(hold);
-    Ok(())
 }
 
 /// Cancels the expiry timer of a hold.

@@ -50,12 +50,13 @@ impl Metered {
         now: Timestamp,
     ) -> Vec<MeterShortfall> {
         let (mut charges, mut shortfalls) = (Vec::new(), Vec::new());
+        let model = call.model_names();
         let counts_tool = |state: &&MeterState| state.meter.counts_tool(&call.tool);
         for state in account.meters().iter().filter(counts_tool) {
             let (meter, usage) = (&state.meter, state.at(now));
             // A meter for other models reserves nothing. It still gets a charge, because the report
             // may name one of its models.
-            let counts = meter.counts_model(call.model.as_deref().unwrap_or_default());
+            let counts = meter.counts_model(&model);
             let argument_value = amount_for(meter, call);
             let open = match meter.unit {
                 _ if !counts => 0,
@@ -91,7 +92,7 @@ impl Metered {
 
     /// Reserves the computed charges on their meters. No model has been reported yet.
     pub(crate) fn hold(&mut self, ctx: &mut ApplyContext<'_>) -> Result<(), Fault> {
-        self.update_each(ctx, "", |_, state, charge| {
+        self.update_each(ctx, &[], |_, state, charge| {
             state.usage.held = state.usage.held.saturating_add(charge.open);
         })
     }
@@ -104,7 +105,7 @@ impl Metered {
     fn update_each(
         &mut self,
         ctx: &mut ApplyContext<'_>,
-        model: &str,
+        model: &[String],
         mut change: impl FnMut(&AccountId, &mut MeterState, &mut MeterCharge),
     ) -> Result<(), Fault> {
         for (id, charges) in &mut self.charges {
@@ -117,7 +118,7 @@ impl Metered {
                 let Some(charge) = charges.iter_mut().find(|charge| charge.meter == state.id) else {
                     continue;
                 };
-                charge.counts |= state.meter.counts_model(model);
+                charge.counts = charge.counts || state.meter.counts_model(model);
                 if !charge.counts {
                     continue;
                 }
@@ -155,7 +156,7 @@ pub(crate) fn settle(
     ctx: &mut ApplyContext<'_>,
     hold: &mut Hold,
     settlement: Settlement,
-    model: &str,
+    model: &[String],
     tokens: u64,
 ) -> Result<Vec<String>, Fault> {
     let mut closed = Vec::new();

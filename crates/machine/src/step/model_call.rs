@@ -13,8 +13,7 @@ use crate::command::{ModelCall, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::model_cost::ModelCost;
 use crate::row::meter::Unit;
-use crate::row::{Approval, Fault, Guard, Key, Record, Row, Session, Unsettled};
-use crate::session_tree;
+use crate::row::{Approval, Fault, Guard, Record, Session};
 use crate::step::accounts::{Accounts, Balance, Demand};
 
 /// The output limit with which a model call is decided.
@@ -58,7 +57,7 @@ impl ModelPlan {
         let load = |demand| Accounts::load(ctx, call, session, path, demand);
         let (min, max) = (request.min_output_tokens, request.max_output_tokens);
         let at_max = load(demand(max))?;
-        let session_limits = session_balances(ctx, path.root().unwrap_or(session), path.effective())?;
+        let session_limits = session_balances(path.root().unwrap_or(session), path.effective());
         let balances = || at_max.balances.iter().chain(&session_limits);
 
         // These bounds apply to each call separately. If even `min` exceeds one, the decision
@@ -170,34 +169,10 @@ fn largest(mut low: u64, mut high: u64, fits: impl Fn(u64) -> bool) -> Option<u6
 }
 
 /// Returns what is left of the guard's `max_cost` and `max_tokens`. They have no account, so this
-/// adds up the holds of the session and of its descendants.
-fn session_balances(
-    ctx: &ApplyContext<'_>,
-    session: &Record<Session>,
-    guard: &Guard,
-) -> Result<Vec<Balance>, Fault> {
-    if guard.max_cost.is_none() && guard.max_tokens.is_none() {
-        return Ok(Vec::new());
-    }
-    let (mut cost_held, mut tokens_held, mut tokens_spent) = (NanoUsd::ZERO, 0_u64, session.tokens);
-    let mut holds = Vec::new();
-    for id in session_tree::subtree(&*ctx.rows, session)? {
-        holds.extend(ctx.scan(&Key::Hold(id.clone(), 0), &Key::Hold(id, u64::MAX), usize::MAX)?);
-    }
-    for (key, row) in holds {
-        let Row::Hold(hold) = row else {
-            return Err(Fault::WrongRow(key));
-        };
-        cost_held = cost_held.saturating_add(hold.open);
-        let tokens = hold.model_tokens.unwrap_or(0);
-        if hold.expires_at > ctx.now() || hold.open > NanoUsd::ZERO {
-            tokens_held = tokens_held.saturating_add(tokens);
-        } else if hold.unsettled == Unsettled::Charge && matches!(&key, Key::Hold(id, _) if *id == session.id)
-        {
-            // For the session's own calls, its total contains only the tokens that were reported.
-            tokens_spent = tokens_spent.saturating_add(tokens);
-        }
-    }
+/// uses the totals of the root `session`.
+fn session_balances(session: &Session, guard: &Guard) -> Vec<Balance> {
+    let (cost_held, tokens_held) = (session.held.total_cost(), session.held.tokens);
+    let tokens_spent = session.tokens.saturating_add(session.held.unreported_tokens);
     let balance = |name: &str, unit, amount: i64, spent, held| Balance {
         name: name.to_owned(),
         unit,
@@ -226,7 +201,7 @@ fn session_balances(
             signed(tokens_held),
         )
     });
-    Ok(cost.into_iter().chain(tokens).collect())
+    cost.into_iter().chain(tokens).collect()
 }
 
 fn signed(count: u64) -> i64 {

@@ -1,8 +1,9 @@
 //! Records which user is responsible for each action that has not taken effect yet, so that
 //! revoking the user can cancel it.
 
-use crate::apply_context::ApplyContext;
+use crate::apply_context::{ApplyContext, ApplyResult};
 use crate::principal::Principal;
+use crate::refusal::Refusal;
 use crate::row::key::pending_action_index_range;
 use crate::row::{Actor, Fault, Key, PendingAction, Record};
 
@@ -45,13 +46,31 @@ pub(crate) fn forget(ctx: &mut ApplyContext<'_>, action: &PendingAction) -> Resu
     Ok(())
 }
 
-/// Returns the pending actions that were made with an identity or a certificate.
-///
-/// The scan reads only that user's rows. It returns all of them, because a revocation must take
-/// effect completely in one command.
-pub(crate) fn made_with(ctx: &ApplyContext<'_>, revocation_key: &str) -> Result<Vec<PendingAction>, Fault> {
-    let (first, last) = pending_action_index_range(Some(revocation_key));
-    let rows = ctx.scan(&first, &last, usize::MAX)?.into_iter();
+/// Refuses to use an action that a revocation has not had the time to cancel.
+pub(crate) fn check_not_revoked(ctx: &ApplyContext<'_>, action: &PendingAction) -> ApplyResult<()> {
+    for key in ctx
+        .find::<Actor>(action)?
+        .into_iter()
+        .flat_map(|actor| actor.row.revocation_keys)
+    {
+        if ctx.rows.read(&Key::UnfinishedRevocation(key))?.is_some() {
+            return Err(Refusal::Busy.into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns up to `limit` pending actions that were made with an identity or a certificate, starting
+/// at `from`.
+pub(crate) fn made_with(
+    ctx: &ApplyContext<'_>,
+    revocation_key: &str,
+    from: PendingAction,
+    limit: usize,
+) -> Result<Vec<PendingAction>, Fault> {
+    let (_, last) = pending_action_index_range(Some(revocation_key));
+    let first = Key::PendingActionIndex(revocation_key.to_owned(), from);
+    let rows = ctx.scan(&first, &last, limit)?.into_iter();
     let actions = rows.filter_map(|(key, _)| match key {
         Key::PendingActionIndex(_, action) => Some(action),
         _ => None,

@@ -47,7 +47,8 @@ pub(crate) fn answer_retry(
         enforced = start.facts();
         // Unchanged rules are not evaluated again, because the labels that the call itself added
         // could make them match.
-        if !start.is_over() && earlier.allowed_under != Some(path.digest()) {
+        if !start.is_over() && stops.halts.halt.is_none() && earlier.allowed_under != Some(path.digest()) {
+            ctx.rows.steps().add(path.call_steps(&*ctx.rows, session, call)??);
             if !is_evaluated(&path, call) {
                 return Ok(Reply::Reevaluate(ctx.position(0)));
             }

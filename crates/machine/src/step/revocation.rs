@@ -4,40 +4,66 @@ use audit::{Entry, Kind};
 use decision::CredentialId;
 
 use crate::apply_context::ApplyContext;
-use crate::row::{Actor, Credential, Fault, Halt, PendingAction, Record, Revoked};
+use crate::row::{Actor, Credential, Fault, Halt, Key, PendingAction, Record, Revoked, Timer};
 use crate::step::credential::{self, organization_name};
 use crate::step::{approval, pending_actions};
 
 /// Cancels everything that was done with the revoked identity or certificate and has not taken
 /// effect yet. Reinstating the user restores none of it.
+///
+/// The number of approvals and release requests is unbounded, so a timer cancels those for which
+/// the command has no steps. [`pending_actions::check_not_revoked`] blocks them until then.
 pub(crate) fn cancel_pending_actions(ctx: &mut ApplyContext<'_>, revocation_key: &str) -> Result<(), Fault> {
-    for action in pending_actions::made_with(ctx, revocation_key)? {
-        // Revoking one of the user's tokens may already have canceled this action.
-        if ctx.find::<Actor>(&action)?.is_none() {
-            continue;
+    // The kinds of action whose number is limited sort last, starting with reinstatements.
+    let limited = PendingAction::Reinstatement(String::new());
+    for action in pending_actions::made_with(ctx, revocation_key, limited, usize::MAX)? {
+        cancel(ctx, action)?;
+    }
+    let marker = Key::UnfinishedRevocation(revocation_key.to_owned());
+    while let Some(action) =
+        pending_actions::made_with(ctx, revocation_key, PendingAction::bounds().0, 1)?.pop()
+    {
+        if ctx.is_out_of_steps() {
+            ctx.put_key(marker);
+            ctx.schedule(
+                ctx.now().just_after(),
+                Timer::Revocation(revocation_key.to_owned()),
+            );
+            return Ok(());
         }
-        pending_actions::forget(ctx, &action)?;
-        match action {
-            PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
-            PendingAction::Release(scope) => {
-                let mut halt = ctx.require::<Halt>(&scope)?;
-                halt.release_requested = None;
-                ctx.save(halt);
-            }
-            PendingAction::Reinstatement(key) => {
-                let mut revoked = ctx.require::<Revoked>(&key)?;
-                revoked.reinstate_requested = None;
-                ctx.save(revoked);
-            }
-            PendingAction::Token(id) => {
-                let token = ctx.require::<Credential>(&id)?;
-                let entry = revoke_token(ctx, token, "its issuer was revoked")?;
-                ctx.record_after(entry);
-            }
-            PendingAction::ConsoleSession(id) => {
-                let console_session = ctx.require::<Credential>(&id)?;
-                credential::remove(ctx, console_session)?;
-            }
+        ctx.delete_key(Key::PendingActionIndex(revocation_key.to_owned(), action.clone()));
+        cancel(ctx, action)?;
+    }
+    ctx.delete_key(marker);
+    Ok(())
+}
+
+fn cancel(ctx: &mut ApplyContext<'_>, action: PendingAction) -> Result<(), Fault> {
+    // Revoking one of the user's tokens may already have canceled this action.
+    if ctx.find::<Actor>(&action)?.is_none() {
+        return Ok(());
+    }
+    pending_actions::forget(ctx, &action)?;
+    match action {
+        PendingAction::Approval(id) => approval::cancel_after_revocation(ctx, &id)?,
+        PendingAction::Release(scope) => {
+            let mut halt = ctx.require::<Halt>(&scope)?;
+            halt.release_requested = None;
+            ctx.save(halt);
+        }
+        PendingAction::Reinstatement(key) => {
+            let mut revoked = ctx.require::<Revoked>(&key)?;
+            revoked.reinstate_requested = None;
+            ctx.save(revoked);
+        }
+        PendingAction::Token(id) => {
+            let token = ctx.require::<Credential>(&id)?;
+            let entry = revoke_token(ctx, token, "its issuer was revoked")?;
+            ctx.record_after(entry);
+        }
+        PendingAction::ConsoleSession(id) => {
+            let console_session = ctx.require::<Credential>(&id)?;
+            credential::remove(ctx, console_session)?;
         }
     }
     Ok(())

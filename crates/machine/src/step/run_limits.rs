@@ -130,6 +130,11 @@ impl BeforeSettlement {
         }
     }
 
+    /// Returns the amount that the settled `hold` no longer reserves.
+    pub fn released(self, hold: &Hold) -> NanoUsd {
+        self.open.saturating_sub(hold.open)
+    }
+
     /// Adds the effect of the settlement to the run, if the call's session has already ended.
     /// `hold` is the settled hold, and `tokens` are the tokens that were reported.
     pub fn carry_over(
@@ -148,9 +153,7 @@ impl BeforeSettlement {
         let cost = hold.charged.saturating_sub(self.charged);
         // The run already counts the part of the hold that was open as spent.
         let spent = match budget_account(ctx, session)? {
-            Some(account) if hold.accounts.contains(&account.id) => {
-                cost.saturating_sub(self.open.saturating_sub(hold.open))
-            }
+            Some(account) if hold.accounts.contains(&account.id) => cost.saturating_sub(self.released(hold)),
             Some(_) | None => NanoUsd::ZERO,
         };
         let add = |sum: NanoUsd, amount| sum.saturating_add(amount).max(NanoUsd::ZERO);

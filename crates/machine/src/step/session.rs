@@ -29,6 +29,7 @@ use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::counters_and_breaker::update_scopes;
 use crate::step::hold_expiry::expire_hold;
 use crate::step::{approval, dedup, guard_audit, halts, labels, reservations, run_limits, runs};
+use crate::work_limit::PAGE_ROWS;
 
 /// The approximate number of timers and rows that one command processes. The rest is left to the
 /// next command, so that no log entry takes long to apply.
@@ -44,6 +45,9 @@ pub(crate) fn insert(ctx: &mut ApplyContext<'_>, session: Record<Session>) -> Re
     })?;
     update_memberships(ctx, &session, ScopeState::enter)?;
     ctx.put_key(index_key(&session));
+    for ancestor in session.ancestors() {
+        ctx.put_key(Key::Descendant(ancestor.clone(), session.id.clone()));
+    }
     ctx.save(session);
     Ok(())
 }
@@ -83,6 +87,9 @@ pub(crate) struct Ended {
 
 /// Ends a session. This cancels its pending calls, settles up to `limit` holds, and schedules
 /// timers for the remaining holds and for its deletion.
+///
+/// If its descendants use up the steps of the command, the session is left
+/// [ending](Session::is_ending), and a timer calls this function again without a user `by`.
 pub(crate) fn terminate(
     ctx: &mut ApplyContext<'_>,
     mut session: Record<Session>,
@@ -91,6 +98,13 @@ pub(crate) fn terminate(
     limit: usize,
 ) -> Result<Ended, Fault> {
     let mut work = 0_usize;
+    let is_recorded = session.is_ending() && by.is_empty();
+    let entry = Entry {
+        operator_id: by.to_owned(),
+        reason: reason.to_owned(),
+        ..ctx.session_entry(Kind::SessionEnded, &session)
+    };
+    let record = |ctx: &mut ApplyContext<'_>| if is_recorded { 0 } else { ctx.record(entry) };
     if let Some(children) = session.children.clone() {
         // Ending a child changes the rows of its ancestors.
         let id = session.id.clone();
@@ -99,8 +113,20 @@ pub(crate) fn terminate(
             let child = ctx.require::<Session>(&child)?;
             let ended = terminate(ctx, child, "", "its parent ended", limit.saturating_sub(work))?;
             work = work.saturating_add(ended.settled).saturating_add(1);
+            if ctx.is_out_of_steps() {
+                break;
+            }
         }
         session = ctx.require(&id)?;
+        if ctx.is_out_of_steps() {
+            session.status = SessionStatus::Terminated;
+            ctx.save(session);
+            ctx.schedule(ctx.now().just_after(), Timer::SessionEnd(id));
+            return Ok(Ended {
+                sequence: record(ctx),
+                settled: work,
+            });
+        }
     }
     leave_parent(ctx, &session)?;
     approval::cancel_all(ctx, &mut session)?;
@@ -114,11 +140,7 @@ pub(crate) fn terminate(
     labels::retain_after_session_end(ctx, &session)?;
     run_limits::leave(ctx, &session)?;
     runs::leave(ctx, &mut session)?;
-    let sequence = ctx.record(Entry {
-        operator_id: by.to_owned(),
-        reason: reason.to_owned(),
-        ..ctx.session_entry(Kind::SessionEnded, &session)
-    });
+    let sequence = record(ctx);
     let (id, retention) = (session.id.clone(), session.retention());
     ctx.save(session);
     ctx.schedule(ctx.now().plus(retention), Timer::SessionRemoval(id.clone()));
@@ -127,11 +149,26 @@ pub(crate) fn terminate(
     Ok(Ended { sequence, settled })
 }
 
+/// Continues the work that [`terminate`] left to a timer.
+pub(crate) fn continue_ending(
+    ctx: &mut ApplyContext<'_>,
+    id: &SessionId,
+    limit: usize,
+) -> Result<usize, Fault> {
+    match ctx.find::<Session>(id)?.filter(|session| session.is_ending()) {
+        Some(session) => Ok(terminate(ctx, session, "", "", limit)?.settled),
+        None => settle_ended(ctx, id, limit),
+    }
+}
+
 /// Removes a delegated session that is ending from its parent, and returns its unused budget.
 fn leave_parent(ctx: &mut ApplyContext<'_>, session: &Record<Session>) -> Result<(), Fault> {
     let Some(parent) = session.ancestors().first() else {
         return Ok(());
     };
+    for ancestor in session.ancestors() {
+        ctx.delete_key(Key::Descendant(ancestor.clone(), session.id.clone()));
+    }
     let mut parent = ctx.require::<Session>(parent)?;
     let mut children = parent.children.take().unwrap_or_default();
     children.retain(|child| *child != session.id);
@@ -185,33 +222,43 @@ pub(crate) fn check_idle(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize
     Ok(1)
 }
 
-/// Settles the next `limit` holds of an ended session, and returns how many it processed. Those that
-/// had already expired count too.
-pub(crate) fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: usize) -> Result<usize, Fault> {
-    let Some(session) = ctx.find::<Session>(id)? else {
+/// Settles up to `limit` holds of an ended session, and returns how many it settled. It returns
+/// `limit` if it leaves any to a timer.
+fn settle_ended(ctx: &mut ApplyContext<'_>, id: &SessionId, limit: usize) -> Result<usize, Fault> {
+    let Some(first) = ctx
+        .find::<Session>(id)?
+        .map(|session| session.settled_below.unwrap_or(0))
+    else {
         return Ok(0);
     };
-    let [from, until] =
-        [session.settled_below.unwrap_or(0), u64::MAX].map(|number| Key::Hold(id.clone(), number));
-    let holds = ctx.scan(&from, &until, limit.saturating_add(1))?;
-    if holds.len() > limit {
-        ctx.schedule(ctx.now().just_after(), Timer::SessionEnd(id.clone()));
+    let mut settled = 0_usize;
+    let mut from = first;
+    loop {
+        // The scan also returns expired holds, which use steps but do not count toward `limit`.
+        let until = Key::Hold(id.clone(), u64::MAX);
+        let max = PAGE_ROWS.min(limit.saturating_add(1));
+        let page = ctx.scan(&Key::Hold(id.clone(), from), &until, max)?;
+        let is_last_page = page.len() < max;
+        for (key, _) in page {
+            let Key::Hold(_, number) = key else {
+                return Err(Fault::WrongRow(key));
+            };
+            if settled == limit || from > first && ctx.is_out_of_steps() {
+                let mut session = ctx.require::<Session>(id)?;
+                session.settled_below = Some(number);
+                ctx.save(session);
+                ctx.schedule(ctx.now().just_after(), Timer::SessionEnd(id.clone()));
+                return Ok(limit);
+            }
+            if expire_hold(ctx, id, number, "session ended")? {
+                settled = settled.saturating_add(1);
+            }
+            from = number.saturating_add(1);
+        }
+        if is_last_page {
+            return Ok(settled);
+        }
     }
-    let (processed, mut settled_below) = (holds.len().min(limit), None);
-    for (key, _) in holds.into_iter().take(limit) {
-        let Key::Hold(_, number) = key else {
-            return Err(Fault::WrongRow(key));
-        };
-        expire_hold(ctx, id, number, "session ended")?;
-        settled_below = Some(number.saturating_add(1));
-    }
-    if settled_below.is_some() {
-        // Settling a hold has changed the session's row.
-        let mut session = ctx.require::<Session>(id)?;
-        session.settled_below = settled_below;
-        ctx.save(session);
-    }
-    Ok(processed)
 }
 
 /// Deletes up to `limit` rows of an ended session, and returns how many it processed. The session's
@@ -229,15 +276,23 @@ pub(crate) fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, limit: usize) ->
     let settled = settle_ended(ctx, &id, limit)?;
     let mut row_budget = limit.saturating_sub(settled);
     for (from, until) in &row_ranges(&id) {
-        if row_budget == 0 {
-            break;
-        }
-        for (key, row) in ctx.scan(from, until, row_budget)? {
-            if let Row::Call(call) = row {
-                dedup::forget_fingerprints(ctx, &call);
+        while row_budget > 0 {
+            let page = ctx.scan(from, until, row_budget.min(PAGE_ROWS))?;
+            let count = page.len();
+            for (key, row) in page {
+                if let Row::Call(call) = row {
+                    dedup::forget_fingerprints(ctx, &call);
+                }
+                ctx.delete_key(key);
             }
-            ctx.delete_key(key);
-            row_budget = row_budget.saturating_sub(1);
+            row_budget = if count > 0 && ctx.is_out_of_steps() {
+                0
+            } else {
+                row_budget.saturating_sub(count)
+            };
+            if count < PAGE_ROWS {
+                break;
+            }
         }
     }
     if row_budget == 0 {

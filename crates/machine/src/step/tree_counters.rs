@@ -18,6 +18,7 @@ use crate::step::counters_and_breaker::{record_activity, trip, trip_if_over_limi
 /// share their call history only if a guard sets a repeat limit or a loop detector.
 pub(crate) fn copy(from: &Session, to: &mut Session, path: &GuardPath) {
     (to.first_call_at, to.denials) = (from.first_call_at, from.denials);
+    to.held = from.held;
     to.rate.clone_from(&from.rate);
     to.windows.clone_from(&from.windows);
     if path.ignores_subagents() {

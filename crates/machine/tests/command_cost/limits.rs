@@ -4,6 +4,7 @@ use decision::{HitlRule, NanoUsd, Reason, SessionId, ToolName, ToolPattern, Verd
 use machine::command::{PostExec, PreExec, PutBundle, RecordHeartbeats};
 use machine::reply::VerdictReply;
 use machine::row::Key;
+use machine::row::meter::Meter;
 use machine::{AccountId, Command, Guard, Reply};
 
 use crate::inputs::{LISTS, guard_with, meter};
@@ -158,11 +159,12 @@ fn names_that_multiply_the_matching_are_refused() {
 
     let (mut tenant, session) = start_run(Guard::default());
     for number in [0, 2, 4] {
-        tenant.set_meter(&AccountId::Session(session.clone()), meter(number, "*a*b*", 24));
-        tenant.set_meter(
-            &AccountId::Organization(organization()),
-            meter(number, "*a*b*", 24),
-        );
+        let meter = Meter {
+            time_zone: None,
+            ..meter(number, "*a*b*", 32)
+        };
+        tenant.set_meter(&AccountId::Session(session.clone()), meter.clone());
+        tenant.set_meter(&AccountId::Organization(organization()), meter);
     }
     assert_refused(
         tenant.call(tenant.tool_call(&session, &ambiguous_name())),

@@ -412,6 +412,7 @@ impl Trial {
                 by: agent(),
                 session: session.clone(),
                 calls: calls[..size].to_vec(),
+                attempt: None,
             };
             tenant.send("renew holds", Command::RenewHolds(renew))
         });

@@ -261,6 +261,7 @@ impl Tenant {
                 quote: Quote::default(),
                 writes_cache: true,
                 writes_long_cache: true,
+                is_exclusive: false,
             })),
             ..self.tool_call(session, ToolName::for_model_call(model).as_str())
         }

@@ -82,6 +82,7 @@ impl Script {
                 credential: None,
                 signature: None,
                 certificate_keys: args.take_key("certificate").map(|key| vec![key.to_owned()]),
+                proxy: None,
             },
         };
         let decision = match name {

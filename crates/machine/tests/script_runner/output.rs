@@ -52,6 +52,7 @@ pub fn format_reply(reply: &Reply) -> String {
             Some(reason) => format!("not redeemed: {reason}"),
         },
         Reply::Session(status, _) => format!("session {status:?}"),
+        Reply::HeartbeatsLeft(sessions) => format!("{} heartbeats left", sessions.len()),
         Reply::TimersFired(more_due) => format!("timers fired, more due: {more_due}"),
         Reply::Approval(approval) => {
             let successor = approval.successor.as_ref();

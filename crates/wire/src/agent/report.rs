@@ -365,7 +365,7 @@ fn usage(message: &proto::PostExecNotification, details: &PriceDetails, warnings
         tokens_cache_write_long: long_writes,
         is_estimated: message.usage_estimated,
         details: details.pairs(),
-        quote: None,
+        ..Usage::default()
     }
 }
 

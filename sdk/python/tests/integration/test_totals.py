@@ -1,9 +1,10 @@
-"""Tests order rules and argument totals on real nodes (docs/how-to/limit-order-and-totals.md)."""
+"""Tests order rules, argument totals, model names and work limits on real nodes."""
 
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from cluster import DevNode, ThreeNodeCluster
@@ -49,3 +50,68 @@ def test_call_does_not_overtake_the_report_that_it_depends_on(
             with session.call("test", {}) as call:
                 call.done(ok=ok)
             assert session.ask("deploy", {}).allowed == ok
+
+
+SONNET_NAMES = [
+    "claude-sonnet-4-5",
+    "anthropic/claude-sonnet-4-5",
+    "anthropic:claude-sonnet-4-5",
+    "gateway/team/Claude-Sonnet-4-5",
+    "openrouter/anthropic/claude-sonnet-4.5",
+]
+
+
+def post(dev: DevNode, path: str, request_id: str = "", **body: Any) -> Any:
+    """Sends a request, in a new run unless the body names one."""
+    body.setdefault("session_key", uuid4().hex)
+    return dev.request(path, body, idempotency_key=request_id or uuid4().hex).body
+
+
+def model_reasons(dev: DevNode, names: list[str]) -> list[str]:
+    call = {"session_key": uuid4().hex, "model_call": {"max_output_tokens": 10}}
+    return [post(dev, "/v1/calls", model=name, **call)["reason"] for name in names]
+
+
+@pytest.mark.parametrize("reported", SONNET_NAMES[:2])
+def test_meters_see_the_model_that_the_price_table_resolves(reported: str) -> None:
+    with DevNode() as dev:
+        options = ["--period=month", "--model=claude-sonnet-*"]
+        dev.cli("budget", "meter", "set", "org/acme", "sonnet", "0.10", *options)
+        post(dev, "/v1/calls", "a", session_key="run", tool="summarize", params={})
+        outcome = {"call": "a", "ok": True, "cost": "0.10", "model": reported}
+        post(dev, "/v1/calls/outcome", session_key="run", **outcome)
+        exceeded = "organization_quota_exceeded"
+        assert model_reasons(dev, SONNET_NAMES) == [exceeded] * 5
+        call = post(dev, "/v1/calls", tool="summarize", params={}, model=SONNET_NAMES[1])
+        assert call["reason"] == exceeded
+        assert model_reasons(dev, ["anthropic/claude-haiku-4-5"]) == ["within_thresholds"]
+
+
+@pytest.mark.parametrize(
+    ("guard", "allowed"),
+    [
+        ("""rules = [{ id = "r", expr = 'model.startsWith("claude-sonnet")' }]""", 0),
+        ("""rules = [{ id = "r", expr = 'model != "claude-sonnet-4-5"' }]""", 3),
+        ('allowed_models = ["claude-sonnet-*"]', 3),
+    ],
+)
+def test_guards_see_the_model_that_the_price_table_resolves(
+    dev_node: DevNode, guard: str, allowed: int
+) -> None:
+    dev_node.put_guard(guard)
+    verdicts = [reason == "within_thresholds" for reason in model_reasons(dev_node, SONNET_NAMES)]
+    assert verdicts == [True] * allowed + [False] * (5 - allowed)
+
+
+def test_expensive_limits_are_refused_with_their_field(dev_node: DevNode) -> None:
+    overrides = [{"tool": f"{'*' * 109}{number}*", "ask": True} for number in range(64)]
+    refusal = post(dev_node, "/v1/sessions", limits={"tool_overrides": overrides})
+    assert "limits.tool_overrides: too expensive" in str(refusal)
+
+
+def test_predicates_share_a_work_limit(dev_node: DevNode) -> None:
+    rule = '{ id = "r%d", when = [{ path = ["text"], op = "matches", values = ["*needle*"] }] }'
+    dev_node.put_guard(f"rules = [{', '.join(rule % number for number in range(200))}]")
+    for size, reason in (1_000, "within_thresholds"), (100_000, "policy:error"):
+        call = post(dev_node, "/v1/calls", tool="write", params={"text": "n" * size})
+        assert call["reason"] == reason

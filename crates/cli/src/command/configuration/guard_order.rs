@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use decision::{GuardId, OrganizationId};
-use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutGuard};
+use machine::command::{BUNDLE_GUARDS_MAX, Principal, PutBundle, PutGuard};
 use machine::guard::applicable_guards::GUARD_DEPTH_MAX;
 use machine::row::{Key, Read as _, Row, Rows};
 use machine::{Guard, GuardPath, GuardScope, Overlay, query};
@@ -54,13 +54,14 @@ pub fn stages(
         scopes,
     };
     let mut stages = Vec::new();
-    while pending.len() > BUNDLE_GUARDS_MAX {
+    while !PutBundle::has_room_for(&pending) {
         let count = pending.len();
         stages.extend(simulation.round(&mut pending)?);
         if let Some(first) = pending.first().filter(|_| pending.len() == count) {
             let reason = format!(
                 "{count} guards must change together to keep every agent restricted, but at most \
-                 {BUNDLE_GUARDS_MAX} can; apply the change to this guard separately, or first apply \
+                 {BUNDLE_GUARDS_MAX} can, and fewer if they are large; \
+                 apply the change to this guard separately, or first apply \
                  a file that only adds the new restrictions"
             );
             return Err(invalid(&first.scope, "guard", reason));
@@ -149,7 +150,7 @@ impl Simulation<'_> {
         let (mut cluster_wide, mut organizations) = (Stage::new(), Stage::new());
         for (organization, group) in groups {
             let mut sequence = Vec::new();
-            if group.len() <= BUNDLE_GUARDS_MAX && self.try_write(organization.as_ref(), &group)? {
+            if PutBundle::has_room_for(&group) && self.try_write(organization.as_ref(), &group)? {
                 sequence.push(group);
             } else if organization.is_none() || group.len() == 1 {
                 // The default guard and the ceiling stay together, because they also apply to

@@ -89,16 +89,14 @@ pub fn from_messages(
 
 /// Returns the guards as rows, so that the state machine's own code can validate and combine them.
 pub fn guard_rows(state: &State) -> BTreeMap<Key, Row> {
-    let row = |scope: &GuardScope, guard: &Guard| {
-        (Key::Guard(scope.clone()), Row::SharedGuard(guard.clone().into()))
-    };
-    let mut rows = BTreeMap::from([row(&GuardScope::Default, &Guard::default())]);
-    rows.extend(
-        state
-            .iter()
-            .filter_map(|(scope, settings)| Some(row(scope, settings.guard.as_ref()?))),
-    );
-    rows
+    let guards = state
+        .iter()
+        .filter_map(|(scope, settings)| Some((scope.clone(), settings.guard.clone()?)));
+    machine::guard::tree::rows_of(
+        [(GuardScope::Default, Guard::default())]
+            .into_iter()
+            .chain(guards),
+    )
 }
 
 /// Returns the path in the file of a key of a scope, or of the scope itself if `key` is empty.

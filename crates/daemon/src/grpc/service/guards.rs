@@ -232,7 +232,7 @@ pub async fn check(
         let target = Target::Organization(organization);
         state.admission.check_role(ctx, target)?;
     }
-    let request = wire::agent::pre_exec(&call, ctx.principal())?;
+    let request = pipeline::request::parse_call(&call, ctx.principal(), &state.prices)?;
     let check = |view: &StateView<'_>| Ok(evaluate_check(state, view, ctx, &subject, &request, &drafts));
     let checked = state.cluster.read(ctx, check).await??;
     Ok(dry_run::check_response(&checked))

@@ -32,9 +32,9 @@ pub(super) fn evaluate(
         call,
         fuel,
         item: None,
-        tool: ToolState {
+        name: NameState {
             ambiguous_result: Some(true),
-            ..ToolState::default()
+            ..NameState::default()
         },
     }
     .boolean(nodes, root)
@@ -46,16 +46,18 @@ struct Evaluator<'a> {
     fuel: &'a mut Fuel,
     /// The current value of the loop variable of `all` or `exists`.
     item: Option<Operand<'a>>,
-    tool: ToolState,
+    name: NameState,
 }
 
-/// The state for comparing the name of an MCP tool, which has several spellings.
+/// The state for comparing the name of an MCP tool or a model, which has several spellings.
 #[derive(Default)]
-struct ToolState {
-    /// The value of the variable `tool`, or `None` for the name that the client sent.
-    spelling: Option<String>,
+struct NameState {
+    /// The variable that has another spelling than the client sent, and that spelling.
+    spelling: Option<(Variable, String)>,
     /// Whether the current comparison has read the variable `tool`.
-    was_read: bool,
+    read_tool: bool,
+    /// Whether the current comparison has read the variable `model`.
+    read_model: bool,
     /// The result of a comparison that holds only for an ambiguous spelling. It is the result that
     /// makes the rule match, because such a spelling must never exempt a call. It is `None`, which
     /// is an error, inside another comparison, where either result could do so.
@@ -88,10 +90,14 @@ impl<'a> Evaluator<'a> {
         let (call, context) = self.call?;
         let text = |text: &'a str| Operand::Text(text.into());
         Some(match variable {
+            _ if let Some((respelled, name)) = &self.name.spelling
+                && *respelled == variable =>
+            {
+                Operand::Text(name.clone().into())
+            }
             Variable::Tool => {
-                self.tool.was_read = true;
-                let spelling = self.tool.spelling.clone();
-                spelling.map_or_else(|| text(call.tool.as_str()), |name| Operand::Text(name.into()))
+                self.name.read_tool = true;
+                text(call.tool.as_str())
             }
             Variable::Args => Operand::from_json(call.params?),
             Variable::Tags => Operand::Tags(call.tags),
@@ -111,7 +117,10 @@ impl<'a> Evaluator<'a> {
                     })?,
                 None => text(""),
             },
-            Variable::Model => text(context.model),
+            Variable::Model => {
+                self.name.read_model = true;
+                text(context.model)
+            }
             // The estimate is stored in billionths of a dollar, but expressions use dollars.
             Variable::Estimate => Operand::Number(format!("{}e-9", context.estimate.nanos()).into()),
             Variable::Agent => text(context.agent),
@@ -160,17 +169,17 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates `operand` and returns its negation.
     fn negate(&mut self, operand: impl FnOnce(&mut Self) -> Option<bool>) -> Option<Operand<'a>> {
-        let outer = self.tool.ambiguous_result;
-        self.tool.ambiguous_result = outer.map(|result| !result);
+        let outer = self.name.ambiguous_result;
+        self.name.ambiguous_result = outer.map(|result| !result);
         let result = operand(self);
-        self.tool.ambiguous_result = outer;
+        self.name.ambiguous_result = outer;
         Some(Operand::Bool(!result?))
     }
 
-    /// Evaluates a comparison. If it reads `tool`, it holds if it does so for any spelling of the
-    /// name. Each comparison is tried separately, so an expression can mix the spellings.
+    /// Evaluates a comparison. If it reads `tool` or `model`, it holds if it does so for any
+    /// spelling. Each comparison is tried separately, so an expression can mix the spellings.
     fn compare(&mut self, nodes: &'a [Node], op: Op, left: u8, right: u8) -> Option<bool> {
-        let outer = std::mem::take(&mut self.tool);
+        let outer = std::mem::take(&mut self.name);
         let result = self.try_spellings(outer.ambiguous_result, |evaluator| {
             let (left, right) = (evaluator.value(nodes, left)?, evaluator.value(nodes, right)?);
             Some(matches!(
@@ -178,7 +187,7 @@ impl<'a> Evaluator<'a> {
                 Operand::Bool(true)
             ))
         });
-        self.tool = outer;
+        self.name = outer;
         result
     }
 
@@ -188,14 +197,27 @@ impl<'a> Evaluator<'a> {
         test: impl Fn(&mut Self) -> Option<bool>,
     ) -> Option<bool> {
         let holds = test(self)?;
-        if holds || !self.tool.was_read {
+        if holds || !(self.name.read_tool || self.name.read_model) {
             return Some(holds);
         }
-        let tool = self.call?.0.tool;
-        for (_, spelling) in tool.other_spellings() {
-            self.tool.spelling = Some(spelling);
+        let (call, context) = self.call?;
+        let tools = self
+            .name
+            .read_tool
+            .then(|| call.tool.other_spellings())
+            .into_iter()
+            .flatten();
+        let tools = tools.map(|(_, name)| (Variable::Tool, name, call.tool.unambiguous_spelling()));
+        let aliases = context.model_aliases.filter(|_| self.name.read_model);
+        let models = aliases.into_iter().flat_map(|aliases| {
+            aliases
+                .names()
+                .map(|name| (Variable::Model, name.to_owned(), aliases.unprefixed.as_deref()))
+        });
+        for (variable, spelling, unambiguous) in tools.chain(models) {
+            let is_unambiguous = unambiguous == Some(&spelling);
+            self.name.spelling = Some((variable, spelling));
             if test(self)? {
-                let is_unambiguous = self.tool.spelling == tool.unambiguous_spelling();
                 return if is_unambiguous {
                     Some(true)
                 } else {

@@ -23,6 +23,7 @@ use crate::session_tree;
 use crate::step::counters_and_breaker::record_activity;
 use crate::step::{accounts, guard_audit, session};
 use crate::stops::{Stops, denial};
+use crate::work_limit::{self, BRANCH_STEPS_MAX};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &Delegate) -> ApplyResult {
     let parent = ctx.session_for_agent(&command.by, &command.parent)?;
@@ -33,7 +34,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, command: &Delegate) -> ApplyResu
 
 fn open(ctx: &mut ApplyContext<'_>, command: &Delegate, mut parent: Record<Session>) -> ApplyResult {
     let path = GuardPath::for_session(&*ctx.rows, &parent)?;
-    let guard = child_guard(command, &path)?;
+    let guard = child_guard(ctx, command, &path)?;
     let expires_at = expiry(ctx, command, &parent, path.effective())?;
     check_running(ctx, &parent, &path)?;
     check_tree_size(ctx, &parent, &path)?;
@@ -131,7 +132,11 @@ fn insert(
 
 /// Builds and validates the child's guard. The parent's guards apply to the child in any case, so
 /// the comparison with them only reports a mistake early.
-fn child_guard(command: &Delegate, path: &GuardPath) -> Result<SharedGuard, InvalidError> {
+fn child_guard(
+    ctx: &ApplyContext<'_>,
+    command: &Delegate,
+    path: &GuardPath,
+) -> Result<SharedGuard, InvalidError> {
     let guard = Guard {
         version: 1,
         allowed_tools: command.tools.clone(),
@@ -145,15 +150,31 @@ fn child_guard(command: &Delegate, path: &GuardPath) -> Result<SharedGuard, Inva
     if command.max_level > Some(max_level) {
         return Err(InvalidError::AboveMaximum("max_level".to_owned(), max_level));
     }
-    for pattern in command.tools.iter().flatten() {
-        if !pattern.as_str().contains('*')
-            && let Ok(tool) = ToolName::parse(pattern.as_str())
-            && !path.enforced().all(|(_, guard)| guard.allows(&tool))
-        {
-            return Err(InvalidError::DelegatedTool(tool.to_string()));
-        }
+    let guard = SharedGuard::from(guard);
+    let supplied = path
+        .guards()
+        .iter()
+        .filter(|(scope, _)| scope.is_caller_supplied());
+    let steps = supplied
+        .map(|(_, layer)| layer)
+        .chain([&guard])
+        .map(|layer| layer.steps().total)
+        .sum();
+    work_limit::check("tools", steps, BRANCH_STEPS_MAX)?;
+    let names = command
+        .tools
+        .iter()
+        .flatten()
+        .filter(|pattern| !pattern.as_str().contains('*'));
+    let names = Vec::from_iter(names.filter_map(|name| ToolName::parse(name.as_str()).ok()));
+    ctx.rows.steps().add(path.permission_steps("tools", &names)?);
+    match names
+        .iter()
+        .find(|tool| !path.enforced().all(|(_, guard)| guard.allows(tool)))
+    {
+        Some(tool) => Err(InvalidError::DelegatedTool(tool.to_string())),
+        None => Ok(guard),
     }
-    Ok(guard.into())
 }
 
 /// Returns the time at which the child ends, which is never after the end of its parent.
