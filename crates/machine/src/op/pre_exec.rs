@@ -432,10 +432,10 @@ impl UnappliedDecision<'_> {
         mut nonces: Record<Nonces>,
     ) -> Result<Outcome, Fault> {
         let (guard, observed) = (self.path.effective(), self.path.observed());
-        accounts.hold(ctx, self.call, self.path)?;
         session
             .held
             .add(accounts.hold, self.model.map(|_| accounts.tokens()));
+        accounts.hold(ctx, self.call, self.path)?;
         nonces.add(self.call.nonce);
         ctx.save(nonces);
         count_allowed_call(session, self.call, self.path, ctx.now());
