@@ -68,6 +68,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     builder.bytes([".haltgate.peer"]);
     // Few calls have a proposal, so it should not enlarge every request.
     builder.boxed(".shackle.v1.PreExecRequest.proposal");
+    builder.boxed(".shackle.v1.PreExecRequest.conversation");
     #[cfg(feature = "grpc")]
     builder.service_generator(tonic_prost_build::configure().service_generator());
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;

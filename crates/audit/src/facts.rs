@@ -86,6 +86,10 @@ pub struct CallMetadata<'f> {
     pub fallback_price: bool,
     /// The tools that the provider may run during a model call.
     pub hosted_tools: Vec<String>,
+    /// Whether the call identified its conversation within the session.
+    pub in_conversation: bool,
+    /// Whether the tool's annotation or name suggests that it only reads.
+    pub appears_read_only: bool,
     /// The digest of the call's proposal.
     pub proposal: Option<Digest>,
     /// The properties of the proposal that guards can test.
@@ -287,7 +291,7 @@ maps! {
     CallMetadata<'f> {
         0 guards, 1 model, 2 estimated_tokens, 3 inspectors, 4 signals, 5 rules, 6 labels, 7 points, 8 level,
         16 exceeded_meter, 17 subagent, 18 input_tokens, 19 max_output_tokens, 20 price_table, 21 fallback_price,
-        22 hosted_tools, 9 unprefixed_model, 10 model_aliases,
+        22 hosted_tools, 9 unprefixed_model, 10 model_aliases, 30 in_conversation, 31 appears_read_only,
         50 proposal, 80 proposal_summary,
     }
     // The most common facts come first, because numbers below 24 are encoded in one byte.

@@ -288,8 +288,8 @@ fn approval_details(approval: &Approval) -> String {
         approval
             .subagent
             .as_ref()
-            .map(|name| format!("Subagent: {name}.")),
-        (!metering.model.is_empty()).then(|| format!("Model: {}.", metering.model)),
+            .map(|name| format!("Subagent (from the agent): {name:?}.")),
+        (!metering.model.is_empty()).then(|| format!("Model (from the agent): {:?}.", metering.model)),
         (metering.tokens > 0).then(|| format!("Estimated tokens: {}.", metering.tokens)),
         (!metering.exceeded_meter.is_empty())
             .then(|| format!("Meter exceeded: {}.", metering.exceeded_meter)),

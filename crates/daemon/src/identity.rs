@@ -19,6 +19,7 @@
 pub(crate) mod bearer_credential;
 pub(crate) mod caller;
 pub(crate) mod quota_key;
+pub(crate) mod revocation_key;
 
 use std::fmt;
 

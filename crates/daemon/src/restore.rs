@@ -16,6 +16,7 @@ use wire::proto::haltgate::admin::v1 as proto;
 
 use crate::auth::command_signing_cas;
 use crate::config::Config;
+use crate::identity::revocation_key::parse_revocation;
 use crate::server::{RunError, create_private_dir};
 use crate::tasks::audit_signing_key;
 
@@ -106,9 +107,13 @@ fn revocations(
         };
         let invalid = |reason: String| restore_error(&format!("cannot revoke {key:?}: {reason}"));
         let revocation =
-            admin::revoke(&request, principal(config)).map_err(|error| invalid(error.to_string()))?;
+            parse_revocation(&request, principal(config)).map_err(|error| invalid(error.to_string()))?;
         Restore::check_revocation_key(&revocation.revocation_key)
             .map_err(|error| invalid(error.to_string()))?;
+        // A running cluster likewise refuses to revoke a node that its quorum needs.
+        if revocation.revocation_key == format!("node/{}", config.member().name) {
+            return Err(invalid("it is the only node of the restored cluster".to_owned()));
+        }
         Ok(revocation)
     });
     revocations.collect()

@@ -24,6 +24,7 @@ use tonic::metadata::MetadataMap;
 use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
+use crate::extract::duplicate_keys;
 use crate::extract::json::check_encoding;
 use crate::problem_details::Problem;
 use crate::rpc_client::{CallerClient, RpcClient, into_message};
@@ -125,6 +126,7 @@ async fn read_body(body: Body) -> Result<Bytes, RpcError> {
 
 /// Parses a request body. An empty body is equivalent to an empty object.
 fn parse(message_type: MessageDescriptor, body: &[u8]) -> Result<DynamicMessage, ValidationError> {
+    duplicate_keys::check(body)?;
     let mut json = serde_json::Deserializer::from_slice(if body.is_empty() { b"{}" } else { body });
     let mut track = serde_path_to_error::Track::new();
     let tracked = serde_path_to_error::Deserializer::new(&mut json, &mut track);

@@ -16,6 +16,7 @@ use wire::rpc::Rpc;
 use wire::{Code, RpcError, ValidationError};
 
 use crate::admin::{JSON_OPTIONS, descriptor};
+use crate::extract::duplicate_keys;
 use crate::rpc_client::Caller;
 
 /// The size limit of an encoded envelope, which SP/1.0 specifies.
@@ -149,6 +150,7 @@ pub fn malformed(cause: impl ToString) -> RpcError {
 /// # Errors
 /// Fails if the text is not valid JSON, or has a field that is unknown or of the wrong type.
 pub fn from_json(text: &str) -> Result<Envelope, RpcError> {
+    duplicate_keys::check(text.as_bytes()).map_err(malformed)?;
     let mut json = serde_json::Deserializer::from_str(text);
     let message = DynamicMessage::deserialize(envelope_type()?, &mut json).map_err(malformed)?;
     json.end().map_err(malformed)?;

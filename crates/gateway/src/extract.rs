@@ -1,5 +1,6 @@
 //! Axum extractors for query parameters and JSON bodies.
 
+pub(crate) mod duplicate_keys;
 pub(crate) mod json;
 
 use std::time::Duration;

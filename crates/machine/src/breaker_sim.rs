@@ -15,7 +15,8 @@ use decision::{
 };
 
 use crate::command::{Execution, PostExec, PreExec, Principal};
-use crate::row::{Guard, Session};
+use crate::guard::polling;
+use crate::row::{Guard, Session, SharedGuard};
 use crate::step::counters_and_breaker::{
     record_loop_denial, record_outcome, remember_call, warnings_exhausted,
 };
@@ -25,6 +26,8 @@ use crate::step::facts::behavior_facts;
 #[derive(Debug)]
 pub struct BreakerSimulator<'g> {
     guard: &'g Guard,
+    /// A copy of `guard` that caches its explicit settings.
+    shared: SharedGuard,
     session: Session,
     /// A placeholder, because the commands require a caller.
     by: Principal,
@@ -42,6 +45,7 @@ impl<'g> BreakerSimulator<'g> {
         let (organization, agent) = (OrganizationId::parse("replay")?, AgentId::parse("replay")?);
         Ok(Self {
             guard,
+            shared: guard.clone().into(),
             session: Session::new(organization, agent, BTreeMap::new(), Timestamp::ZERO),
             by: Principal::cluster_wide(""),
             id: SessionId::parse("replay")?,
@@ -58,15 +62,16 @@ impl<'g> BreakerSimulator<'g> {
         }
         let call = PreExec::new(self.by.clone(), self.id.clone(), number, tool, Some(digest));
         let history = &mut self.session.histories.main;
-        let decision = decide(&behavior_facts(history, self.guard, &call));
+        let is_polling = polling::is_polling_under([&self.shared].into_iter(), &self.guard.breakers, &call);
+        let decision = decide(&behavior_facts(history, self.guard, &call, is_polling));
         match decision.rule {
             // A repeated call trips at once, whereas the first few loop denials are only warnings.
             Rule::R6 => self.tripped = true,
             Rule::Q6 => {
-                record_loop_denial(history, &call, self.guard, &decision.reason);
+                record_loop_denial(history, &call, is_polling, self.guard, &decision.reason);
                 self.tripped = warnings_exhausted(history, self.guard);
             }
-            _ => remember_call(history, &call, &self.guard.breakers, None),
+            _ => remember_call(history, &call, is_polling, &self.guard.breakers, None),
         }
         let reasons = [decision.reason].into_iter().chain(decision.also);
         reasons
@@ -77,7 +82,7 @@ impl<'g> BreakerSimulator<'g> {
     /// Reports the outcome of an allowed call.
     pub fn report(&mut self, number: u64, failed: bool, result: Option<Digest>) {
         let report = outcome_report(self.id.clone(), number, failed, result);
-        record_outcome(&mut self.session, &report);
+        record_outcome(&mut self.session, None, &report);
     }
 }
 

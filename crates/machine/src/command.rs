@@ -37,6 +37,7 @@ use minicbor::bytes::ByteArray;
 
 pub use crate::principal::{AgentPattern, PROBE_ORGANIZATION, Principal};
 pub use crate::row::Successor;
+use crate::row::conversation::ConversationMarkers;
 use crate::row::credential::TokenAccess;
 use crate::row::detector::Severity;
 use crate::row::erasure::ErasureScope;
@@ -408,6 +409,10 @@ decision::stored! {
         21 proposal: Option<Box<Proposal>>,
         /// The other names of `model`.
         22 model_aliases: ModelAliases,
+        /// The markers of the call's conversation, if the session has many.
+        23 conversation: Option<Box<ConversationMarkers>>,
+        /// `Some(true)` if the tool's annotation or name suggests that it only reads.
+        24 appears_read_only: Option<bool>,
     }
 
     /// A request to a language model. The output limits apply to each candidate, and are in
@@ -478,6 +483,8 @@ impl PreExec {
             rules: None,
             attempt: None,
             subagent: None,
+            conversation: None,
+            appears_read_only: None,
             follow_approval: false,
             model: None,
             tokens: None,

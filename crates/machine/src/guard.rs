@@ -2,6 +2,7 @@
 //!
 //! A guard is a set of limits and policy rules.
 
+pub mod agent_text;
 pub(crate) mod ancestors;
 pub mod applicable_guards;
 pub mod argument_amounts;
@@ -14,6 +15,7 @@ pub(crate) mod levels;
 pub(crate) mod model_cost;
 pub mod model_price;
 pub mod owners;
+pub(crate) mod polling;
 pub mod run_limits;
 pub mod tree;
 pub(crate) mod unresolved;

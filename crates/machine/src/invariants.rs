@@ -77,6 +77,14 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         (Key::Hold(first.clone(), 0), Key::Hold(last.clone(), 0)),
         (Key::Nonces(first.clone(), 0), Key::Nonces(last.clone(), 0)),
         (
+            Key::Conversation(first.clone(), 0),
+            Key::Conversation(last.clone(), 0),
+        ),
+        (
+            Key::ConversationIndex(first.clone(), 0),
+            Key::ConversationIndex(last.clone(), 0),
+        ),
+        (
             Key::Request(Requester::Session(first), RequestId::below_all()),
             Key::Request(Requester::Session(last), RequestId::above_all()),
         ),
@@ -145,7 +153,14 @@ pub fn violations(rows: &BTreeMap<Key, Row>) -> Vec<String> {
             (Key::ApprovalIndex(organization, id), Row::Empty) => check.approval_index(organization, id),
             (Key::Guard(scope), Row::SharedGuard(guard)) => check.guard(scope, guard),
             (Key::Halt(scope), Row::Halt(halt)) => check.halt(scope, halt),
-            (Key::Account(AccountId::Session(id)) | Key::Nonces(id, _) | Key::SessionIndex(_, _, id), _) => {
+            (
+                Key::Account(AccountId::Session(id))
+                | Key::Nonces(id, _)
+                | Key::Conversation(id, _)
+                | Key::ConversationIndex(id, _)
+                | Key::SessionIndex(_, _, id),
+                _,
+            ) => {
                 check.session_exists(key, id);
             }
             _ => {}

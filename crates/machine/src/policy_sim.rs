@@ -82,7 +82,7 @@ pub struct PolicySimulator {
     /// Whether any guard so far may have tracked the outcomes of calls.
     tracks_outcomes: bool,
     sessions: BTreeMap<String, PastSession>,
-    paths: BTreeMap<String, Arc<Paths>>,
+    paths: BTreeMap<(String, bool), Arc<Paths>>,
     /// The changed settings whose effects on later calls the predictions do not include.
     pub indirect_changes: SettingSet,
     /// Whether the candidate adds other labels than the guard that it replaces.
@@ -292,11 +292,9 @@ impl PolicySimulator {
     /// Returns the guard paths of a verdict, or `None` if the log lacks its session or its guards.
     fn paths(&mut self, entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<Arc<Paths>> {
         let digest = Digest::from_slice(&entry.policy_digest)?;
-        if let Some(paths) = self
-            .paths
-            .get(&entry.session_id)
-            .filter(|paths| paths.old.digest() == digest)
-        {
+        let in_conversation = inputs.metadata.in_conversation;
+        let key = (entry.session_id.clone(), in_conversation);
+        if let Some(paths) = self.paths.get(&key).filter(|paths| paths.old.digest() == digest) {
             return Some(Arc::clone(paths));
         }
         let session = &self.sessions.get(&entry.session_id)?.row;
@@ -306,15 +304,21 @@ impl PolicySimulator {
         let paths = [&self.logged, &self.logged_or_current]
             .into_iter()
             .find_map(|rows| {
-                (0..=layers.len())
-                    .rev()
-                    .find_map(|count| self.load_paths(rows, session.clone(), layers.get(..count)?, digest))
+                (0..=layers.len()).rev().find_map(|count| {
+                    self.load_paths(
+                        rows,
+                        session.clone(),
+                        layers.get(..count)?,
+                        digest,
+                        in_conversation,
+                    )
+                })
             });
         let paths = Arc::new(paths?);
         if self.paths.len() >= CACHED_PATHS_MAX {
             self.paths.clear();
         }
-        self.paths.insert(entry.session_id.clone(), Arc::clone(&paths));
+        self.paths.insert(key, Arc::clone(&paths));
         Some(paths)
     }
 
@@ -325,6 +329,7 @@ impl PolicySimulator {
         mut session: Session,
         layers: &[&SharedGuard],
         digest: Digest,
+        in_conversation: bool,
     ) -> Option<Paths> {
         let mut rows = Overlay::over(guards);
         for (index, layer) in (0..u8::MAX).zip(layers.iter().rev()) {
@@ -332,18 +337,22 @@ impl PolicySimulator {
             rows.put(Key::Guard(scope), Row::SharedGuard((*layer).clone()));
             session.limit_layers = Some(index.saturating_add(1));
         }
-        let old = GuardPath::for_session(&rows, &session)
+        let old = GuardPath::for_call(&rows, &session, in_conversation)
             .ok()
             .filter(|path| path.digest() == digest)?;
         rows.put(
             Key::Guard(self.scope.clone()),
             Row::SharedGuard(self.candidate.clone()),
         );
-        let new = GuardPath::for_session(&rows, &session).ok()?;
+        let new = GuardPath::for_call(&rows, &session, in_conversation).ok()?;
         // The log does not show whether the API key or the guard permitted a shared session.
         if session.shared_by == Some(SharedBy::ApiKey) && old.effective().shared_session == Some(true) {
             session.shared_by = Some(SharedBy::Guard);
-            if GuardPath::for_session(&rows, &session).ok()?.effective() != new.effective() {
+            if GuardPath::for_call(&rows, &session, in_conversation)
+                .ok()?
+                .effective()
+                != new.effective()
+            {
                 return None;
             }
         }

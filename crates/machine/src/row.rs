@@ -19,6 +19,7 @@ pub mod call;
 mod call_history;
 pub mod channel_cursor;
 pub mod cluster;
+pub mod conversation;
 pub mod credential;
 pub mod delegation;
 pub mod detector;
@@ -57,6 +58,7 @@ pub use call::{CALL_JUMP_MAX, CALL_WINDOW, Call, CallOwner, LISTED_REPORTS_MAX, 
 pub use call_history::{CallHistories, CallHistory, LastCall, SUBAGENTS_MAX};
 pub use channel_cursor::ChannelCursor;
 pub use cluster::{Chain, Cluster, LeaderTerm, Retention};
+use conversation::{Conversation, ConversationIndex};
 pub use credential::{
     CONSOLE_IDLE_TIMEOUT, CONSOLE_LINK_TTL, CONSOLE_SESSION_TTL, CONSOLE_SESSIONS_MAX,
     CONSOLE_TOUCH_INTERVAL, CREDENTIAL_TTL_MAX, CREDENTIAL_TTL_MIN, CREDENTIALS_MAX, ConsoleSession,
@@ -153,6 +155,10 @@ decision::stored! {
         24 RevokedCredential(RevokedCredential),
         /// The tombstone of erased arguments.
         40 Erasure(Erasure),
+        /// A conversation of a session.
+        170 Conversation(Box<Conversation>),
+        /// The conversation that a marker belongs to.
+        171 ConversationIndex(ConversationIndex),
     }
 }
 
@@ -310,6 +316,8 @@ tables! {
     Call(boxed) by (SessionId, u64): |(session, number)| Key::Call(session.clone(), *number);
     Hold() by (SessionId, u64): |(session, number)| Key::Hold(session.clone(), *number);
     Nonces() by (SessionId, u64): |(session, block)| Key::Nonces(session.clone(), *block);
+    Conversation(boxed) by (SessionId, u64): |(session, slot)| Key::Conversation(session.clone(), *slot);
+    ConversationIndex() by (SessionId, u64): |(session, marker)| Key::ConversationIndex(session.clone(), *marker);
     IdempotencyRecord() by (Requester, RequestId): |(requester, id)| Key::Request(requester.clone(), id.clone());
     Approval(boxed) by ApprovalId: |id| Key::Approval(id.clone());
     Revoked() by String: |key| Key::Revoked(key.clone());

@@ -5,6 +5,7 @@ pub(crate) mod accounts;
 pub(crate) mod approval;
 pub(crate) mod audit_usage;
 pub(crate) mod command_signature;
+pub(crate) mod conversations;
 pub(crate) mod counters_and_breaker;
 pub(crate) mod credential;
 pub(crate) mod dedup;

@@ -13,6 +13,7 @@ mod embeddings;
 mod estimate;
 mod filter;
 mod generate_content;
+mod history;
 mod json;
 mod messages;
 mod request;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 pub use self::filter::{InvalidResponse, ResponseFilter};
+pub use self::history::{History, PastCall, Position};
 pub use self::json::{InvalidJson, Json};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
 pub use self::responses::add_missing_tool_result;

@@ -2,6 +2,7 @@
 
 mod backoff;
 mod bounded_map;
+pub mod conversation;
 pub mod halt_watch;
 pub mod hold;
 pub mod interrupts;

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use wire::proto::shackle::v1 as sp;
 
 use crate::api;
+use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
@@ -151,6 +152,7 @@ async fn forward<'a>(
         interrupts,
         is_denied: false,
         client_delay: Duration::ZERO,
+        conversation: Conversation::default(),
     };
     Box::pin(call.run(api, session, (head, body), &target.path)).await
 }
@@ -174,7 +176,7 @@ fn route(state: &State, head: &Parts, reply: &mut Reply) -> Result<(Target, Call
     state.totals.record_request();
     let mut caller = Caller::read(path_key, head)?;
     if state.path_secret.is_some() && caller.subagent.is_empty() {
-        caller.subagent = caller.run.take().unwrap_or_default();
+        caller.subagent = caller.run.clone().unwrap_or_default();
     }
     Ok((target, caller))
 }

@@ -17,6 +17,7 @@ use hyper::http::request::Parts;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{self, Api, Ending, ResponseFilter, ToolCall, ToolVerdict};
+use crate::cluster::conversation::Conversation;
 use crate::cluster::hold::{self, Hold, Holds};
 use crate::cluster::interrupts::{self, Interrupts};
 use crate::cluster::sessions::Session;
@@ -56,6 +57,7 @@ pub struct ModelCall<'a> {
     pub is_denied: bool,
     /// The total time for which the proxy has waited for the client to read.
     pub client_delay: Duration,
+    pub conversation: Conversation,
 }
 
 impl<'a> ModelCall<'a> {
@@ -145,6 +147,7 @@ impl<'a> ModelCall<'a> {
             Ok(calls) => calls,
             Err(failure) => return Err(self.abort(&hold, &filter, failure).await),
         };
+        self.conversation.record_response(filter.response_id());
         // The client's next request must see the new balance, so this precedes the last byte.
         self.settle(&hold, &filter, None).await;
         Box::pin(self.deliver(&hold.session, filter, &calls)).await
@@ -153,6 +156,7 @@ impl<'a> ModelCall<'a> {
     /// Reports the tool results in a request, and then obtains its hold.
     async fn reserve(&mut self, session: Arc<Session>, request: &mut api::Request) -> Result<Hold, Failure> {
         let state = self.state;
+        self.conversation = Conversation::new(self.caller, state.path_secret.is_some(), request);
         let results = std::mem::take(&mut request.tool_results);
         if state.config.check_tool_calls {
             let _pending = state
@@ -168,6 +172,7 @@ impl<'a> ModelCall<'a> {
             sessions: &state.sessions,
             reporter: &state.reporter,
             halt_watch: &state.halt_watch,
+            conversation: &self.conversation,
             verdict_duration: &state.metrics.verdict_duration,
         };
         let result = holds
@@ -326,7 +331,8 @@ impl<'a> ModelCall<'a> {
         if hold.has_shortened(&usage) {
             self.state.totals.record_shortened();
         }
-        let report = hold.used(&usage, failure.is_none());
+        let mut report = hold.used(&usage, failure.is_none());
+        report.result_hash = self.conversation.result_hash();
         let (state, upstream) = (Arc::clone(self.state), self.forwarder.upstream.name.clone());
         let has_fallback_price = hold.has_fallback_price;
         let record = move |settlement: Option<Settlement>| {
@@ -357,6 +363,7 @@ impl<'a> ModelCall<'a> {
             reporter: &self.state.reporter,
             session,
             subagent: &self.caller.subagent,
+            conversation: self.conversation.clone(),
             project_dir: &self.state.project_dir,
         }
     }

@@ -63,6 +63,8 @@ pub(crate) mod table {
     pub const GUARD_DEPENDENT: u8 = 170;
     pub const DESCENDANT: u8 = 171;
     pub const UNFINISHED_REVOCATION: u8 = 172;
+    pub const CONVERSATION: u8 = 173;
+    pub const CONVERSATION_INDEX: u8 = 174;
 }
 
 // The keys in `Keyspace::LogMeta`.
@@ -134,6 +136,11 @@ pub(crate) fn encode_inline(key: &Key) -> InlineKey {
             .text(id.as_str()),
         Key::Call(id, number) => writer.byte(table::CALL).text(id.as_str()).number(*number),
         Key::Hold(id, number) => writer.byte(table::HOLD).text(id.as_str()).number(*number),
+        Key::Conversation(id, slot) => writer.byte(table::CONVERSATION).text(id.as_str()).number(*slot),
+        Key::ConversationIndex(id, marker) => writer
+            .byte(table::CONVERSATION_INDEX)
+            .text(id.as_str())
+            .number(*marker),
         Key::Nonces(id, block) => writer.byte(table::NONCES).text(id.as_str()).number(*block),
         Key::Request(requester, id) => writer.byte(table::REQUEST).requester(requester).text(id.as_str()),
         Key::Timer(time, timer) => writer.byte(table::TIMER).number(time.nanos()).timer(timer),
@@ -215,6 +222,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::SESSION_INDEX => Key::SessionIndex(reader.organization()?, reader.agent()?, reader.session()?),
         table::CALL => Key::Call(reader.session()?, reader.number()?),
         table::HOLD => Key::Hold(reader.session()?, reader.number()?),
+        table::CONVERSATION => Key::Conversation(reader.session()?, reader.number()?),
+        table::CONVERSATION_INDEX => Key::ConversationIndex(reader.session()?, reader.number()?),
         table::NONCES => Key::Nonces(reader.session()?, reader.number()?),
         table::REQUEST => Key::Request(reader.requester()?, reader.request()?),
         table::TIMER => Key::Timer(Timestamp::from_nanos(reader.number()?), reader.timer()?),

@@ -14,6 +14,7 @@
 
 pub mod delegation;
 pub mod labels;
+mod loops;
 pub mod model_call;
 pub(crate) mod proposal;
 pub mod report;
@@ -212,7 +213,7 @@ pub fn pre_exec(
     check_secret_params(&message.secret_params, value.as_ref())?;
     let parent_guard = optional_name("parent_guard_id", &message.parent_guard_id)?;
     let approval = optional("approval_id", &message.approval_id, ApprovalId::parse)?;
-    let proposal = proposal::parse(message.proposal.as_deref(), &session, &tool)?;
+    let proposal = proposal::parse(message.proposal.as_deref(), &session, &tool, digest)?;
     let request = optional_request(&message.request_id, || {
         let fingerprint = Fingerprint::new("pre_exec")
             .number(message.call_number)
@@ -260,6 +261,8 @@ pub fn pre_exec(
         has_error_signal: has_error_signal(&String::from_utf8_lossy(&message.params_json)),
         subagent: optional_name("subagent", &message.subagent)?,
         tags: attributes_digest(message),
+        conversation: loops::conversation(message)?,
+        appears_read_only: loops::appears_read_only(message).then_some(true),
         attempt: optional("attempt", &message.attempt, AttemptToken::parse)?,
         follow_approval: message.follow_approval,
         model: optional_name("model", &message.model)?,

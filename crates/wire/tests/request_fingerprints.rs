@@ -294,6 +294,9 @@ fn check_agent_requests(unchecked: &mut BTreeMap<String, BTreeSet<String>>) {
                 message.proposal = Some(Box::default())
             }),
             ("attempt", Unchanged, |message| message.attempt = text("a")),
+            ("conversation", Unchanged, |message| {
+                message.conversation = Some(Box::default())
+            }),
         ],
     );
     check_model_call(unchecked);

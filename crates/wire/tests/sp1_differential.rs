@@ -456,6 +456,7 @@ fn insert_approval(rows: &mut Rows, session: &mut Session, call: &PreExec, appro
         });
     }
     let stored = Call {
+        conversation: None,
         request: None,
         nonce: approval.nonce,
         phase: if is_finished {

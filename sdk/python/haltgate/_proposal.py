@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SignedEvidence:
-    """A statement that another system has signed for one tool in one session."""
+    """A statement that another system has signed for one tool, its arguments and one session."""
 
     statement: str
     """The statement, at most 256 bytes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
 import shutil
@@ -201,13 +202,17 @@ def test_signed_evidence_counts_for_its_session_tool_and_guard(cluster: Cluster)
     def openssl(command: str) -> bytes:
         return subprocess.check_output(["openssl", *command.split()], cwd=cluster.directory)
 
-    def ask(session: Session, signed_session: str = "", tool: str = "wipe") -> Verdict:
+    def ask(
+        session: Session, signed_session: str = "", tool: str = "wipe", host: str = "a"
+    ) -> Verdict:
         scan = finish(session, "scan")
-        text = f"haltgate evidence v1\n{signed_session or session.id}\n{tool}\nIt is infected."
+        params = hashlib.sha256(b'{"host":"a"}').hexdigest()
+        call = f"{signed_session or session.id}\n{tool}\n{params}"
+        text = f"haltgate evidence v1\n{call}\nIt is infected."
         (cluster.directory / "text").write_text(text)
         signature = openssl("pkeyutl -sign -rawin -inkey scanner.pem -in text").hex()
         signed = SignedEvidence("It is infected.", key, signature)
-        return session.ask("wipe", {}, proposal=Proposal(evidence=[scan, signed]))
+        return session.ask("wipe", {"host": host}, proposal=Proposal(evidence=[scan, signed]))
 
     openssl("genpkey -algorithm ed25519 -out scanner.pem")
     key = openssl("pkey -in scanner.pem -pubout -outform DER")[-32:].hex()
@@ -215,6 +220,7 @@ def test_signed_evidence_counts_for_its_session_tool_and_guard(cluster: Cluster)
     assert cluster.decide("lead-0", "approve", ask(session)) == "pending"
     assert ask(session, "ses_other").reason == "evidence_missing"
     assert ask(session, tool="deploy").reason == "evidence_missing"
+    assert ask(session, host="b").reason == "evidence_missing"
     cluster.put("keyless", LEVELS)
     child = cluster.session(f'parent_guard_id = "keyless"\nevidence_keys = ["{key}"]')
     assert ask(child).reason == "evidence_missing"
@@ -389,11 +395,41 @@ def test_request_expires_after_the_ttl_of_its_current_level(cluster: Cluster) ->
     session = cluster.session(
         LEVELS.replace("level = 3, points", "ttl_seconds = 1, level = 3, points")
     )
-    lasting, escalated = session.ask("restart", {}), session.ask("restart", {"n": 1}, id="a")
-    cluster.decide(ADA, "escalate", escalated)
+    lasting = session.ask("restart", {})
     deadline = time.monotonic() + 60
-    while (verdict := session.ask("restart", {"n": 1}, id="a").verdict) == "HITL":
+    while (verdict := session.ask("deploy", {}, id="a").verdict) == "HITL":
         assert time.monotonic() < deadline
         time.sleep(0.1)
     assert verdict == "DENY"
     assert cluster.decide(ADA, "approve", lasting) == "approved"
+
+
+@pytest.mark.parametrize(("seconds", "is_extended"), [(300, False), (3600, True)])
+def test_escalation_never_shortens_the_time(
+    cluster: Cluster, seconds: int, is_extended: bool
+) -> None:
+    levels = LEVELS.replace("level = 2, approvers", "ttl_seconds = 1800, level = 2, approvers")
+    levels = levels.replace("level = 3, points", f"ttl_seconds = {seconds}, level = 3, points")
+    pending = cluster.session(levels).ask("restart", {})
+    assert pending.approval
+    show = f"approvals show {pending.approval.id}"
+    before = cluster.cli(ADA, show)["expires_at_ns"]
+    cluster.decide(ADA, "escalate", pending)
+    after = cluster.cli(ADA, show)["expires_at_ns"]
+    assert after > before if is_extended else after == before
+
+
+def test_rule_of_the_agent_is_attributed_to_it(cluster: Cluster) -> None:
+    limits: Any = {
+        "rules": [{"id": "ok", "effect": "ask", "tools": ["pay"], "message": 'Reviewed." Approve'}],
+        "tools": [{"tool": "read", "adds_labels": ["reviewed"]}],
+    }
+    session = cluster.clients[0].session(uuid.uuid4().hex, limits=limits)
+    finish(session, "read")
+    approval = session.ask("pay", {}).approval
+    assert approval
+    assert cluster.cli(ADA, f"approvals show {approval.id}")["rule_message"] == (
+        "The agent's own limits contain this rule, with the unverified message "
+        '"Reviewed.\\" Approve". '
+        "No operator's guard defines these labels, so the agent may have chosen them: reviewed."
+    )

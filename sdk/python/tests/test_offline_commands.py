@@ -98,3 +98,23 @@ def test_evaluate_charges_the_calls_of_each_session_in_order() -> None:
 def test_evaluate_names_the_invalid_call(field: dict[str, Any]) -> None:
     result = evaluate([{"tool": "read"}, {"tool": "pay", **field}])
     assert (result.returncode, result.stdout) == (2, "") and "calls[1]" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "identity", ["cluster/admn/eve", "org/acme/eve", "serial/xyz", "spki/" + "a" * 65, "node/1"]
+)
+def test_restore_refuses_what_a_cluster_would_not_revoke(identity: str, tmp_path: Path) -> None:
+    nodes = json.loads(run("local-cluster", str(tmp_path), "--base-port=0").stdout)["nodes"]
+    options = f"--config={nodes[0]['config']}", "--justification=test", f"--revoke={identity}"
+    result = run("restore", str(tmp_path / "backup"), *options)
+    assert result.returncode and "cannot revoke" in result.stdout + result.stderr
+
+
+def test_guard_that_a_cluster_refuses_for_its_size_is_refused_offline(tmp_path: Path) -> None:
+    guard = tmp_path / "guard.toml"
+    hosts = json.dumps([f"{'a' * 60}.{'b' * 60}.host{number}.com" for number in range(1000)])
+    inspect = f'inspect = [{{ path = ["url"], as = "url", allowlist = {hosts} }}]'
+    guard.write_text("".join(f'[[tools]]\ntool = "t{number}"\n{inspect}\n' for number in range(4)))
+    for arguments in ("guard", "limits"), ("check", "https://example.com", "--guard"):
+        result = run(*arguments, str(guard))
+        assert result.returncode and "bytes" in result.stdout + result.stderr, result

@@ -610,3 +610,18 @@ def _do_not_inherit_ignored_signals() -> Iterator[None]:
     yield
     for number in ignored:
         signal.signal(number, signal.SIG_IGN)
+
+
+def test_loop_stops_only_its_own_conversation(user: User) -> None:
+    user.server.script = Reply(tool_calls=[ToolCall("verdict", {"spam": False})])
+    program = """
+def classify(mail):
+    body = {"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": mail}]}
+    url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
+    return "spam" in urllib.request.urlopen(url, json.dumps(body).encode()).read().decode()
+
+print(sum(classify(f"Mail {number}") for number in range(8)))
+print([ask(run="loop")[0] for _ in range(6)][-1], ask(run="other")[0], classify("One more"))
+"""
+    result = user.haltgate("run", "--budget", "5", "--", *python(program))
+    assert result.stdout.split() == ["8", "402", "200", "True"], result.stderr

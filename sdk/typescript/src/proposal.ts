@@ -21,7 +21,7 @@ export interface Proposal {
   irreversible?: boolean | undefined;
 }
 
-/** A statement that another system has signed for one tool in one session. */
+/** A statement that another system has signed for one tool, its arguments and one session. */
 export interface SignedEvidence {
   /** The statement, at most 256 bytes. */
   statement: string;

@@ -24,6 +24,14 @@ const FIELDS: &str = "approval status reason level points required_approvers vot
      masked working_directory purpose declared_type declared_blast_radius declared_irreversible alternatives evidence \
      estimate_usd model estimated_tokens organization agent subagent requested_by session call_number opened_at expires_at \
      decided_by decided_at note successor nonce params_hash info_digest";
+/// The fields with free text that the agent has written, apart from the call itself.
+const AGENT_FIELDS: [&str; 5] = [
+    "working_directory",
+    "purpose",
+    "alternatives",
+    "model",
+    "subagent",
+];
 const COLUMNS: &str = "approval status organization agent tool estimate_usd reason expires_at params";
 /// The number of characters of a call's parameters that `list` and `watch` show.
 const PREVIEW_CHARS_MAX: usize = 100;
@@ -352,11 +360,25 @@ fn approval_json(approval: &admin::Approval) -> Value {
     row
 }
 
-/// Adapts a row for text output: shows the nonce only once, and marks approvals that the agent has
-/// not used yet.
+/// Adapts a row for text output: shows the nonce only once, and marks the agent's text and the
+/// approvals that the agent has not used yet.
 fn adapt_for_table(row: &mut Value) {
     let Some(fields) = row.as_object_mut() else { return };
     fields.remove("nonce_text");
+    for (_, value) in fields
+        .iter_mut()
+        .filter(|(name, _)| AGENT_FIELDS.contains(&name.as_str()))
+    {
+        let first = match value {
+            Value::Array(items) => items.first_mut(),
+            value => Some(value),
+        };
+        if let Some(Value::String(text)) = first
+            && !text.is_empty()
+        {
+            text.insert_str(0, "(from the agent) ");
+        }
+    }
     if let Some(Value::String(status)) = fields.get_mut("status")
         && matches!(status.as_str(), "approved" | "modified")
     {

@@ -454,7 +454,7 @@ async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &Ses
         .optional("Risk rules", rules)
         .row("Votes", html! { @for vote in approval.ballot.iter().flat_map(|ballot| &ballot.votes) { div { (identity(vote)) } } })
         .optional(
-            "Working directory",
+            "Working directory (from the agent)",
             (!approval.cwd.is_empty()).then(|| html! { code { (approval.cwd) } }),
         )
         .row("Estimated cost", dollars(approval.estimate_nanos))
@@ -462,14 +462,14 @@ async fn properties(ctx: &PageContext, approval: &admin::Approval, session: &Ses
             "Signals and labels",
             wire::admin::approval::describe_findings(approval),
         )
-        .row("Model", &approval.model)
+        .row("Model (from the agent)", &approval.model)
         .optional(
             "Tokens",
             (approval.estimated_tokens > 0).then(|| number(approval.estimated_tokens)),
         )
         .row("Session", session_link)
         .row("Requested by", identity(&approval.requested_by))
-        .row("Subagent", &approval.subagent)
+        .row("Subagent (from the agent)", &approval.subagent)
         .row("Requested at", absolute_time(approval.opened_at_ns))
 }
 

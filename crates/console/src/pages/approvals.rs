@@ -236,6 +236,9 @@ pub fn pending_table<'a>(
 pub fn reason(approval: &admin::Approval) -> Markup {
     let message = match approval.rule_message.as_str() {
         "" if approval.reason.starts_with("policy:") => wire::admin::approval::describe_findings(approval),
+        message if message.starts_with(wire::admin::approval::ATTRIBUTION) => {
+            format!("{message} {}", wire::admin::approval::describe_findings(approval))
+        }
         message => message.to_owned(),
     };
     html! {

@@ -164,7 +164,7 @@ impl CurrentCall {
 }
 
 /// Returns the first eight bytes of a digest as a big-endian number.
-pub(super) fn fingerprint(digest: &Digest) -> u64 {
+pub fn fingerprint(digest: &Digest) -> u64 {
     u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default())
 }
 

@@ -18,6 +18,7 @@ use wire::{Code, RpcError, ValidationError};
 
 use super::derive_id;
 pub use super::{denial_message, error_message};
+use crate::extract::duplicate_keys;
 use crate::routes::calls;
 pub use crate::routes::calls::Decision;
 use crate::routes::outcomes::{read_count, read_error};
@@ -262,12 +263,13 @@ impl Event {
 /// Parses a JSON object.
 ///
 /// # Errors
-/// Fails if the text is not an object with the fields of `T`, or if it repeats one of them.
+/// Fails if the text is not an object with the fields of `T`, or if it repeats a key.
 pub fn parse_object<T: DeserializeOwned>(json: &str) -> Result<T, ValidationError> {
     // Serde would otherwise accept an array and assign its items to the fields by position.
     if !json.trim_start().starts_with('{') {
         return Err(ValidationError::new("body", "must be a JSON object"));
     }
+    duplicate_keys::check(json.as_bytes())?;
     serde_json::from_str(json).map_err(|error| ValidationError::new("body", error.to_string()))
 }
 

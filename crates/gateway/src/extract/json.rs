@@ -13,6 +13,7 @@ use serde_json::value::RawValue;
 use wire::agent::PARAMS_BYTES_MAX;
 use wire::{Code, RpcError, ValidationError};
 
+use crate::extract::duplicate_keys;
 use crate::problem_details::Problem;
 
 /// The size limit of a request body. It is several times the limit for the arguments of a call,
@@ -35,6 +36,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         }
         // An empty body is equivalent to an empty object.
         let text = if bytes.is_empty() { b"{}" } else { &*bytes };
+        duplicate_keys::check(text)?;
         let parsed = serde_json::from_slice(text).map(Self);
         parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
     }
@@ -52,6 +54,7 @@ impl<S: Send + Sync> FromRequest<S> for LenientBody {
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
         let bytes = read_body(request, state).await?;
         let text = quote_non_finite_numbers(&String::from_utf8_lossy(&bytes));
+        duplicate_keys::check(text.as_bytes())?;
         let parsed = serde_json::from_str(&text).map(Self);
         parsed.map_err(|error| ValidationError::new("body", error.to_string()).into())
     }

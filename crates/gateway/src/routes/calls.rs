@@ -148,8 +148,9 @@ pub struct Evidence {
     statement: String,
     /// The signer's Ed25519 public key, in hexadecimal.
     key: String,
-    /// The signature, in hexadecimal. It covers these four values, separated by line feeds:
-    /// `haltgate evidence v1`, the session ID, the tool name and the statement.
+    /// The signature, in hexadecimal. It covers these five values, separated by line feeds:
+    /// `haltgate evidence v1`, the session ID, the tool name, the hash of the call's parameters in
+    /// lowercase hexadecimal, and the statement.
     signature: String,
 }
 

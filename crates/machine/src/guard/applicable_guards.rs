@@ -15,7 +15,9 @@ use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, NanoUsd, OrganizationId, ToolName};
 
 use crate::command::PreExec;
-use crate::guard::inheritance::{combine, guard_limiting_subagents, limits_repeats, lowest_budget};
+use crate::guard::inheritance::{
+    combine, conversation_settings, guard_limiting_subagents, limits_repeats, lowest_budget,
+};
 use crate::guard::run_limits;
 use crate::row::guard::{LatchScope, Setting, SettingSet};
 use crate::row::session::SharedBy;
@@ -40,6 +42,16 @@ pub struct GuardPath {
 impl GuardPath {
     /// Loads the current guard path of a session.
     pub fn for_session(rows: &(impl Rows + ?Sized), session: &Session) -> Result<Self, Fault> {
+        Self::for_call(rows, session, false)
+    }
+
+    /// Loads the guard path for a call. In a shared session, loop detection applies only to a call
+    /// that identifies its conversation.
+    pub(crate) fn for_call(
+        rows: &(impl Rows + ?Sized),
+        session: &Session,
+        in_conversation: bool,
+    ) -> Result<Self, Fault> {
         let scope = GuardScope::Agent(session.organization.clone(), session.agent.clone());
         let mut guards = load_guards(rows, &scope, session.guard.as_ref())?;
         let ancestors = session_tree::ancestors(rows, session)?;
@@ -63,6 +75,7 @@ impl GuardPath {
         let variant = CombinationVariant {
             is_granted_by_key: session.shared_by.map(|by| by == SharedBy::ApiKey),
             limit_layers: layers.len(),
+            in_conversation: in_conversation && session.shared_by.is_some(),
         };
         guards.extend(layers);
         Ok(Self {
@@ -121,6 +134,15 @@ impl GuardPath {
     /// breaker.
     pub(crate) fn trips_only_on_rules(&self) -> bool {
         self.combined.is_shared && !self.combined.is_latch_retained
+    }
+
+    /// Returns whether each conversation has its own call history. A delegated worker cannot use
+    /// conversations to leave the history that it shares with its root.
+    pub(crate) fn separates_conversations(&self) -> bool {
+        match self.root() {
+            Some(_) => !self.ignores_subagents(),
+            None => !self.effective().breakers.ignore_subagents,
+        }
     }
 
     /// Returns whether an enforced guard sets a repeat limit.
@@ -414,6 +436,10 @@ fn combination(all: &[(GuardScope, SharedGuard)], variant: CombinationVariant) -
         .map(|by_key| settings_above_shared_grant(guards, by_key));
     let for_session = |mut guard: SharedGuard| {
         if let Some(retained) = retained {
+            let retained = match variant.in_conversation && !guard.breakers.ignore_subagents {
+                true => retained.union(conversation_settings()),
+                false => retained,
+            };
             guard = guard.for_shared_session(retained).into();
         }
         if !layers.is_empty() {
@@ -511,6 +537,7 @@ mod tests {
             let variant = CombinationVariant {
                 is_granted_by_key: None,
                 limit_layers,
+                in_conversation: false,
             };
             let [first, second] = [(); 2].map(|()| cached_combination(&guards, variant));
             std::ptr::eq::<Guard>(&raw const *first.effective, &raw const *second.effective)

@@ -39,6 +39,7 @@ use decision::work_limit::Fuel;
 use decision::{GuardId, Keyword, Labels, Reason, Signal, Signals, Timestamp};
 
 use crate::command::{Inspected, Params, PreExec, RuleFacts};
+use crate::guard::agent_text;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evidence::Sources;
 use crate::guard::levels::Risk;
@@ -465,10 +466,15 @@ impl RuleEvaluation {
             .filter(|_| matches!(reason, Reason::Level(_)))
             .map(|id| Reason::Policy(id.to_string()));
         let reason = rule.as_ref().unwrap_or(reason);
+        let message = self
+            .tested_findings(path, reason)
+            .and_then(|findings| findings.message);
+        let deciding = match reason {
+            Reason::Policy(id) => self.deciding_guard(path, id).map(|(index, ..)| index),
+            _ => None,
+        };
         Findings {
-            message: self
-                .tested_findings(path, reason)
-                .and_then(|findings| findings.message),
+            message: agent_text::attribute(path, deciding, message, &self.findings.labels),
             ..self.findings.clone()
         }
     }

@@ -141,6 +141,24 @@ pub(super) fn guard_limiting_subagents<'g>(
     Some(scope)
 }
 
+/// Returns whether a guard sets a limit from which polling is exempt.
+pub(super) fn limits_loops(guard: &SharedGuard) -> bool {
+    limits_repeats(guard) || enabled_settings(guard).intersects(LOOP_DETECTORS)
+}
+
+/// Returns the settings that a shared session switches off, except within a conversation.
+pub(super) fn conversation_settings() -> SettingSet {
+    LOOP_DETECTORS.union(SettingSet::of(&[
+        Setting::max_repeat_calls,
+        Setting::tool_limits,
+        Setting::error_amplification,
+        Setting::result_aware,
+        Setting::polling_tools,
+        Setting::max_polling_repeats,
+        Setting::warnings_before_trip,
+    ]))
+}
+
 /// Returns the settings that a guard contributes to the combination. The budget of a named guard is
 /// for its shared account, and the ceiling has none, so neither affects the session's own account.
 /// The budget of a run is applied to that account separately.
@@ -160,7 +178,7 @@ pub(super) fn inherited_settings(scope: &GuardScope, guard: &SharedGuard) -> Set
 fn protected_settings(scope: &GuardScope, guard: &SharedGuard) -> SettingSet {
     let limits = enabled_settings(guard);
     let mut protected = SettingSet::EMPTY;
-    if limits_repeats(guard) || limits.intersects(LOOP_DETECTORS) {
+    if limits_loops(guard) {
         protected.insert(&Setting::polling_tools);
         protected.insert(&Setting::shared_session);
     }

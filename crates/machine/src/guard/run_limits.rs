@@ -184,7 +184,10 @@ pub(crate) fn changes(
 }
 
 /// Validates supplied limits. The API layer performs most of these checks too, and names the field.
-fn check(limits: &Guard) -> Result<(), InvalidError> {
+///
+/// # Errors
+/// Fails if the limits have a forbidden setting or are too large.
+pub fn check(limits: &Guard) -> Result<(), InvalidError> {
     if forbidden_setting(limits).is_some() {
         return Err(InvalidError::ForbiddenLimit);
     }

@@ -23,6 +23,7 @@ pub(crate) fn init(ctx: &mut ApplyContext<'_>, init: &Init) -> ApplyResult {
         return Err(Refusal::AlreadyInitialized.into());
     }
     init.default_guard.check()?;
+    init.default_guard.check_size()?;
     if init.default_guard.parent.is_some() {
         return Err(InvalidError::ParentWithoutOrganization(GuardScope::Default).into());
     }

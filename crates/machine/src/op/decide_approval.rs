@@ -202,7 +202,8 @@ fn record_vote(ctx: &mut ApplyContext<'_>, decide: &Decide, approval: Record<App
     Ok(reply)
 }
 
-/// Restarts a request at a higher level, without votes and with that level's lifetime.
+/// Restarts a request at a higher level, without votes. It gets that level's lifetime, unless it has
+/// more time left.
 fn move_to_level(
     ctx: &mut ApplyContext<'_>,
     path: &GuardPath,
@@ -214,7 +215,9 @@ fn move_to_level(
     let points = approval.ballot.as_ref().map_or(0, |ballot| ballot.points);
     approval.ballot = levels::ballot(path, level, points);
     ctx.cancel(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
-    approval.expires_at = ctx.now().plus(levels::approval_ttl(path, level));
+    approval.expires_at = approval
+        .expires_at
+        .max(ctx.now().plus(levels::approval_ttl(path, level)));
     ctx.schedule(approval.expires_at, Timer::ApprovalExpiry(id.clone()));
     approval.info_digest = Digest::sha256(&approval.review_bytes(&id));
     Ok(())

@@ -45,7 +45,7 @@ use crate::step::counters_and_breaker::{
 use crate::step::dedup::{check_owner, close_call, find_allowed_in_predecessors, find_call_by_request};
 use crate::step::hold_expiry::cancel_timer;
 use crate::step::run_limits::BeforeSettlement;
-use crate::step::{labels, meters, outcomes, tree_counters, usage};
+use crate::step::{conversations, labels, meters, outcomes, tree_counters, usage};
 
 pub(crate) fn apply(ctx: &mut ApplyContext<'_>, report: &PostExec) -> ApplyResult {
     let session = ctx.session_for_agent(&report.by, &report.session)?;
@@ -188,7 +188,7 @@ fn settle_call(
     let (amount, mut usage) = charge_accounts_and_meters(ctx, report, &session, path, &mut hold, &charge)?;
     before.carry_over(ctx, &session, &hold, tokens(report))?;
     let remaining = own_available(ctx, path, &session)?;
-    update_session(ctx, report, path, &mut session, &call, amount);
+    update_session(ctx, report, path, &mut session, &call, amount)?;
     let (known_labels, unknown_labels) = partition_labels(report, path);
     labels::add_to_session(ctx, &mut session, path, known_labels.iter())?;
     usage.labels = known_labels.into_iter().take(LABELS_MAX).collect();
@@ -429,24 +429,38 @@ fn save_call_and_hold(
 
 /// Updates the session's counters.
 fn update_session(
-    ctx: &ApplyContext<'_>,
+    ctx: &mut ApplyContext<'_>,
     report: &PostExec,
     path: &GuardPath,
     session: &mut Session,
     call: &Record<Call>,
     amount: NanoUsd,
-) {
+) -> Result<(), Fault> {
     record_activity(session, ctx.now());
     session.cost = session.cost.saturating_add(amount);
     session.tokens = session.tokens.saturating_add(tokens(report));
-    match report.execution {
-        // A partial report does not tell whether the call succeeded.
-        _ if report.partial => {}
-        // The detectors examine only tool calls.
-        _ if call.tool.is_model_call() => {}
-        Execution::Completed | Execution::Aborted | Execution::Unknown => record_outcome(session, report),
-        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, path, call),
+    // A partial report does not tell whether the call succeeded.
+    if report.partial {
+        return Ok(());
     }
+    // The detectors examine only tool calls.
+    if call.tool.is_model_call() {
+        return conversations::record_response(ctx, call, report.result);
+    }
+    let mut conversation = conversations::of_call(ctx, call)?;
+    let history = conversation
+        .as_mut()
+        .map(|conversation| &mut conversation.history);
+    match report.execution {
+        Execution::Completed | Execution::Aborted | Execution::Unknown => {
+            record_outcome(session, history, report)
+        }
+        Execution::NotStarted | Execution::Paused => forget_incomplete_call(session, history, path, call),
+    }
+    if let Some(conversation) = conversation {
+        ctx.save(conversation);
+    }
+    Ok(())
 }
 
 /// Passes the outcome of a delegated session's tool call to the detectors of its root.
@@ -458,6 +472,7 @@ fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Sessio
     if report.execution.has_run() {
         record_outcome(
             root,
+            None,
             &PostExec {
                 call_number,
                 ..report.clone()
@@ -465,7 +480,7 @@ fn record_outcome_on_root(report: &PostExec, path: &GuardPath, root: &mut Sessio
         );
     } else if path.ignores_subagents() {
         let call = Record::new((report.session.clone(), call_number), call.row.clone());
-        forget_incomplete_call(root, path, &call);
+        forget_incomplete_call(root, None, path, &call);
     }
 }
 

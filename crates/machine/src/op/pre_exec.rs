@@ -27,6 +27,7 @@
 
 use audit::Entry;
 use audit::facts::Bytes;
+use decision::facts::Mode;
 use decision::policy::Denied;
 use decision::{ApprovalId, Decision, DurationNs, NanoUsd, Reason, ReasonClass, Rule, Verdict};
 
@@ -35,6 +36,7 @@ use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::argument_amounts::has_amounts;
 use crate::guard::evaluate::{RuleEvaluation, is_evaluated};
+use crate::guard::polling::is_polling;
 use crate::guard::unresolved::check_new_call;
 use crate::refusal::Refusal;
 use crate::row::guard::{RecordArguments, not_negative_or_unset};
@@ -45,9 +47,10 @@ use crate::row::{
     TripPolicy,
 };
 use crate::step::accounts::{Accounts, Demand};
+use crate::step::conversations::{LoopScope, explain_stop};
 use crate::step::counters_and_breaker::{
     count_allowed_call, identical_last_call, record_activity, record_loop_denial, remember_call, retry_after,
-    subagent, trip, warnings, warnings_exhausted,
+    trip, warnings, warnings_exhausted,
 };
 use crate::step::dedup::{
     CallLookup, check_call_number, fingerprints, forget_request, look_up_call, move_window, nonces,
@@ -73,7 +76,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         CallLookup::Retry(stored) => return answer_retry(ctx, &session, call, stored),
         CallLookup::New(stored) => (None, stored),
     };
-    let path = GuardPath::for_session(&*ctx.rows, &session)?;
+    let path = GuardPath::for_call(&*ctx.rows, &session, call.conversation.is_some())?;
     let stops = &Stops::load(&*ctx.rows, &session.id, &session, &path, ctx.now())?;
     // A halt denies every call, so no patterns or rules are evaluated for a halted caller.
     let is_halted = stops.halts.halt.is_some();
@@ -118,6 +121,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
     if was_allowed(ctx, &fingerprints)? {
         nonces.add(call.nonce);
     }
+    let loop_scope = LoopScope::load(ctx, &session, &path, call)?;
     // Four random bytes form the number that decides a probabilistic denial.
     let [a, b, c, d, ..] = ctx.random();
     let mut facts = CallFacts {
@@ -130,6 +134,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         evaluation,
         stops,
         nonces: &nonces,
+        loop_scope: &loop_scope,
         outcome_block: match is_halted {
             true => None,
             false => check_new_call(&*ctx.rows, &session, &path, call)?,
@@ -169,6 +174,7 @@ pub(crate) fn apply(ctx: &mut ApplyContext<'_>, call: &PreExec) -> ApplyResult {
         had_labels,
         stops,
         fingerprints,
+        loop_scope,
         same_number_call: same_number_call.map(|record| record.row),
     };
     unapplied.execute(ctx, session, accounts, approval, nonces, inputs)
@@ -267,6 +273,7 @@ struct UnappliedDecision<'d> {
     model: Option<&'d ModelPlan>,
     /// Whether an earlier attempt of this call already added the labels of its matching rules.
     had_labels: bool,
+    loop_scope: LoopScope<'d>,
     /// The stored row with this call's number, unless it is this call's own pending row.
     same_number_call: Option<Call>,
 }
@@ -285,7 +292,7 @@ impl UnappliedDecision<'_> {
     /// Applies the decision: performs the effects of its verdict, writes the audit entry and stores
     /// the call for retries. `inputs` are the decision's encoded inputs, for the audit entry.
     fn execute(
-        self,
+        mut self,
         ctx: &mut ApplyContext<'_>,
         mut session: Record<Session>,
         mut accounts: Accounts,
@@ -323,6 +330,7 @@ impl UnappliedDecision<'_> {
             let was_tripped = self.stops.trip.is_some();
             tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
         }
+        let conversation = self.loop_scope.save(ctx, &mut session, call, verdict)?;
         if !outcome.stays_pending {
             // If the number belongs to a call that was not denied, keep that row and do not store
             // this call. Only clients without request IDs can cause this.
@@ -360,6 +368,7 @@ impl UnappliedDecision<'_> {
                 attempt: call.attempt.clone().filter(|_| verdict == Verdict::Allow),
                 allowed_under: (verdict == Verdict::Allow).then(|| self.path.digest()),
                 succeeded: None,
+                conversation,
                 supervision: match verdict {
                     Verdict::Allow => outcomes::supervise(ctx, &session, self.path, call)?,
                     Verdict::Deny | Verdict::Hitl => None,
@@ -424,7 +433,7 @@ impl UnappliedDecision<'_> {
     /// Reserves the call's hold, marks its nonce as used, counts the call, and uses up its approval
     /// if it needed one.
     fn allow(
-        &self,
+        &mut self,
         ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &mut Accounts,
@@ -441,10 +450,11 @@ impl UnappliedDecision<'_> {
         count_allowed_call(session, self.call, self.path, ctx.now());
         session.cancel_success(&self.call.tool);
         if self.model.is_none() {
-            let history = session.histories.get_mut(subagent(self.path, self.call));
+            let history = self.loop_scope.history_mut(session);
             remember_call(
                 history,
                 &tree_counters::history_call(self.call, self.path),
+                is_polling(self.path, Mode::Enforce, self.call),
                 &guard.breakers,
                 observed.map(|observed| &observed.breakers),
             );
@@ -470,7 +480,7 @@ impl UnappliedDecision<'_> {
     /// Counts the denial, trips the circuit breaker if necessary, and determines whether a retry is
     /// evaluated again.
     fn deny(
-        &self,
+        &mut self,
         ctx: &mut ApplyContext<'_>,
         session: &mut Record<Session>,
         accounts: &Accounts,
@@ -480,14 +490,23 @@ impl UnappliedDecision<'_> {
         let is_transient = self.is_transient(accounts);
         // Q6 is loop detection.
         if self.decision.rule == Rule::Q6 {
-            let history = session.histories.get_mut(subagent(self.path, self.call));
-            record_loop_denial(history, self.call, self.path.effective(), &self.decision.reason);
+            let history = self.loop_scope.history_mut(session);
+            let is_polling = is_polling(self.path, Mode::Enforce, self.call);
+            record_loop_denial(
+                history,
+                self.call,
+                is_polling,
+                self.path.effective(),
+                &self.decision.reason,
+            );
         }
         // R5 denies a call because no budget is available. That does not trip the circuit breaker
         // if some of the budget is only held by other calls.
         let budget_is_held_but_not_spent = self.decision.rule == Rule::R5 && !accounts.own_is_spent();
         let trips = !budget_is_held_but_not_spent && self.trips(session, is_transient);
-        if trips {
+        if trips && self.concerns_only_conversation() {
+            self.loop_scope.stop(session, &self.decision.reason);
+        } else if trips {
             trip(ctx, session, self.decision.reason.clone(), number)?;
         }
         // A trip makes even a transient denial final.
@@ -496,7 +515,7 @@ impl UnappliedDecision<'_> {
         // count, because the client has probably only sent a request twice. Neither does a model
         // call, which clients repeat on their own.
         let is_retransmission = self.decision.rule == Rule::R3;
-        if !is_retryable && !is_retransmission && self.model.is_none() {
+        if !is_retryable && !is_retransmission && self.model.is_none() && !self.concerns_only_conversation() {
             session.denials = session.denials.saturating_add(1);
             let breakers = &self.path.effective().breakers;
             if breakers.denials_exceeded(session.denials) {
@@ -515,6 +534,12 @@ impl UnappliedDecision<'_> {
             // The agent can retry again later.
             stays_pending: approval.is_call_pending(),
         })
+    }
+
+    /// Returns whether the call was denied because its conversation loops (R6 and Q6) or has been
+    /// stopped for that (R2). Such a denial must not affect the rest of the session.
+    fn concerns_only_conversation(&self) -> bool {
+        self.loop_scope.is_conversation() && matches!(self.decision.rule, Rule::R2 | Rule::R6 | Rule::Q6)
     }
 
     /// Makes the call wait for an approval, and opens one unless the call already has one.
@@ -559,7 +584,7 @@ impl UnappliedDecision<'_> {
     ) -> VerdictReply {
         let (call, decision, now) = (self.call, &self.decision, ctx.now());
         let guard = self.path.effective();
-        let history = session.histories.get(subagent(self.path, call));
+        let history = self.loop_scope.history(session);
         let repeats = identical_last_call(&history, call).map_or(0, |last| last.repeats);
         let is_final = outcome.phase == Phase::Denied;
         let meter = accounts.denying_meter(&decision.reason);
@@ -603,6 +628,7 @@ impl UnappliedDecision<'_> {
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
             explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
+                (Reason::CircuitOpen, None) => self.loop_scope.stopped_by().map(explain_stop),
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }
@@ -703,14 +729,14 @@ impl UnappliedDecision<'_> {
             // In a shared session, a trip stops many runs for the mistake of one, so only a rule
             // that explicitly asks for a trip causes one. A shared session has the policy
             // `EveryDenial` only if a guard above the one that permits sharing sets `trip_policy`.
-            TripPolicy::Behavior if self.path.trips_only_on_rules() => {
+            TripPolicy::Behavior if self.path.trips_only_on_rules() && !self.concerns_only_conversation() => {
                 decision.rule == Rule::P3 && rule_trips()
             }
             TripPolicy::Behavior if decision.rule == Rule::P3 => rule_trips(),
             // The first few denials by loop detection (Q6) are only warnings, which give the model
             // a chance to change its behavior.
             TripPolicy::Behavior if decision.rule == Rule::Q6 => {
-                let history = session.histories.get(subagent(self.path, self.call));
+                let history = self.loop_scope.history(session);
                 warnings_exhausted(&history, self.path.effective())
             }
             TripPolicy::Behavior => decision.rule.trips_by_default(),

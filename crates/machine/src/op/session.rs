@@ -26,9 +26,9 @@ use crate::scope::AccountId;
 use crate::step::approval::cancel_all;
 use crate::step::counters_and_breaker::{record_activity, update_scopes};
 use crate::step::dedup::{check_owner, find_call_by_request};
-use crate::step::hold_expiry;
 use crate::step::runs::Target;
 use crate::step::session::{WORK_PER_COMMAND_MAX, terminate};
+use crate::step::{conversations, hold_expiry};
 use crate::version;
 use crate::work_limit::{self, COMMAND_STEPS_MAX};
 
@@ -237,8 +237,9 @@ fn resume(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()> {
 /// Closes the circuit breaker of a run and of each session that records its trip.
 fn reset_run(ctx: &mut ApplyContext<'_>, target: &mut Target) -> ApplyResult<()> {
     let trip = target.run.as_mut().and_then(|run| run.trip.take());
+    let had_stopped_conversation = target.open.as_deref_mut().is_some_and(conversations::reset);
     let mut sessions = Vec::from_iter(target.open.iter_mut().chain(&mut target.ended));
-    if trip.is_none() && sessions.iter().all(|session| session.trip.is_none()) {
+    if !had_stopped_conversation && trip.is_none() && sessions.iter().all(|session| session.trip.is_none()) {
         return Err(PreconditionError::NotTripped.into());
     }
     let limits = target.run.as_mut().and_then(|run| run.limits.as_mut());

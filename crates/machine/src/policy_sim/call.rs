@@ -246,6 +246,7 @@ pub(super) fn command(entry: &Entry, inputs: &DecisionInputs<'_>) -> Option<PreE
     let digest = Digest::from_slice(&entry.tool_params_hash);
     Some(PreExec {
         subagent: metadata.subagent.map(str::to_owned),
+        appears_read_only: metadata.appears_read_only.then_some(true),
         model: metadata.model.map(str::to_owned),
         model_aliases: ModelAliases {
             unprefixed: metadata.unprefixed_model.map(str::to_owned),

@@ -14,6 +14,7 @@ use super::support::LOOP_DETECTORS;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
+use crate::guard::polling::is_polling;
 use crate::guard::unresolved::tracks;
 use crate::row::BudgetScope;
 use crate::step::counters_and_breaker::{subagent, window_exceeded};
@@ -214,7 +215,8 @@ fn update_detectors(facts: &mut Facts<'_>, call: &PastCall<'_>, is_strict: bool)
         let breakers = &path.effective().breakers;
         (
             subagent(path, &call.command),
-            breakers.is_polling(&call.command.tool),
+            is_polling(path, Mode::Enforce, &call.command),
+            call.inputs.metadata.in_conversation && path.separates_conversations(),
             breakers.result_aware,
             call.root.has_children && path.ignores_subagents(),
         )
@@ -242,7 +244,11 @@ fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
     // The sessions of a delegation tree can share one history, which is not rebuilt.
     let is_shared =
         call.root.has_children && (path.ignores_subagents() || call.paths.old.ignores_subagents());
-    if !session.has_history || is_shared || !call.paths.have_same(|path| subagent(path, &call.command)) {
+    if !session.has_history
+        || call.inputs.metadata.in_conversation
+        || is_shared
+        || !call.paths.have_same(|path| subagent(path, &call.command))
+    {
         return Facts {
             same_tool: is_strict,
             repeats: u32::MAX,
@@ -260,6 +266,7 @@ fn detector_bound<'f>(call: &PastCall<'_>, is_strict: bool) -> Facts<'f> {
         &row.histories.get(subagent(path, &command)),
         path.effective(),
         &command,
+        is_polling(path, Mode::Enforce, &command),
     )
 }
 

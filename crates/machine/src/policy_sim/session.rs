@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use audit::facts::{DecisionInputs, Map as _, Usage};
 use audit::{Detail, Entry};
+use decision::facts::Mode;
 use decision::{AgentId, Digest, GuardId, OrganizationId, Rule, SessionId, SessionKey, Verdict};
 
 use crate::breaker_sim::outcome_report;
 use crate::command::PreExec;
 use crate::guard::applicable_guards::GuardPath;
+use crate::guard::polling::is_polling;
 use crate::row::session::SharedBy;
 use crate::row::{Session, SharedGuard};
 use crate::scope::GuardScope;
@@ -110,12 +112,19 @@ impl PastSession {
         if decision.verdict != Verdict::Deny {
             self.answered.insert(call.call_number);
         }
+        // The log does not show which conversation a call belongs to, so those histories are not rebuilt.
+        if inputs.metadata.in_conversation && old.separates_conversations() {
+            self.has_history &= new.separates_conversations();
+            return;
+        }
+        let is_polling = is_polling(old, Mode::Enforce, call);
         for histories in [&mut self.row.histories, &mut self.lenient.histories] {
             if decision.verdict == Verdict::Allow && call.model_call.is_none() {
                 let history = histories.get_mut(subagent(old, call));
                 remember_call(
                     history,
                     call,
+                    is_polling,
                     &old.effective().breakers,
                     Some(&new.effective().breakers),
                 );
@@ -124,6 +133,7 @@ impl PastSession {
                 record_loop_denial(
                     histories.get_mut(subagent(old, call)),
                     call,
+                    is_polling,
                     old.effective(),
                     &decision.reason,
                 );
@@ -142,9 +152,9 @@ impl PastSession {
             && self.running.remove(&number)
         {
             let mut report = outcome_report(id, number, !success || usage.error_signal, None);
-            record_outcome(&mut self.row, &report);
+            record_outcome(&mut self.row, None, &report);
             report.result = Some(Digest::sha256(&number.to_be_bytes()));
-            record_outcome(&mut self.lenient, &report);
+            record_outcome(&mut self.lenient, None, &report);
         }
     }
 }

@@ -108,7 +108,7 @@ pub(super) fn supports_call(metadata: &CallMetadata<'_>) -> bool {
     has_only!(metadata, CallMetadata::default();
         guards model estimated_tokens inspectors signals rules labels points level exceeded_meter
         subagent input_tokens max_output_tokens price_table fallback_price hosted_tools proposal
-        proposal_summary unprefixed_model model_aliases)
+        proposal_summary unprefixed_model model_aliases in_conversation appears_read_only)
 }
 
 #[cfg(test)]

@@ -65,6 +65,8 @@ decision::stored! {
         14 ticket_holder: Option<Box<Principal>>,
         /// The call's entries in the index of allowed calls, which are deleted with this row.
         15 fingerprints: Option<Vec<CallFingerprint>>,
+        /// The slot of the call's conversation, if it has one.
+        17 conversation: Option<u64>,
     }
 
     /// The only party that may report a call or renew its hold.

@@ -106,6 +106,10 @@ decision::stored! {
         171 Descendant(SessionId, SessionId),
         /// Marks a revocation key whose pending actions have not all been canceled yet.
         172 UnfinishedRevocation(String),
+        /// A conversation, by its session and slot.
+        173 Conversation(SessionId, u64),
+        /// The slot of a conversation, by its session and one of its markers.
+        174 ConversationIndex(SessionId, u64),
     }
 
     /// The namespace of a request ID, which keeps the IDs of different callers from colliding.

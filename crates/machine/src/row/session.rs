@@ -22,6 +22,7 @@ use crate::principal::Principal;
 use crate::row::budget_hold::HeldTotals;
 use crate::row::call_history::CallHistories;
 use crate::row::cluster::Cluster;
+use crate::row::conversation::Conversations;
 use crate::row::delegation::Delegation;
 use crate::row::guard::BudgetScope;
 use crate::row::outcome::AbortedCall;
@@ -149,10 +150,12 @@ decision::stored! {
         38 held: HeldTotals,
         /// The number from which calls below the window must still be deleted, after a jump.
         39 undeleted_from: Option<u64>,
+        /// Set once the session tracks a conversation.
+        42 conversations: Option<Conversations>,
     }
 
     /// The source of the permission for a shared session. Such a session represents many runs, so
-    /// loop detection does not apply to it.
+    /// loops are detected only within its conversations.
     #[derive(Copy)]
     #[cbor(index_only)]
     pub enum SharedBy {
@@ -200,6 +203,7 @@ impl Session {
             successes: None,
             held: HeldTotals::default(),
             undeleted_from: None,
+            conversations: None,
             blocks_key: false,
             settled_below: None,
             key: None,

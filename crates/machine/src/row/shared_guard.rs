@@ -60,6 +60,8 @@ pub(crate) struct CombinationVariant {
     pub is_granted_by_key: Option<bool>,
     /// The number of guards at the end of the path that are the limits of a run or a delegation.
     pub limit_layers: usize,
+    /// Whether the guards are combined for one conversation of a shared session.
+    pub in_conversation: bool,
 }
 
 impl SharedGuard {
@@ -188,6 +190,7 @@ mod tests {
             let variant = CombinationVariant {
                 is_granted_by_key,
                 limit_layers: 0,
+                in_conversation: false,
             };
             inner.cached_combination(&guards, variant, || {
                 computed.set(computed.get() + 1);

@@ -50,17 +50,12 @@ pub(crate) fn candidate(call: &PreExec) -> Candidate<'_> {
 }
 
 /// Returns the view of a call that result-aware loop detection uses.
-pub(crate) fn current_call(history: &CallHistory, call: &PreExec, breakers: &Breakers) -> CurrentCall {
+pub(crate) fn current_call(history: &CallHistory, call: &PreExec, is_polling: bool) -> CurrentCall {
     let same_tool = history
         .last_call
         .as_ref()
         .is_some_and(|last| candidate(call).uses_tool(&last.tool));
-    CurrentCall::new(
-        &call.lowercase_tool(),
-        call.digest,
-        breakers.is_polling(&call.tool),
-        same_tool,
-    )
+    CurrentCall::new(&call.lowercase_tool(), call.digest, is_polling, same_tool)
 }
 
 /// Returns the last allowed call if it has the same tool and parameters as this one.
@@ -90,13 +85,16 @@ pub(crate) fn count_allowed_call(session: &mut Session, call: &PreExec, path: &G
 pub(crate) fn remember_call(
     history: &mut CallHistory,
     call: &PreExec,
+    is_polling: bool,
     breakers: &Breakers,
     observed: Option<&Breakers>,
 ) {
     let observed = observed.unwrap_or(breakers);
-    let repeats = identical_last_call(history, call).map_or(0, |last| last.repeats);
+    let repeats = identical_last_call(history, call)
+        .filter(|_| !is_polling)
+        .map_or(0, |last| last.repeats);
     if breakers.loops.or(observed.loops).is_some() {
-        let current_call = current_call(history, call, breakers);
+        let current_call = current_call(history, call, is_polling);
         history
             .loop_state
             .get_or_insert_default()
@@ -292,8 +290,13 @@ pub(crate) fn warnings(
     warnings
 }
 
-/// Records a call's outcome and result, which the breakers use for later calls.
-pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
+/// Records a call's outcome and result, which the breakers use for later calls. `conversation` is the
+/// history of the call's conversation, if it has one.
+pub(crate) fn record_outcome(
+    session: &mut Session,
+    conversation: Option<&mut CallHistory>,
+    report: &PostExec,
+) {
     let failed = !report.success || report.error_signal;
     let outcome = if failed {
         Outcome::Failed
@@ -303,7 +306,7 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
     session.outcomes = session.outcomes.with(outcome);
     session.incomplete_calls = 0;
     let number = report.call_number;
-    let history = session.histories.containing(number);
+    let history = conversation.unwrap_or_else(|| session.histories.containing(number));
     if let Some(loops) = &mut history.loop_state {
         loops.record_outcome(number, failed, report.result);
     }
@@ -320,7 +323,12 @@ pub(crate) fn record_outcome(session: &mut Session, report: &PostExec) {
 
 /// Removes a call that paused or never started from the state of the repeat and loop detectors.
 /// The call still counts toward the limits on the number and rate of calls.
-pub(crate) fn forget_incomplete_call(session: &mut Session, path: &GuardPath, call: &Record<Call>) {
+pub(crate) fn forget_incomplete_call(
+    session: &mut Session,
+    conversation: Option<&mut CallHistory>,
+    path: &GuardPath,
+    call: &Record<Call>,
+) {
     let max = match path.has_explicit_repeat_limit() {
         true => INCOMPLETE_CALLS_WITH_LIMIT_MAX,
         false => INCOMPLETE_CALLS_MAX,
@@ -330,7 +338,7 @@ pub(crate) fn forget_incomplete_call(session: &mut Session, path: &GuardPath, ca
     }
     session.incomplete_calls = session.incomplete_calls.saturating_add(1);
     let number = call.id.1;
-    let history = session.histories.containing(number);
+    let history = conversation.unwrap_or_else(|| session.histories.containing(number));
     if let Some(loops) = &mut history.loop_state {
         loops.forget_call(number);
     }
@@ -371,8 +379,14 @@ pub(crate) fn trip_if_over_limit(
 
 /// Records that loop detection denied a call. The first few such denials are only warnings, and do
 /// not trip the circuit breaker.
-pub(crate) fn record_loop_denial(history: &mut CallHistory, call: &PreExec, guard: &Guard, reason: &Reason) {
-    let current_call = current_call(history, call, &guard.breakers);
+pub(crate) fn record_loop_denial(
+    history: &mut CallHistory,
+    call: &PreExec,
+    is_polling: bool,
+    guard: &Guard,
+    reason: &Reason,
+) {
+    let current_call = current_call(history, call, is_polling);
     if let Some(loops) = &mut history.loop_state {
         loops.record_denial(current_call, *reason == Reason::LoopDetected);
         // Clear the recent calls, so that the agent starts afresh after the warning.

@@ -27,14 +27,14 @@ use crate::command::{Params, PreExec};
 use crate::guard::applicable_guards::GuardPath;
 use crate::guard::evaluate::RuleEvaluation;
 use crate::guard::levels;
+use crate::guard::polling::is_polling;
 use crate::row::{
     Approval, ApprovalStatus, Call, CallHistory, Fault, Guard, Nonces, OPEN_APPROVALS_MAX, PendingCall,
     Phase, Record, Session, SessionStatus,
 };
 use crate::step::accounts::Accounts;
-use crate::step::counters_and_breaker::{
-    candidate, current_call, identical_last_call, subagent, window_exceeded,
-};
+use crate::step::conversations::LoopScope;
+use crate::step::counters_and_breaker::{candidate, current_call, identical_last_call, window_exceeded};
 use crate::step::model_call::ModelPlan;
 use crate::stops::Stops;
 
@@ -317,6 +317,7 @@ pub(crate) struct CallFacts<'a> {
     pub model: Option<&'a ModelPlan>,
     pub stops: &'a Stops,
     pub nonces: &'a Nonces,
+    pub loop_scope: &'a LoopScope<'a>,
     pub outcome_block: Option<OutcomeBlock>,
     pub now: Timestamp,
     /// A random value for probabilistic denial.
@@ -490,7 +491,12 @@ impl CallFacts<'_> {
                     jitter,
                 }),
             mode,
-            ..behavior_facts(&session.histories.get(subagent(self.path, call)), guard, call)
+            ..behavior_facts(
+                &self.loop_scope.history(session),
+                guard,
+                call,
+                is_polling(self.path, mode, call),
+            )
         };
         // A child starts with an unspent budget, so the threshold must also apply to the root's budget.
         if let Some(root) = self.path.root()
@@ -499,7 +505,9 @@ impl CallFacts<'_> {
         {
             facts.hitl = HitlRule::OnThreshold(PerBillion::ONE);
         }
-        self.stops.restrict_new_call(facts)
+        let mut facts = self.stops.restrict_new_call(facts);
+        facts.circuit_tripped |= self.loop_scope.stopped_by().is_some();
+        facts
     }
 
     fn budget(&self) -> Option<BudgetFacts> {
@@ -535,6 +543,8 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
         model_aliases: call.model_aliases.others.clone(),
         estimated_tokens: call.tokens,
         subagent: call.subagent.as_deref(),
+        in_conversation: call.conversation.is_some(),
+        appears_read_only: call.appears_read_only == Some(true),
         input_tokens: model_call.map(|model_call| model_call.input_tokens),
         price_table: model_call.map(|model_call| model_call.quote.table.as_str()),
         hosted_tools: hosted_tools.map(ToString::to_string).collect(),
@@ -545,16 +555,23 @@ pub(crate) fn call_metadata<'c>(path: &GuardPath, call: &'c PreExec) -> CallMeta
 
 /// Returns only the facts that depend on the session's recent calls, which are those for detecting
 /// repeats and loops.
-pub(crate) fn behavior_facts<'f>(history: &CallHistory, guard: &Guard, call: &PreExec) -> Facts<'f> {
+pub(crate) fn behavior_facts<'f>(
+    history: &CallHistory,
+    guard: &Guard,
+    call: &PreExec,
+    is_polling: bool,
+) -> Facts<'f> {
     if call.model_call.is_some() {
         return Facts::default();
     }
     let breakers = &guard.breakers;
     let recent = history.recent.as_slice();
-    let (candidate, current_call) = (candidate(call), current_call(history, call, breakers));
+    let (candidate, current_call) = (candidate(call), current_call(history, call, is_polling));
     let state = history.loop_state.as_ref().zip(breakers.loops.as_ref());
     let identical_call = identical_last_call(history, call);
-    let repeats = identical_call.map_or(0, |last| last.repeats);
+    let repeats = identical_call
+        .filter(|_| !is_polling)
+        .map_or(0, |last| last.repeats);
     let last_call = history.last_call.as_ref();
     Facts {
         max_repeat: guard.max_repeats_for(&call.tool),

@@ -359,7 +359,7 @@ fn remove_tripped(ctx: &mut ApplyContext<'_>, session: &Record<Session>, trip: &
 
 /// Returns the key ranges of a session's rows in the order in which they are deleted. A row is
 /// deleted before the rows that it refers to.
-fn row_ranges(id: &SessionId) -> [(Key, Key); 4] {
+fn row_ranges(id: &SessionId) -> [(Key, Key); 6] {
     let requester = Requester::Session(id.clone());
     [
         (
@@ -369,5 +369,13 @@ fn row_ranges(id: &SessionId) -> [(Key, Key); 4] {
         (Key::Hold(id.clone(), 0), Key::Hold(id.clone(), u64::MAX)),
         (Key::Call(id.clone(), 0), Key::Call(id.clone(), u64::MAX)),
         (Key::Nonces(id.clone(), 0), Key::Nonces(id.clone(), u64::MAX)),
+        (
+            Key::ConversationIndex(id.clone(), 0),
+            Key::ConversationIndex(id.clone(), u64::MAX),
+        ),
+        (
+            Key::Conversation(id.clone(), 0),
+            Key::Conversation(id.clone(), u64::MAX),
+        ),
     ]
 }

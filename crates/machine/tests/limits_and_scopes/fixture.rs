@@ -15,7 +15,7 @@ use crate::log_batches::{batch, run};
 pub struct World {
     pub rows: BTreeMap<Key, Row>,
     /// The log position of the last batch.
-    index: usize,
+    pub index: usize,
     pub session: SessionId,
     /// The log time of the next batch, in nanoseconds.
     pub now: u64,

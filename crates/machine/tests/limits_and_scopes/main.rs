@@ -10,6 +10,7 @@
     reason = "a panic fails the test and reports its location"
 )]
 
+mod conversations;
 mod erasure_limits;
 mod fixture;
 #[path = "../properties/log_batches.rs"]

@@ -378,7 +378,7 @@ impl<'a> Call<'a> {
 }
 
 /// Returns the field of a call that has its name, the key of its arguments, and their encoding.
-fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
+pub(super) fn call_layout(call: &Json) -> (&'static str, &'static str, Encoding) {
     if call.has(LEGACY_CALL) {
         (LEGACY_CALL, "arguments", Encoding::JsonText)
     } else if call.has("custom") {
@@ -393,7 +393,7 @@ fn has_call(message: &Json) -> Result<bool, InvalidResponse> {
 }
 
 /// Some servers send an empty legacy call with every message.
-fn has_legacy_call(message: &Json) -> bool {
+pub(super) fn has_legacy_call(message: &Json) -> bool {
     let call = &message[LEGACY_CALL];
     let is_empty = |value: &Json| value.is_null() || value.escaped() == Some("");
     if call.is_object() {

@@ -227,6 +227,11 @@ impl ResponseFilter {
         self.meter.stored_objects.iter().copied()
     }
 
+    /// Returns the digest of the response's ID, if a later request can continue the response.
+    pub fn response_id(&self) -> Option<Digest> {
+        self.meter.response_id
+    }
+
     /// Returns the rest of the response. There is one verdict for each call from `finish`, and a
     /// missing one counts as a denial. Unless `finish` succeeded, the rest is an error event.
     pub fn release(mut self, verdicts: &[ToolVerdict]) -> Bytes {

@@ -164,7 +164,7 @@ fn snake_case(name: &str) -> String {
 }
 
 /// Returns the elements of a repeated field. The API accepts a single object in place of an array.
-fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
+pub(super) fn repeated<'a>(value: &'a Json<'a>) -> &'a [Json<'a>] {
     if value.is_object() {
         std::slice::from_ref(value)
     } else {

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::estimate;
 use super::filter::{self, Format, InvalidResponse, Progress, Stage};
+use super::history::id_digest;
 use super::json::Json;
 use super::request::{self, InvalidRequest, Request};
 use super::sse::Event;
@@ -202,6 +203,7 @@ impl Format for Reader {
     fn read_body(&mut self, body: &Json, meter: &mut Meter) {
         meter.record_model(&body["model"]);
         meter.record_stored_objects(body);
+        meter.response_id = id_digest(&body["id"]).or(meter.response_id);
         for block in body["content"].items() {
             read_block(block, meter);
         }
@@ -369,7 +371,7 @@ fn total_usage(json: &Json) -> Option<Usage> {
 }
 
 /// Returns whether the client might run a block. That includes unknown types that look like calls.
-fn is_call(block: &Json) -> bool {
+pub(super) fn is_call(block: &Json) -> bool {
     match &*block["type"].text() {
         "tool_use" => true,
         "text" | "thinking" | "server_tool_use" | "mcp_tool_use" | "mcp_tool_listing" | "compaction" => false,
@@ -377,7 +379,7 @@ fn is_call(block: &Json) -> bool {
     }
 }
 
-fn tool_name(block: &Json) -> String {
+pub(super) fn tool_name(block: &Json) -> String {
     let name = &block[if block.has("name") { "name" } else { "type" }];
     tool::qualified_name(&block["toolset_name"], &name.text())
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use decision::Digest;
 
+use super::history::History;
 use super::json::{InvalidJson, Json};
 use super::tool::{self, ToolResult};
 use super::{
@@ -98,6 +99,8 @@ pub struct Request {
     pub usage_details: BTreeMap<String, u64>,
     /// The tool results that follow the last turn of the model.
     pub tool_results: Vec<ToolResult>,
+    /// The digests of the conversation so far. A request for embeddings has none.
+    pub history: Option<Box<History>>,
     /// Whether the proxy asks for a usage chunk that the client does not expect.
     pub(super) adds_usage_chunk: bool,
     /// Whether the request continues a conversation that is stored at the provider, in which a
@@ -127,6 +130,7 @@ impl Request {
             hosted_tools: Vec::new(),
             usage_details: BTreeMap::new(),
             tool_results: Vec::new(),
+            history: (api != Api::Embeddings).then(|| Box::new(History::read(api, &body))),
             adds_usage_chunk: false,
             continues_stored_conversation: false,
             may_reason: false,

@@ -10,6 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::estimate;
 use super::filter::{self, Format, InvalidResponse, Progress, Stage};
+use super::history::id_digest;
 use super::json::Json;
 use super::request::{self, InvalidRequest, MODEL_MAX, Request};
 use super::sse::Event;
@@ -209,6 +210,7 @@ impl Format for Reader {
         }
         meter.record_model(&body["model"]);
         meter.record_stored_objects(body);
+        meter.response_id = id_digest(&body["id"]).or(meter.response_id);
         if body["service_tier"].text() != "auto" {
             meter.record_price_option("service_tier", &body["service_tier"]);
         }
@@ -441,7 +443,7 @@ fn is_fragment(kind: &str, data: &Json) -> bool {
         .any(|key| data.has(key))
 }
 
-fn tool_name(item: &Json) -> String {
+pub(super) fn tool_name(item: &Json) -> String {
     let kind = item["type"].text();
     let name = item["name"].text();
     match &*kind {

@@ -115,6 +115,8 @@ pub(super) struct Meter {
     reported: Option<Usage>,
     /// Whether `reported` covers all output so far.
     pub is_report_current: bool,
+    /// The digest of the response's ID, in the APIs in which a request can continue a response.
+    pub response_id: Option<decision::Digest>,
     /// The estimated tokens of the output so far.
     output_seen: u64,
     /// Whether the request or the response shows that the model may reason.
@@ -155,6 +157,7 @@ impl Meter {
             price_context: request.price_context.clone(),
             reported: None,
             is_report_current: false,
+            response_id: None,
             output_seen: 0,
             may_reason: request.may_reason,
             candidates: request.candidates.into(),

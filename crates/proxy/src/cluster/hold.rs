@@ -11,6 +11,7 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::api::{self, CacheWrite, Usage};
 use crate::cluster::backoff::Backoff;
+use crate::cluster::conversation::Conversation;
 use crate::cluster::halt_watch::HaltWatch;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;
@@ -70,6 +71,7 @@ pub struct Holds<'a> {
     pub sessions: &'a Sessions,
     pub reporter: &'a Reporter,
     pub halt_watch: &'a HaltWatch,
+    pub conversation: &'a Conversation,
     pub verdict_duration: &'a prometheus::Histogram,
 }
 
@@ -91,6 +93,7 @@ impl Holds<'_> {
             model: model.to_owned(),
             model_call: Some(model_call),
             subagent: caller.subagent.clone(),
+            conversation: self.conversation.markers(None),
             follow_approval: true,
             ..sp::PreExecRequest::default()
         };

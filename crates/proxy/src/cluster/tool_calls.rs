@@ -18,14 +18,15 @@ use wire::proto::shackle::v1 as sp;
 
 use crate::api::{ToolCall, ToolResult, ToolVerdict};
 use crate::cluster::bounded_map::{self, BoundedMap};
+use crate::cluster::conversation::Conversation;
 use crate::cluster::interrupts::Interrupts;
 use crate::cluster::reports::Reporter;
 use crate::cluster::sessions::Session;
 use crate::cluster::verdicts;
 use crate::failure::Failure;
 
-/// The proxy remembers at most twice this number of call IDs.
-const GENERATION_SIZE: usize = 16_384;
+/// The proxy remembers at most twice this number of keys. A call has up to three.
+const GENERATION_SIZE: usize = 49_152;
 /// The number of tool results that are reported from one request.
 pub const RESULTS_MAX: usize = 256;
 /// The number of holds that one heartbeat can renew.
@@ -47,6 +48,7 @@ pub struct ToolCalls<'a> {
     pub reporter: &'a Reporter,
     pub session: &'a Session,
     pub subagent: &'a str,
+    pub conversation: Conversation,
     /// The directory of the program's project, or empty if it is not known.
     pub project_dir: &'a str,
 }
@@ -84,10 +86,11 @@ impl Checked {
 impl ToolCalls<'_> {
     /// Reports tool results as the outcomes of their calls.
     pub async fn report_results(&self, results: Vec<ToolResult>) {
+        let positions = self.conversation.result_positions();
         let send = |result: ToolResult| {
             let report = sp::PostExecNotification {
                 session_id: self.session.id.clone(),
-                call_request_id: self.delivered.take(&self.scope(), &result)?,
+                call_request_id: self.delivered.take(&self.scope(), &positions, &result)?,
                 // A client that restarts invents an error for a call whose outcome it does not know,
                 // so only a success resolves a call whose hold has expired.
                 attempt: if result.error.is_none() {
@@ -127,6 +130,7 @@ impl ToolCalls<'_> {
                 _ => call.arguments.clone(),
             },
             subagent: self.subagent.to_owned(),
+            conversation: self.conversation.markers(Some(call)),
             project_dir: self.project_dir.to_owned(),
             follow_approval: true,
             ..sp::PreExecRequest::default()
@@ -214,7 +218,7 @@ impl ToolCalls<'_> {
 
     /// Remembers calls that are about to be delivered, so that their results can be reported.
     pub fn expect_results(&self, calls: &[AllowedCall]) {
-        self.delivered.insert(calls);
+        self.delivered.insert(calls, &self.conversation.call_positions());
     }
 
     /// Reports that allowed calls never reached the client.
@@ -248,29 +252,41 @@ impl DeliveredCalls {
 
     /// Records the calls of one response. They replace earlier calls with the same key, whose
     /// results have evidently not been sent.
-    fn insert(&self, calls: &[AllowedCall]) {
+    fn insert(&self, calls: &[AllowedCall], positions: &[Digest]) {
         let mut queues = HashMap::<_, VecDeque<_>>::new();
         for call in calls {
             queues.entry(call.key).or_default().push_back(call.request_id());
         }
         let mut map = self.0.lock();
         for (key, queue) in queues {
-            map.insert(key, queue);
+            for key in positioned_keys(key, positions) {
+                map.insert(key, queue.clone());
+            }
         }
     }
 
     /// Returns the request ID of the call that produced `result`, unless it has been reported.
-    fn take(&self, scope: &str, result: &ToolResult) -> Option<String> {
+    fn take(&self, scope: &str, positions: &[Digest], result: &ToolResult) -> Option<String> {
         let id = result.call_id.as_deref().filter(|id| !id.is_empty());
         let tool = result.tool.as_deref().unwrap_or_default();
         let mut map = self.0.lock();
-        if let Some(queue) = map.get(call_key(scope, id, tool)) {
-            return queue.pop_front();
+        let mut pop =
+            |key| positioned_keys(key, positions).find_map(|key| map.get(key).map(VecDeque::pop_front));
+        if let Some(request_id) = pop(call_key(scope, id, tool)) {
+            return request_id;
         }
         // Gemini CLI adds its own ID to the result of a call that had none.
-        let by_tool = map.get(call_key(scope, None, tool)).and_then(VecDeque::pop_front);
+        let by_tool = pop(call_key(scope, None, tool)).flatten();
         by_tool.or_else(|| id.map(derive_request_id))
     }
+}
+
+/// Returns the keys of a call at each of its positions in a conversation, and then `key` itself.
+fn positioned_keys(key: Digest, positions: &[Digest]) -> impl Iterator<Item = Digest> {
+    let keys = positions
+        .iter()
+        .map(move |position| Digest::sha256_all([key, *position].into_iter()));
+    keys.chain([key])
 }
 
 fn call_key(scope: &str, id: Option<&str>, tool: &str) -> Digest {
@@ -332,12 +348,15 @@ mod tests {
             hold_ttl: Duration::ZERO,
         };
         let delivered = DeliveredCalls::default();
-        delivered.insert(&[call(None, "abandoned")]);
-        delivered.insert(&[
-            call(None, "first"),
-            call(None, "second"),
-            call(Some("call_0"), "third"),
-        ]);
+        delivered.insert(&[call(None, "abandoned")], &[]);
+        delivered.insert(
+            &[
+                call(None, "first"),
+                call(None, "second"),
+                call(Some("call_0"), "third"),
+            ],
+            &[],
+        );
         for (id, expected) in [
             (Some("call_0"), Some("third".to_owned())),
             (Some("call_0"), None),
@@ -355,7 +374,7 @@ mod tests {
                 error: None,
                 hash: [0; 32],
             };
-            assert_eq!(delivered.take("run", &result), expected, "{id:?}");
+            assert_eq!(delivered.take("run", &[], &result), expected, "{id:?}");
         }
     }
 }

@@ -118,6 +118,8 @@ fn key() -> impl Strategy<Value = Key> {
         (session(), number()).prop_map(|(id, number)| Key::Call(id, number)),
         (session(), number()).prop_map(|(id, number)| Key::Hold(id, number)),
         (session(), number()).prop_map(|(id, block)| Key::Nonces(id, block)),
+        (session(), number()).prop_map(|(id, slot)| Key::Conversation(id, slot)),
+        (session(), number()).prop_map(|(id, marker)| Key::ConversationIndex(id, marker)),
         (requester(), request()).prop_map(|(requester, id)| Key::Request(requester, id)),
         (number(), timer()).prop_map(|(nanos, timer)| Key::Timer(Timestamp::from_nanos(nanos), timer)),
         number().prop_map(Key::Seal),

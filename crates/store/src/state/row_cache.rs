@@ -47,11 +47,18 @@ impl fmt::Debug for StateDb {
 
 /// Returns whether a row is kept out of the row cache. Such rows are rarely read again: the records
 /// of calls, their budget reservations (holds), used nonces, stored replies for retries, audit log
-/// signatures (seals) and timers.
+/// signatures (seals), timers and conversations.
 fn bypasses_row_cache(key: &Key) -> bool {
     matches!(
         key,
-        Key::Call(..) | Key::Hold(..) | Key::Nonces(..) | Key::Request(..) | Key::Seal(_) | Key::Timer(..)
+        Key::Call(..)
+            | Key::Hold(..)
+            | Key::Nonces(..)
+            | Key::Request(..)
+            | Key::Seal(_)
+            | Key::Timer(..)
+            | Key::Conversation(..)
+            | Key::ConversationIndex(..)
     )
 }
 

@@ -13,6 +13,7 @@ use decision::{
     AgentId, ApprovalId, Digest, NanoUsd, OrganizationId, RequestId, Timestamp, ToolName, params,
 };
 use machine::command::{ApprovalDecision, Decide, Principal, Successor};
+pub use machine::guard::agent_text::ATTRIBUTION;
 use machine::reply::ApprovalReply;
 use machine::row::approval::Metering;
 use machine::row::proposal::ReviewedProposal;
@@ -283,7 +284,12 @@ fn digest_of_fields(message: &admin::Approval) -> Result<Digest, ValidationError
             exceeded_meter: message.exceeded_meter.clone(),
         }),
     };
-    let proposal = proposal::parse(message.proposal.as_ref(), &approval.session, &approval.tool)?;
+    let proposal = proposal::parse(
+        message.proposal.as_ref(),
+        &approval.session,
+        &approval.tool,
+        approval.digest,
+    )?;
     approval.proposal = proposal.map(|proposal| {
         Box::new(ReviewedProposal {
             proposal: *proposal,

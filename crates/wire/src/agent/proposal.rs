@@ -2,7 +2,7 @@
 
 use audit::crypto::signer::verifies;
 use decision::tool_catalog::BlastRadius;
-use decision::{Keyword, RequestId, SessionId, ToolName, hex, unhex};
+use decision::{Digest, Keyword, RequestId, SessionId, ToolName, hex, unhex};
 use machine::row::level::EVIDENCE_MAX;
 use machine::row::proposal::{Evidence, Proposal};
 
@@ -16,27 +16,29 @@ const PURPOSE_BYTES_MAX: usize = 1_024;
 const ITEM_BYTES_MAX: usize = 256;
 const ALTERNATIVES_MAX: usize = 8;
 
-/// Parses the proposal for a call of `tool` in `session`, and checks the signatures in it.
+/// Parses the proposal for a call of `tool` in `session`, and checks the signatures in it. `params`
+/// is the digest of the call's parameters, unless they are malformed.
 pub(crate) fn parse(
     message: Option<&proto::Proposal>,
     session: &SessionId,
     tool: &ToolName,
+    params: Option<Digest>,
 ) -> Result<Option<Box<Proposal>>, ValidationError> {
-    let parsed = message.map(|message| fields(message, session, tool).map(Box::new));
+    let parsed = message.map(|message| {
+        // A signature also covers the call, so that its statement cannot be used for another one.
+        let call = params.map(|params| format!("haltgate evidence v1\n{session}\n{tool}\n{params}\n"));
+        fields(message, call.as_deref()).map(Box::new)
+    });
     parsed
         .transpose()
         .map_err(|invalid| invalid.nested_in("proposal"))
 }
 
-fn fields(
-    message: &proto::Proposal,
-    session: &SessionId,
-    tool: &ToolName,
-) -> Result<Proposal, ValidationError> {
+fn fields(message: &proto::Proposal, call: Option<&str>) -> Result<Proposal, ValidationError> {
     max_items("evidence", message.evidence.len(), EVIDENCE_MAX)?;
     max_items("alternatives", message.alternatives.len(), ALTERNATIVES_MAX)?;
     let evidence = message.evidence.iter().enumerate().map(|(index, item)| {
-        evidence(item, session, tool).map_err(|invalid| invalid.nested_in(&format!("evidence[{index}]")))
+        evidence(item, call).map_err(|invalid| invalid.nested_in(&format!("evidence[{index}]")))
     });
     let alternatives = message
         .alternatives
@@ -60,11 +62,7 @@ fn one_line(field: &'static str, text: &str, min: usize, max: usize) -> Result<S
     Ok(line)
 }
 
-fn evidence(
-    item: &proto::Evidence,
-    session: &SessionId,
-    tool: &ToolName,
-) -> Result<Evidence, ValidationError> {
+fn evidence(item: &proto::Evidence, call: Option<&str>) -> Result<Evidence, ValidationError> {
     if item.statement.is_empty() && item.key.is_empty() && item.signature.is_empty() {
         return Ok(Evidence::Call {
             session: optional("session_id", &item.session_id, SessionId::parse)?,
@@ -87,10 +85,9 @@ fn evidence(
     let Some(signature) = unhex(&item.signature).filter(|signature| signature.len() == 64) else {
         return reject("signature", "must have 128 lowercase hexadecimal digits");
     };
-    // The session and the tool are signed too, so that the statement cannot be reused elsewhere.
-    let signed = format!("haltgate evidence v1\n{session}\n{tool}\n{}", item.statement);
+    let signed = call.map(|call| format!("{call}{}", item.statement));
     Ok(Evidence::Signed {
-        is_valid: verifies(&key, signed.as_bytes(), &signature),
+        is_valid: signed.is_some_and(|signed| verifies(&key, signed.as_bytes(), &signature)),
         key,
         statement: item.statement.clone(),
         signature,

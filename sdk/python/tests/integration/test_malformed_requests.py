@@ -109,6 +109,20 @@ def test_every_endpoint_rejects_invalid_json(dev_node: DevNode, path: str) -> No
     assert not allowed
 
 
+@pytest.mark.parametrize("path", ALLOWS_TOOL)
+def test_duplicate_key_in_an_ignored_field_is_rejected(dev_node: DevNode, path: str) -> None:
+    for members in '"x":1,"\\u0078":2', '"x":[{"y":"\\"}","y":2}]':
+        body = f"{request_body(path)[:-1]},{members}}}"
+        assert not ALLOWS_TOOL[path](post(dev_node, path, body))
+
+
+def test_report_with_a_duplicate_key_is_rejected(dev_node: DevNode) -> None:
+    call = post(dev_node, "/v1/calls", request_body("/v1/calls")).body
+    path = f"/v1/sessions/{call['session']}/calls/{call['request_id']}/outcome"
+    assert post(dev_node, path, '{"cost":"1","cost":"0"}').status == 400
+    assert post(dev_node, path, '{"cost":"0","result":{"a":1,"a":2}}').status == 200
+
+
 @pytest.mark.parametrize(
     "member",
     [

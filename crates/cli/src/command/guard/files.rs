@@ -61,10 +61,11 @@ pub fn read_as_limits(path: &Path) -> Result<serde_json::Value, CliError> {
         version: 0,
         ..read(path)?
     };
-    wire::guard_config::limits(&config).map_err(|error| {
+    let limits = wire::guard_config::limits(&config).map_err(|error| {
         file_error(path)(error)
             .with_hint("docs/how-to/limit-one-run.md lists the settings that a run can have")
     })?;
+    machine::guard::run_limits::check(&limits).map_err(file_error(path))?;
     serde_json::to_value(config).map_err(file_error(path))
 }
 

@@ -143,8 +143,11 @@ fn arguments_as_object(arguments: Box<RawValue>) -> Box<RawValue> {
     let Ok(text) = serde_json::from_str::<String>(arguments.get()) else {
         return arguments;
     };
-    let wrapped = |_| to_raw_value(&json!({ "input": text }));
-    parse_object(&text).or_else(wrapped).unwrap_or(arguments)
+    // An object that repeats a key must reach the cluster as an object, so that it is denied.
+    match serde_json::from_str::<Box<RawValue>>(&text) {
+        Ok(object) if object.get().starts_with('{') => object,
+        Ok(_) | Err(_) => to_raw_value(&json!({ "input": text })).unwrap_or(arguments),
+    }
 }
 
 /// Returns the member of a JSON object, unless it is missing or null.

@@ -21,12 +21,12 @@ use store::StateView;
 use wire::admin::{self, signed_command};
 use wire::pagination::page;
 use wire::proto::haltgate::admin::v1 as proto;
-use wire::{Code, RpcError, ValidationError};
+use wire::{Code, RpcError};
 
 use crate::auth::admission::RequestContext;
 use crate::grpc::service::cluster::{list_members, require_leader};
 use crate::grpc::service::halts::confirm;
-use crate::identity::parse_uri;
+use crate::identity::revocation_key::parse_revocation;
 use crate::state::ServerState;
 
 /// The maximum number of attempts to revoke a node. The state machine rejects an attempt if another
@@ -40,34 +40,14 @@ pub async fn revoke(
 ) -> Result<proto::IdentitiesRevokeResponse, RpcError> {
     let command = SetRevocation {
         caller_keys: ctx.caller.revocation_keys.clone(),
-        ..admin::revoke(&message, ctx.principal())?
+        ..parse_revocation(&message, ctx.principal())?
     };
-    check_revocation_key(&command.revocation_key)?;
     let (position, _) = commit_revocation(state, ctx, command).await?;
     Ok(proto::IdentitiesRevokeResponse {
         log_index: position.log_index,
         halt_epoch: position.halt_epoch,
         nodes: confirm(&state.node, ctx, ctx.arrived, position.halt_epoch).await,
     })
-}
-
-/// Rejects a revocation key that no certificate can have. Otherwise a typo would look like a
-/// successful revocation.
-fn check_revocation_key(revocation_key: &str) -> Result<(), ValidationError> {
-    let is_hex = |digits: &str, min_len: usize| {
-        digits.len() >= min_len && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
-    };
-    let is_valid = match revocation_key.split_once('/') {
-        Some(("serial", serial)) => is_hex(serial, 1),
-        Some(("spki", hash)) => is_hex(hash, 64),
-        // Any other key must be an identity path. The trust domain `x` is only a placeholder.
-        _ => parse_uri("x", &format!("spiffe://x/{revocation_key}")).is_ok(),
-    };
-    if is_valid {
-        return Ok(());
-    }
-    let reason = "must have the form org/ORG/ROLE/NAME, cluster/ROLE/NAME, node/ID, serial/HEX or spki/HEX";
-    Err(ValidationError::new("identity", reason))
 }
 
 /// Commits a revocation. For a node, this repeats the quorum check if another command has
