@@ -205,6 +205,7 @@ impl ServerState {
             rpc => rbac::priority(rpc),
         };
         let command = sign_for_browser(&self.node, ctx, proposal.command());
+        command.check_guard_sizes().map_err(machine::Refusal::from)?;
         let allowance = self.audit_quota.check(ctx.rpc, &command)?;
         if allowance == Allowance::ProposeIfTighter
             && let Some(organization) = command.by().and_then(|by| by.organization.as_ref())

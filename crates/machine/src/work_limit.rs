@@ -19,8 +19,8 @@ use decision::OrganizationId;
 
 use crate::command::{Command, Principal};
 use crate::refusal::{InvalidError, Refusal};
-use crate::row::steps::ROW_STEPS;
-use crate::row::{Key, Row};
+use crate::row::steps::{GuardSteps, ROW_STEPS};
+use crate::row::{Guard, Key, Row};
 
 /// The steps after which a command leaves the rest of its work to a later one.
 pub(crate) const COMMAND_STEPS_MAX: usize = 300_000;
@@ -54,6 +54,32 @@ pub(crate) fn check(field: &str, steps: usize, max: usize) -> Result<(), Invalid
     match steps > max {
         true => Err(InvalidError::TooExpensive(field.to_owned(), steps, max)),
         false => Ok(()),
+    }
+}
+
+impl Command {
+    /// Checks the size of the guards in a command. The receiving node does this before it proposes
+    /// the command, because every node would otherwise decode them only to refuse them.
+    ///
+    /// # Errors
+    /// Fails if a guard is too large, or if the guards of a tenant's bundle are too expensive.
+    pub fn check_guard_sizes(&self) -> Result<(), InvalidError> {
+        match self {
+            Self::PutGuard(put) => put.guard.check_size(),
+            Self::Register(register) => register.limits.as_deref().map_or(Ok(()), Guard::check_size),
+            Self::PutBundle(bundle) => {
+                let mut steps = 0;
+                for (_, guard) in &bundle.guards {
+                    guard.check_size()?;
+                    if bundle.guards.len() > 1 && bundle.by.organization.is_some() {
+                        steps += GuardSteps::new(guard, guard.body().len()).total;
+                        check("guards", steps, BUNDLE_STEPS_MAX)?;
+                    }
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
     }
 }
 

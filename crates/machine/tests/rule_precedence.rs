@@ -214,11 +214,12 @@ fn higher_rule_decides_and_lower_rule_is_listed() {
                 lenient_guard(),
             );
             let names = (higher.name, lower.name);
-            assert_eq!(
-                reasons(&reply),
-                [higher.reason_code, lower.reason_code],
-                "{names:?}"
-            );
+            // For a halted call, only the other stops of its session are evaluated.
+            let is_listed = higher.name != "K1" || matches!(lower.name, "K2" | "R2" | "P1" | "K1 pause");
+            let expected = [higher.reason_code]
+                .into_iter()
+                .chain(is_listed.then_some(lower.reason_code));
+            assert_eq!(reasons(&reply), Vec::from_iter(expected), "{names:?}");
             assert_eq!(reply.verdict, higher.verdict, "{names:?}");
             pairs += 1;
         }
@@ -248,8 +249,8 @@ fn random_denial_applies_only_if_no_other_rule_matches() {
 
 #[test]
 fn all_matching_rules_are_listed_in_order() {
-    // Leave out one rule of each pair in `EXCLUSIVE`.
-    let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "R5b" | "R8" | "P3 params" | "R9");
+    // Leave out one rule of each pair in `EXCLUSIVE`, and the halt, which ends the evaluation.
+    let is_compatible = |setup: &&RuleSetup| !matches!(setup.name, "K1" | "R5b" | "R8" | "P3 params" | "R9");
     let setups: Vec<_> = PRECEDENCE.iter().filter(is_compatible).collect();
     let reply = decide(
         &mut World::with_default_guard(Guard::unlimited()),

@@ -329,6 +329,8 @@ impl UnappliedDecision<'_> {
         if session.delegation.is_some() {
             let was_tripped = self.stops.trip.is_some();
             tree_counters::count_verdict(ctx, &session, self.path, verdict == Verdict::Allow, was_tripped)?;
+            // The next call copies the windows from the root again.
+            session.windows.clear();
         }
         let conversation = self.loop_scope.save(ctx, &mut session, call, verdict)?;
         if !outcome.stays_pending {

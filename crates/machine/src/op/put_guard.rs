@@ -33,7 +33,7 @@ use crate::row::{Fault, Guard, Key, Read as _, Requester, Row, Rows, SharedGuard
 use crate::row_overlay::Overlay;
 use crate::scope::{AccountId, GuardScope, Scope};
 use crate::step::{accounts, guard_audit};
-use crate::work_limit::{self, BRANCH_STEPS_MAX, BUNDLE_STEPS_MAX, COMMAND_STEPS_MAX, PAGE_ROWS};
+use crate::work_limit::{self, BRANCH_STEPS_MAX, COMMAND_STEPS_MAX, PAGE_ROWS};
 
 /// The steps to verify an Ed25519 signature.
 const SIGNATURE_STEPS: usize = 12_000;
@@ -76,9 +76,7 @@ fn check_all(ctx: &mut ApplyContext<'_>, puts: &[PutGuard], signed: Option<&PutB
         .map(|put| SharedGuard::from(put.guard.clone()).steps().total)
         .sum();
     ctx.rows.steps().add(steps);
-    if puts.len() > 1 && puts.iter().any(|put| put.by.organization.is_some()) {
-        work_limit::check("guards", steps, BUNDLE_STEPS_MAX)?;
-    }
+
     let signed = signed.map(|bundle| (PutBundle::signed_data(&bundle.guards), &bundle.signature));
     // The bundle has one signature, so the key that made it is verified once, and no other is tried.
     let (mut signer, counter) = (None, ctx.rows.steps());

@@ -18,6 +18,9 @@ use decision::{Digest, RecentCall, ToolName};
 /// The maximum number of subagents with their own history in one session. The histories are part of
 /// the session's row, which is written for every call.
 pub const SUBAGENTS_MAX: usize = 16;
+/// The approximate size of the recent calls that the subagents keep between their turns. One call
+/// can rewrite the rows of nine sessions. The default detectors keep a small fraction of this.
+const SUBAGENT_CALL_BYTES_MAX: usize = 96 << 10;
 
 decision::stored! {
     /// The call histories of a session.
@@ -94,6 +97,14 @@ impl CallHistories {
         if self.subagents.len() >= SUBAGENTS_MAX {
             self.subagents.remove(0);
         }
+        let mut bytes = 0;
+        for (_, history) in self.subagents.iter_mut().rev() {
+            bytes += history.recent_bytes();
+            if bytes > SUBAGENT_CALL_BYTES_MAX {
+                history.recent.clear();
+                history.recent_numbers.clear();
+            }
+        }
         self.subagents.push(entry);
         self.subagents
             .last_mut()
@@ -129,6 +140,14 @@ impl CallHistories {
 }
 
 impl CallHistory {
+    /// Returns the approximate encoded size of the recent calls.
+    pub(crate) fn recent_bytes(&self) -> usize {
+        self.recent
+            .iter()
+            .map(|call| 80 + call.tool.as_str().len() + 20 * call.numbers.len())
+            .sum()
+    }
+
     fn contains(&self, call_number: u64) -> bool {
         self.last_call
             .as_ref()

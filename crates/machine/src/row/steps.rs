@@ -6,7 +6,7 @@
 use decision::{MatchCost, Pattern, ToolPattern};
 
 use crate::row::meter::Meter;
-use crate::row::{Account, Guard, Row, Session};
+use crate::row::{Account, CallHistory, Guard, Row, Session};
 
 /// The steps to read or write a small row.
 pub(crate) const ROW_STEPS: usize = 60;
@@ -212,6 +212,7 @@ impl Row {
                     .as_ref()
                     .map_or(0, |limits| limits.used.windows.len() * 128),
                 Self::TrackedCalls(tracked) => tracked.calls.len() * ITEM_STEPS,
+                Self::Conversation(conversation) => history_steps(&conversation.history),
                 Self::Halt(halt) => halt.history.len() * 48,
                 Self::UsagePeriod(period) => period.entries.len() * ITEM_STEPS,
                 _ => 0,
@@ -222,11 +223,7 @@ impl Row {
 fn session_steps(session: &Session) -> usize {
     let subagents = session.histories.subagents.iter().map(|(_, history)| history);
     let histories = subagents.chain([&session.histories.main]);
-    let recent = histories
-        .clone()
-        .flat_map(|history| &history.recent)
-        .map(|call| &call.tool);
-    let names = recent.chain(session.windows.keys().map(|(tool, _)| tool));
+    let names = session.windows.keys().map(|(tool, _)| tool);
     let items = session.metadata.len()
         + session.waiting.len()
         + session.children().len()
@@ -235,10 +232,14 @@ fn session_steps(session: &Session) -> usize {
             .successes
             .as_ref()
             .map_or(0, |successes| successes.reports.len());
-    histories.count() * 200
+    histories.map(history_steps).sum::<usize>()
         + items * 2 * ITEM_STEPS
         + session.rate.slot_count() * 4
         + names
             .map(|tool| 2 * ITEM_STEPS + tool.as_str().len() / 4)
             .sum::<usize>()
+}
+
+fn history_steps(history: &CallHistory) -> usize {
+    200 + history.recent_bytes() / 4
 }

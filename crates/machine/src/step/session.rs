@@ -109,14 +109,7 @@ pub(crate) fn terminate(
         // Ending a child changes the rows of its ancestors.
         let id = session.id.clone();
         ctx.save(session);
-        for child in children {
-            let child = ctx.require::<Session>(&child)?;
-            let ended = terminate(ctx, child, "", "its parent ended", limit.saturating_sub(work))?;
-            work = work.saturating_add(ended.settled).saturating_add(1);
-            if ctx.is_out_of_steps() {
-                break;
-            }
-        }
+        work = end_subtrees(ctx, &children, limit)?;
         session = ctx.require(&id)?;
         if ctx.is_out_of_steps() {
             session.status = SessionStatus::Terminated;
@@ -147,6 +140,28 @@ pub(crate) fn terminate(
     let settled = settle_ended(ctx, &id, limit.saturating_sub(work))?.saturating_add(work);
     ctx.emit(Event::SessionClosed { session: id });
     Ok(Ended { sequence, settled })
+}
+
+/// Ends sessions and their descendants, starting with the leaves, until the command runs out of
+/// steps. Returns the work that it did, which is counted as in [`Ended`].
+fn end_subtrees(ctx: &mut ApplyContext<'_>, sessions: &[SessionId], limit: usize) -> Result<usize, Fault> {
+    let mut work = 0_usize;
+    for id in sessions {
+        let mut session = ctx.require::<Session>(id)?;
+        if let Some(children) = &session.children {
+            work = work.saturating_add(end_subtrees(ctx, children, limit.saturating_sub(work))?);
+            if ctx.is_out_of_steps() {
+                break;
+            }
+            session = ctx.require(id)?;
+        }
+        let ended = terminate(ctx, session, "", "its parent ended", limit.saturating_sub(work))?;
+        work = work.saturating_add(ended.settled).saturating_add(1);
+        if ctx.is_out_of_steps() {
+            break;
+        }
+    }
+    Ok(work)
 }
 
 /// Continues the work that [`terminate`] left to a timer.

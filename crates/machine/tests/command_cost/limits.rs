@@ -48,12 +48,14 @@ fn ambiguous_name() -> String {
     format!("mcp{}", "_".repeat(125))
 }
 
-/// Returns a root, which is first, and 64 children. Each has a row of about 70 kB.
+/// Returns a root, which is first, and 64 children. Each has a row of about 35 kB.
 fn large_tree(hitl: HitlRule) -> (Tenant, Vec<SessionId>) {
-    let (mut tenant, root) = start_run(guard_with("tool_overrides", "*", 1, 0));
+    let mut limits = Guard::default();
+    limits.breakers.name_streak = Some(64);
+    let (mut tenant, root) = start_run(limits);
     let mut sessions = vec![root.clone()];
     sessions.extend((0..64).map(|_| session_id(tenant.delegate(&root, None))));
-    for number in 0..128 {
+    for number in 0..64 {
         tenant.call(tenant.tool_call(&root, &format!("{}{number}", "𝕒".repeat(125))));
     }
     tenant.copy_history(&root, &sessions);

@@ -287,6 +287,11 @@ impl Trial {
                 tenant.call(self.tool_call(tenant, &root, number));
             }
             tenant.add_subagents(&root);
+            // A real call applies the limit on the size of these histories.
+            tenant.call(PreExec {
+                subagent: Some("last".into()),
+                ..self.tool_call(tenant, &root, 0)
+            });
             tenant.copy_history(&root, &sessions[..sessions.len().min(32)]);
         }
     }

@@ -123,6 +123,10 @@ impl Tenant {
     /// Applies one command. A new longest time is the lowest of five measurements, because even
     /// the CPU time of a thread varies on a loaded machine.
     pub fn send(&mut self, kind: &'static str, command: Command) -> Reply {
+        // The receiving node does not propose such a command.
+        if let Err(error) = command.check_guard_sizes() {
+            return Reply::Refused(error.into());
+        }
         if let Some(mut times) = self.times.take() {
             let longest = times.entry(kind).or_default();
             let repeats = (0..5).map(|_| Some(self.time(&command)).filter(|time| time > longest));
@@ -384,12 +388,12 @@ impl Tenant {
             .write(Key::Session(id.clone()), Some(Row::Session(session.into())));
     }
 
-    /// Gives sessions the call histories and windows of `from`, which saves repeating its calls.
+    /// Gives sessions the call histories of `from`, which saves repeating its calls.
     pub fn copy_history(&mut self, from: &SessionId, to: &[SessionId]) {
         let from = self.store.session(from).unwrap().unwrap();
         for id in to {
             let mut session = self.store.session(id).unwrap().unwrap();
-            (session.histories, session.windows) = (from.histories.clone(), from.windows.clone());
+            session.histories.clone_from(&from.histories);
             self.store
                 .write(Key::Session(id.clone()), Some(Row::Session(session.into())));
         }
