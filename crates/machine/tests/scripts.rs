@@ -366,6 +366,8 @@ impl Script {
             subagent: args.take_key("subagent").map(str::to_owned),
             has_error_signal: false,
             model_aliases: Default::default(),
+            conversation: None,
+            appears_read_only: None,
             proposal: None,
             model_call: None,
             tags: args.take_key("tags").map(|tags| Digest::sha256(tags.as_bytes())),
