@@ -58,8 +58,8 @@ fn exponential_expansion_exceeds_the_work_limit() {
     let calls = Vec::from_iter((0..12).map(|n| format!("f{}() {{ f{n}; f{n}; f{n}; }}", n + 1))).join("; ");
     let passes = format!(
         "{}ls{}",
-        "while a=1; do a=2$a; ".repeat(20),
-        "; a=3; done".repeat(20)
+        "a=1; while true; do ".repeat(20),
+        "; a=2; done".repeat(20)
     );
     for script in [
         format!("ls {}", "{a,b}".repeat(60)),
