@@ -141,8 +141,9 @@ test-coding-agents: build-tests ## Run five coding agents with the hooks and the
 	@$(STEP) coding-agents scripts/test-model-calls agents
 
 .PHONY: test-shell-parser
-test-shell-parser: setup-build setup-test ## Compare the shell inspector's parser with shfmt.
+test-shell-parser: setup-build setup-test ## Compare the shell inspector with shfmt and Bash.
 	@$(STEP) shell-parser $(CARGO) test --locked --package haltgate-decision --test shell_parser -- --ignored
+	@$(STEP) shell-values $(CARGO) test --locked --package haltgate-decision --test inspect -- --ignored shell_values
 
 .PHONY: test-mcp
 test-mcp: build-tests ## Run the official MCP clients and the conformance tool through the MCP proxy.

@@ -19,8 +19,6 @@ use decision::tool_catalog::{Dialect, Kind};
 use crate::inspector_helpers;
 use crate::shell::rng;
 
-const SCRIPTS: usize = 10_000;
-
 // In these templates, which are separated by `§`, `V` is a variable, `W` a word, `C` a condition,
 // `Z` a statement, `S` one or two statements, and `Q` the same in single quotes.
 const WORDS: &str = r#"k§l§m§no§pq§''§'r s'§$V§"$V"§${V}t§$V$V§${V:-u}§${V-v}§"${V:-$V}""#;
@@ -45,8 +43,18 @@ const RARE_COMPOUND: &str = "trap Q EXIT§trap Q ERR§trap 'V=k' DEBUG; S§sourc
 
 #[test]
 fn inspector_considers_every_value_that_bash_prints() {
+    compare_with_bash(1_000);
+}
+
+#[test]
+#[ignore = "slow; run `make test-shell-parser`"]
+fn inspector_considers_every_value_in_ten_thousand_scripts() {
+    compare_with_bash(10_000);
+}
+
+fn compare_with_bash(count: usize) {
     let mut random = rng(0x5eed_0050);
-    let scripts = Vec::from_iter((0..SCRIPTS).map(|_| script(&mut random)));
+    let scripts = Vec::from_iter((0..count).map(|_| script(&mut random)));
     // Without the allowlist, a command that is merely not trusted would make a script unresolved.
     let shell = inspector_helpers::inspect(Kind::Shell, Dialect::Generic, ["*"]);
     let (mut resolved, mut considered, mut unknown, mut missed) = (0, 0, 0, Vec::new());
@@ -76,7 +84,7 @@ fn inspector_considers_every_value_that_bash_prints() {
     missed.truncate(20);
     assert!(missed.is_empty(), "{}", missed.join("\n"));
     // An inspector that calls everything unknown must not pass.
-    assert!(resolved > SCRIPTS * 2 / 5 && unknown < SCRIPTS / 5);
+    assert!(resolved > count * 2 / 5 && unknown < count / 5);
 }
 
 /// Returns a script that prints `$a` at its end or after a random statement.
@@ -122,7 +130,11 @@ fn printed_by_bash(scripts: &[String]) -> BTreeSet<(usize, String)> {
     let harness = r#"exec 9>&1 >/dev/null 2>&1; touch() { printf '%s %s\0' "$index" "$1" >&9; }
         export -f touch; export index=0 FUNCNEST=3
         while IFS= read -r -d '' text; do (eval "$text") </dev/null; index=$((index + 1)); done"#;
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("scripts-{}", std::process::id()));
+    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!(
+        "scripts-{}-{}",
+        std::process::id(),
+        scripts.len()
+    ));
     fs::write(&file, scripts.join("\0") + "\0").unwrap();
     let output = Command::new("bash")
         .args(["-c", harness])
