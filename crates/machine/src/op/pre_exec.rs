@@ -395,7 +395,7 @@ impl UnappliedDecision<'_> {
         let rule_labels = &self.evaluation.rule_labels;
         let labels_if_allowed = &self.evaluation.labels_if_allowed;
         if rule_labels.is_empty() && labels_if_allowed.is_empty() {
-            return Ok(false);
+            return Ok(self.had_labels);
         }
         // These built-in rules take precedence over the policy rules: a halt (K1), an ended or
         // stale session (K2), malformed arguments (R1), a tripped circuit breaker (R2), a reused
