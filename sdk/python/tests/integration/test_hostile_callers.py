@@ -23,6 +23,7 @@ import pytest
 from cluster import BINARY, DevNode, HttpResponse, until
 from model_server import Bill, ModelServer, Reply
 from proxy_process import MODELS, PROVIDER_KEY, ProxyProcess, headers, model_request, read_rest
+from sp1_client import WebSocket
 
 # A model for each API, and its list prices in US dollars per million input and output tokens.
 PRICED_MODELS = {
@@ -39,7 +40,7 @@ FILE_PARTS = {
 }
 FILE_REPLY = Reply("One two three.", input_tokens=900_000, output_tokens=1000)
 FILE_COST = Decimal("1.808")
-PERMISSION_DENIED = 7
+NOT_THE_OWNER = "only the party that made the call"
 BOTH_ORGANIZATIONS = 'organizations = ["acme", "globex"]'
 
 
@@ -110,16 +111,15 @@ class Holder:
 
         return until(find)[0]
 
-    def report_first_call_as_free(self, session_path: str) -> int:
-        """Reports a call by its number, which only gRPC permits, and returns the gRPC status."""
-        session = session_path.rpartition("/")[2].encode()
-        # The fields are `session_id`, `call_number = 1` and `cost_known = true`.
-        message = b"\x0a%c%s\x10\x01\xa8\x06\x01" % (len(session), session)
-        command = ["curl", "-si", "--http2", "--cacert", str(self.node.ca), "--data-binary", "@-"]
-        command += ["-Hcontent-type: application/grpc", f"-Hauthorization: Bearer {self.key}"]
-        command += [f"{self.node.url}/shackle.v1.ShackleDaemon/PostExec"]
-        output = subprocess.check_output(command, input=len(message).to_bytes(5, "big") + message)
-        return int(output.split(b"grpc-status:")[1].split()[0])
+    def report_first_call_as_free(self, session_path: str) -> str:
+        """Reports a call by its number, which needs no secret. Returns the error message, if any."""
+        session = {"session_id": session_path.rpartition("/")[2]}
+        header = f"Authorization: Bearer {self.key}"
+        with WebSocket(self.node.info["https"], self.node.tls, header) as client:
+            client.send("post_exec", {**session, "call_number": 1, "cost_known": True})
+            # An accepted report has no response, so the heartbeat's response then comes first.
+            client.send("heartbeat", session)
+            return str(client.receive()[1].get("message", ""))
 
     def start(self, proxy: ProxyProcess, prompt: str | None = None) -> HTTPResponse:
         """Opens a stream, which stops after its first word until `gate` is set."""
@@ -150,7 +150,7 @@ def test_caller_cannot_settle_or_renew_the_proxys_call(holder: Holder, proxy: Pr
     response = holder.start(proxy)
     session, before = holder.session_path(), holder.balance()
     call = holder.request_id(session)
-    assert holder.report_first_call_as_free(session) == PERMISSION_DENIED
+    assert NOT_THE_OWNER in holder.report_first_call_as_free(session)
     for path, body in [
         (f"{session}/calls/{call}/outcome", {"ok": True, "cost": "0"}),
         (f"{session}/calls/{call}/outcome", {"execution": "not_started"}),
@@ -182,10 +182,13 @@ def test_command_cannot_settle_the_calls_of_haltgate_run(holder: Holder, tmp_pat
     }
     command = [BINARY, "run", "--name", "run", "--", sys.executable, "-c", program]
     with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE) as process:
-        assert process.stdout and process.stdout.readline()
-        status = holder.report_first_call_as_free(holder.session_path())
-        holder.gate.set()
-    assert (status, holder.balance()) == (PERMISSION_DENIED, (Decimal("0.00802"), 0))
+        try:
+            assert process.stdout and process.stdout.readline()
+            error = holder.report_first_call_as_free(holder.session_path())
+        finally:
+            holder.gate.set()
+    assert holder.balance() == (Decimal("0.00802"), 0)
+    assert NOT_THE_OWNER in error
 
 
 def test_caller_that_hangs_up_pays_the_real_usage(holder: Holder, proxy: ProxyProcess) -> None:
@@ -210,7 +213,7 @@ def test_caller_that_ends_the_session_pays_for_the_context_window(
 
 def test_usage_is_reported_after_the_key_is_revoked(holder: Holder, proxy: ProxyProcess) -> None:
     response, held = holder.start(proxy, "Hello."), holder.balance()[1]
-    holder.node.cli("api-key", "revoke", holder.key.split("_")[1], "--justification", "test")
+    holder.node.cli("api-key", "revoke", holder.key.split("_")[1], "--reason", "test")
     assert "invalid_api_key" in read_rest(response)
     assert 0 < holder.settled_spend() < held / 4
 
@@ -317,7 +320,7 @@ def test_shared_upstream_separates_stored_objects(holder: Holder, server: ModelS
         files = [priced_request(api, None) for api in MODELS]
         for request in (path, body), (f"{path}/input_tokens", body), *files:
             assert "unknown_stored_object" in proxy.send(neighbor.key, *request)[1]
-        node.cli("identity", "revoke", "cluster/proxy/shared", "--justification", "test")
+        node.cli("identity", "revoke", "cluster/proxy/shared", "--reason", "test")
         assert proxy.send(holder.key, path, body)[0] in (401, 503)
 
 
