@@ -78,7 +78,8 @@ impl Stops {
         Ok(stops)
     }
 
-    /// Adds the stops of a worker's run. Any other session has a copy of its run's stops.
+    /// Adds the stops of a worker's run. A session that is not delegated needs no lookup, because
+    /// it stores a copy of its run's stops.
     fn add_worker_run(&mut self, rows: &(impl Rows + ?Sized), session: &Session) -> Result<(), Fault> {
         if session.delegation.is_some()
             && let Some(id) = session.run_id()

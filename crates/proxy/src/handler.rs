@@ -119,7 +119,7 @@ async fn forward<'a>(
         ));
     }
     let unread = incoming.as_mut().ok_or_else(Failure::internal)?;
-    // For a small metered request, the verdict is early enough to reveal a halt.
+    // A small metered request is cheap to parse, so the halt check can wait for its verdict.
     if target.api.is_none() || !inbound::is_small(unread) {
         // A disconnect does not cancel this, because a node closes a connection with many resets.
         let checked = Box::pin(check_not_halted(&session)).await;

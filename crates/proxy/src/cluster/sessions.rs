@@ -72,7 +72,7 @@ pub struct Session {
     /// The client that reports model calls and renews their holds. If the proxy has a certificate,
     /// this does not use the caller's key, which can be revoked or rate limited.
     pub settlement_client: Client,
-    /// The caller's key. A single run has an empty one.
+    /// The caller's key. Under `haltgate run`, the key is empty.
     pub key: Arc<Key>,
     pub organization: Arc<Organization>,
     /// Identifies the run, and stays the same if its session is replaced.

@@ -19,7 +19,7 @@ const OBJECTS_GENERATION_SIZE: usize = 50_000;
 /// The registrations that one key may have in progress. Its further ones wait, so that they do not
 /// fill the connection to the cluster, which all keys share.
 const REGISTRATIONS_MAX: usize = 8;
-/// The threads on which one organization's large requests are parsed.
+/// The maximum number of threads that parse one organization's large requests.
 const PARSERS_MAX: usize = 2;
 
 /// The keys that callers have presented recently, and their organizations.
