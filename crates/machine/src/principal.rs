@@ -108,7 +108,7 @@ impl Principal {
     }
 
     /// Returns whether the caller is an LLM proxy that acts for itself.
-    pub fn is_proxy(&self) -> bool {
+    pub fn is_proxy_itself(&self) -> bool {
         self.proxy.as_ref() == Some(&self.name)
     }
 

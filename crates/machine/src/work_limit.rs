@@ -148,7 +148,7 @@ impl<'c> Shares<'c> {
             .by()
             .and_then(|by| Some((by.organization.as_ref()?, by.name.as_str())));
         // Agents must not be able to displace the reports of a proxy.
-        let is_agent = command.is_agent_request() && !command.by().is_some_and(Principal::is_proxy);
+        let is_agent = command.is_agent_request() && !command.by().is_some_and(Principal::is_proxy_itself);
         tenant.into_iter().flat_map(move |(organization, name)| {
             [
                 ((organization, is_agent, Some(name)), IDENTITY_SHARE),

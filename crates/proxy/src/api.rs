@@ -34,7 +34,7 @@ pub use self::json::{InvalidJson, Json};
 pub use self::request::{CacheWrite, InvalidRequest, Request};
 pub use self::responses::add_missing_tool_result;
 pub use self::tool::{ToolCall, ToolResult, ToolVerdict};
-pub use self::usage::{Ending, Usage};
+pub use self::usage::{EndedBy, Usage};
 
 /// An API whose requests the proxy can meter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,9 +16,9 @@ const ORGANIZATION_FACTOR: usize = 3;
 
 /// An amount of memory or pending work.
 #[derive(Clone)]
-pub struct Pool(Arc<Mutex<Usage>>);
+pub struct Pool(Arc<Mutex<PoolState>>);
 
-struct Usage {
+struct PoolState {
     free: usize,
     /// The amount that each key and each organization uses, if it is not zero.
     used: HashMap<Digest, usize>,
@@ -41,7 +41,7 @@ pub struct Reservation {
 impl Pool {
     pub fn new(size: usize) -> Self {
         let used = HashMap::new();
-        Self(Arc::new(Mutex::new(Usage { free: size, used })))
+        Self(Arc::new(Mutex::new(PoolState { free: size, used })))
     }
 
     /// Reserves `amount` units, or fails if that would exceed the consumer's share.
@@ -60,15 +60,15 @@ impl Reservation {
     /// Reserves `amount` more units, or fails if that would exceed the consumer's share.
     pub fn grow(&mut self, amount: usize) -> Result<(), Failure> {
         let Consumer { key, organization } = self.consumer;
-        let mut usage = self.pool.0.lock();
-        let free = usage.free.checked_sub(amount).ok_or_else(Failure::overloaded)?;
+        let mut state = self.pool.0.lock();
+        let free = state.free.checked_sub(amount).ok_or_else(Failure::overloaded)?;
         let [by_key, by_organization] =
-            [key, organization].map(|id| usage.used.get(&id).unwrap_or(&0) + amount);
+            [key, organization].map(|id| state.used.get(&id).unwrap_or(&0) + amount);
         if by_key > free || by_organization > free * ORGANIZATION_FACTOR {
             return Err(Failure::overloaded());
         }
-        usage.free = free;
-        usage
+        state.free = free;
+        state
             .used
             .extend([(key, by_key), (organization, by_organization)]);
         self.amount += amount;
@@ -78,11 +78,11 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut usage = self.pool.0.lock();
-        usage.free += self.amount;
+        let mut state = self.pool.0.lock();
+        state.free += self.amount;
         for id in [self.consumer.key, self.consumer.organization] {
-            if let Some(used) = usage.used.remove(&id).filter(|used| *used > self.amount) {
-                usage.used.insert(id, used - self.amount);
+            if let Some(used) = state.used.remove(&id).filter(|used| *used > self.amount) {
+                state.used.insert(id, used - self.amount);
             }
         }
     }

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use tonic::{Code, Status};
 use wire::proto::shackle::v1 as sp;
 
-use crate::api::Ending;
+use crate::api::EndedBy;
 
 /// The suggested delay before a retry if the cluster does not suggest one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ pub struct Failure {
     /// The time after which a retry may succeed, or `None` if the client should not retry.
     pub retry_after: Option<Duration>,
     /// Who is responsible if this failure cuts a response. It is the caller unless that is ruled out.
-    pub ending: Ending,
+    pub ended_by: EndedBy,
 }
 
 impl Failure {
@@ -38,12 +38,12 @@ impl Failure {
             code: code.to_owned(),
             message: message.into(),
             retry_after: is_temporary.then_some(RETRY_AFTER),
-            ending: Ending::ByCaller,
+            ended_by: EndedBy::Caller,
         }
     }
 
-    pub fn with_ending(self, ending: Ending) -> Self {
-        Self { ending, ..self }
+    pub fn ended_by(self, ended_by: EndedBy) -> Self {
+        Self { ended_by, ..self }
     }
 
     pub fn invalid_request(reason: impl std::fmt::Display) -> Self {
@@ -59,7 +59,7 @@ impl Failure {
     pub fn upstream(name: &str, code: &str, reason: impl std::fmt::Display) -> Self {
         tracing::warn!(upstream = name, code, %reason, "the upstream request failed");
         let message = format!("Haltgate's request to the upstream `{name}` failed: {reason}.");
-        Self::new(StatusCode::BAD_GATEWAY, code, message).with_ending(Ending::ByProvider)
+        Self::new(StatusCode::BAD_GATEWAY, code, message).ended_by(EndedBy::Provider)
     }
 
     pub fn overloaded() -> Self {
@@ -127,7 +127,7 @@ impl From<Status> for Failure {
             Code::Unauthenticated => {
                 let message = format!("Haltgate rejected the API key: {}.", error.message());
                 return Self::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
-                    .with_ending(Ending::ByOperator);
+                    .ended_by(EndedBy::Operator);
             }
             _ if detail.code == "MESSAGE_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
             Code::PermissionDenied => StatusCode::FORBIDDEN,

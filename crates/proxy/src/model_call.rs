@@ -16,7 +16,7 @@ use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{self, Api, Ending, ResponseFilter, ToolCall, ToolVerdict};
+use crate::api::{self, Api, EndedBy, ResponseFilter, ToolCall, ToolVerdict};
 use crate::cluster::conversation::Conversation;
 use crate::cluster::hold::{self, Hold, Holds};
 use crate::cluster::interrupts::{self, Interrupts};
@@ -322,11 +322,13 @@ impl<'a> ModelCall<'a> {
         filter: &ResponseFilter,
         failure: Option<&Failure>,
     ) -> impl Future<Output = ()> + use<> {
-        let ending = match self.client_delay < SLOW_CLIENT_DELAY {
-            true => failure.map_or(Ending::ByProvider, |failure| failure.ending),
-            false => Ending::ByCaller,
+        // The command of a single run can shut the proxy down by exiting.
+        let has_exited = self.state.path_secret.is_some() && self.state.shutdown_deadline.is_cancelled();
+        let ended_by = match has_exited || self.client_delay >= SLOW_CLIENT_DELAY {
+            true => EndedBy::Caller,
+            false => failure.map_or(EndedBy::Provider, |failure| failure.ended_by),
         };
-        let usage = filter.usage(hold.age(), ending, hold.context_window);
+        let usage = filter.usage(hold.age(), ended_by, hold.context_window);
         self.span.record_usage(&usage);
         if hold.has_shortened(&usage) {
             self.state.totals.record_shortened();

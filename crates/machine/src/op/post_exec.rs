@@ -328,7 +328,7 @@ fn charge_accounts_and_meters<'r>(
 ) -> ApplyResult<(NanoUsd, Usage<'r>)> {
     // The part of the cost that exceeds `max_charge` is not charged. The audit entry records it as
     // `uncharged`.
-    let amount = match report.by.is_proxy() {
+    let amount = match report.by.is_proxy_itself() {
         // A proxy reports what the provider bills, so its report needs no limit.
         true => charge.amount,
         false => charge.amount.min(max_charge(ctx, session, path, hold)?),

@@ -334,7 +334,7 @@ impl Session {
     pub fn is_usable_by(&self, id: &SessionId, by: &Principal) -> bool {
         match by.delegated_session() {
             Some(own) => own == id || self.ancestors().contains(own),
-            None if by.is_proxy() => by.may_access(&self.organization),
+            None if by.is_proxy_itself() => by.may_access(&self.organization),
             None => by.may_act_as(&self.organization, &self.agent),
         }
     }

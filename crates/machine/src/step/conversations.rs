@@ -14,7 +14,8 @@ use crate::row::conversation::{
 use crate::row::{Call, CallHistory, Fault, Record, Session};
 use crate::step::counters_and_breaker::subagent;
 
-/// A new conversation replaces the least recently used one among this many slots.
+/// A new conversation replaces the least recently used one among this many slots. It replaces a
+/// stopped one only if all of them are stopped.
 const CANDIDATE_SLOTS: u64 = 4;
 
 /// The calls with which loop detection compares a call.
@@ -201,14 +202,15 @@ fn free_slot(ctx: &mut ApplyContext<'_>, session: &mut Record<Session>) -> Resul
     let conversations = session.conversations.get_or_insert_default();
     let first = conversations.started.wrapping_mul(CANDIDATE_SLOTS) % CONVERSATIONS_MAX;
     conversations.started = conversations.started.wrapping_add(1);
-    let mut occupied = Vec::new();
+    let (resets, mut occupied) = (conversations.resets, Vec::new());
     for slot in first..first.saturating_add(CANDIDATE_SLOTS) {
         match ctx.find::<Conversation>(&(session.id.clone(), slot))? {
             Some(conversation) => occupied.push(conversation),
             None => return Ok(slot),
         }
     }
-    let Some(oldest) = occupied.iter().min_by_key(|conversation| conversation.used_at) else {
+    let is_stopped = |row: &Conversation| row.stopped_by.is_some() && row.resets == resets;
+    let Some(oldest) = occupied.iter().min_by_key(|row| (is_stopped(row), row.used_at)) else {
         return Ok(first);
     };
     for marker in oldest.markers.iter().chain([&oldest.first_request]) {

@@ -10,7 +10,7 @@ use super::json::{InvalidJson, Json};
 use super::request::Request;
 use super::sse::{Codec, Event};
 use super::tool::{Review, ToolCall, ToolVerdict};
-use super::usage::{Ending, Meter, Usage};
+use super::usage::{EndedBy, Meter, Usage};
 use super::{Api, chat_completions, embeddings, generate_content, messages, responses};
 
 /// The most bytes in a body, in one event, or in the events that are held back. It leaves room for
@@ -212,12 +212,12 @@ impl ResponseFilter {
     /// Returns the reported usage, or an estimate that is never zero. It may be called at any time.
     /// `elapsed` is the time for which the provider has worked on the request. `context_window` is
     /// the number of tokens that is charged for an input of unknown size.
-    pub fn usage(&self, elapsed: Duration, ending: Ending, context_window: u64) -> Usage {
+    pub fn usage(&self, elapsed: Duration, ended_by: EndedBy, context_window: u64) -> Usage {
         self.meter.usage(
             self.progress.stage > Stage::Generating,
             self.codec.is_some(),
             elapsed,
-            ending,
+            ended_by,
             context_window,
         )
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{Api, InvalidRequest, InvalidResponse, Request, ResponseFilter, ToolVerdict};
-use crate::api::Ending;
+use crate::api::EndedBy;
 
 const GENERATIVE_APIS: [Api; 4] = [
     Api::ChatCompletions,
@@ -99,7 +99,7 @@ fn run(
         .iter()
         .map(|call| format!("{} {}", call.name, text(&call.arguments)))
         .collect();
-    let usage = filter.usage(Duration::ZERO, Ending::ByProvider, 0);
+    let usage = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
     Ok(Filtered {
         all: early.clone() + &text(&filter.release(verdicts)),
         early,

@@ -22,14 +22,14 @@ const UNDELIVERED_OUTPUT: u64 = 128;
 
 /// Who ended a response. This determines what is charged if its usage has not arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum EndedBy {
     /// The provider completed the response or failed. The usage is estimated.
-    ByProvider,
+    Provider,
     /// An operator had the response cut, for example with the kill switch. The usage is estimated.
-    ByOperator,
+    Operator,
     /// The caller may have caused the cut. The highest possible usage is charged, because a caller
     /// can choose a text for which the estimate is too low.
-    ByCaller,
+    Caller,
 }
 
 /// The billed units of a response.
@@ -224,7 +224,7 @@ impl Meter {
         has_ended: bool,
         is_event_stream: bool,
         elapsed: Duration,
-        ending: Ending,
+        ended_by: EndedBy,
         context_window: u64,
     ) -> Usage {
         let reported = self.reported.clone().unwrap_or_default();
@@ -234,16 +234,16 @@ impl Meter {
         let has_output = has_ended && self.is_report_current && is_plausible;
         let mut usage = match has_input {
             true => reported,
-            false => self.estimate_input(has_ended, ending, context_window),
+            false => self.estimate_input(has_ended, ended_by, context_window),
         };
         // Hosted tools add to the input after the provider has first reported it.
-        if self.has_hosted_tools && !has_output && ending == Ending::ByCaller {
+        if self.has_hosted_tools && !has_output && ended_by == EndedBy::Caller {
             usage.input_tokens = usage.input_tokens.max(context_window);
         }
         usage.output_tokens = if has_output {
             reported_output
         } else {
-            let limit = if ending == Ending::ByCaller {
+            let limit = if ended_by == EndedBy::Caller {
                 self.held.output_tokens
             } else {
                 0
@@ -267,13 +267,13 @@ impl Meter {
         usage
     }
 
-    fn estimate_input(&self, has_ended: bool, ending: Ending, context_window: u64) -> Usage {
+    fn estimate_input(&self, has_ended: bool, ended_by: EndedBy, context_window: u64) -> Usage {
         let mut usage = self.held.clone();
-        let tokens = match (self.input_tokens_max, ending) {
-            (Some(max), Ending::ByCaller) => max,
+        let tokens = match (self.input_tokens_max, ended_by) {
+            (Some(max), EndedBy::Caller) => max,
             (Some(_), _) => return usage,
             // The server never reports usage, or it failed before it had answered.
-            (None, Ending::ByProvider) if has_ended || self.output_seen == 0 => return usage,
+            (None, EndedBy::Provider) if has_ended || self.output_seen == 0 => return usage,
             (None, _) => context_window,
         };
         // Each of these counts is either zero or the whole input.

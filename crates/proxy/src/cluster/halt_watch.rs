@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
 use wire::proto::shackle::v1 as sp;
 
-use crate::api::Ending;
+use crate::api::EndedBy;
 use crate::cluster::sessions::Session;
 use crate::failure::Failure;
 
@@ -247,7 +247,7 @@ impl Group {
                 {
                     let mut failure = Failure::stopped(&event.reason, &event.note);
                     if event.kind() == sp::ControlKind::Halt {
-                        failure.ending = Ending::ByOperator;
+                        failure.ended_by = EndedBy::Operator;
                     }
                     control.stop = Some((event.log_index, failure));
                 }

@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use hyper::StatusCode;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::Ending;
+use crate::api::EndedBy;
 use crate::cluster::halt_watch::StopSignal;
 use crate::failure::Failure;
 
@@ -34,7 +34,7 @@ impl Interrupts {
             () = self.disconnected.cancelled() => Err(disconnected()),
             () = self.shutdown_deadline.cancelled() => {
                 let message = "The Haltgate proxy is shutting down. Send the request again.";
-                Err(Failure::unavailable("proxy_unavailable", message).with_ending(Ending::ByOperator))
+                Err(Failure::unavailable("proxy_unavailable", message).ended_by(EndedBy::Operator))
             }
             result = work => result,
         }

@@ -16,7 +16,7 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::api::{Ending, InvalidJson, InvalidResponse, Provider};
+use crate::api::{EndedBy, InvalidJson, InvalidResponse, Provider};
 use crate::config::{StartError, Upstream};
 use crate::failure::Failure;
 use crate::http::inbound::{KEY_HEADERS, RequestBody, is_api_key};
@@ -300,14 +300,14 @@ impl Forwarder {
 
     /// Describes a response that the filter has rejected.
     pub fn rejected_response(&self, error: InvalidResponse) -> Failure {
-        let ending = match error {
-            InvalidResponse::Truncated | InvalidResponse::Json(InvalidJson::Syntax) => Ending::ByProvider,
+        let ended_by = match error {
+            InvalidResponse::Truncated | InvalidResponse::Json(InvalidJson::Syntax) => EndedBy::Provider,
             // A prompt can make the model produce output that is too large or that hides a call.
             InvalidResponse::Json(_) | InvalidResponse::Malformed(_) | InvalidResponse::TooLarge => {
-                Ending::ByCaller
+                EndedBy::Caller
             }
         };
-        self.invalid_response(error).with_ending(ending)
+        self.invalid_response(error).ended_by(ended_by)
     }
 
     pub fn invalid_response(&self, reason: impl std::fmt::Display) -> Failure {

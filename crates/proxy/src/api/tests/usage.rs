@@ -7,7 +7,7 @@ use super::{
     stream_filter, stream_with_call,
 };
 use crate::api::Api::{ChatCompletions, Embeddings, GenerateContent, Messages, Responses};
-use crate::api::Ending;
+use crate::api::EndedBy;
 use crate::api::{ResponseFilter, Usage};
 
 /// Returns the input, cache read, cache write and output tokens of a usage that was reported.
@@ -214,11 +214,11 @@ fn interrupted_stream_keeps_the_reported_input_and_estimates_the_output() {
         json!({"input_tokens": 5, "cache_read_input_tokens": 900, "output_tokens": 1});
     let mut filter = stream_filter(Messages);
     filter.feed(sse(&events[..2]).as_bytes()).unwrap();
-    let before = filter.usage(Duration::ZERO, Ending::ByProvider, 0);
+    let before = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
     filter
         .feed(sse(&vec![events[2].clone(); 500]).as_bytes())
         .unwrap();
-    let after = filter.usage(Duration::ZERO, Ending::ByProvider, 0);
+    let after = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
     assert!(before.is_estimated && after.is_estimated);
     assert_eq!((after.input_tokens, after.cache_read_tokens), (905, 900));
     assert!((500..1000).contains(&(after.output_tokens - before.output_tokens)));
@@ -228,7 +228,7 @@ fn interrupted_stream_keeps_the_reported_input_and_estimates_the_output() {
 fn estimate_allows_for_hidden_reasoning_but_never_exceeds_the_hold() {
     let output = |extra, limit, is_stream| {
         ResponseFilter::new(&request(ChatCompletions, extra), limit, is_stream, true)
-            .usage(Duration::ZERO, Ending::ByProvider, 0)
+            .usage(Duration::ZERO, EndedBy::Provider, 0)
             .output_tokens
     };
     assert!(output(json!({}), LIMIT, true) < 1000);
@@ -246,7 +246,7 @@ fn output_far_beyond_the_limit_is_charged() {
     let events = vec![chat_delta(json!({"content": "word"})); 500];
     filter.feed(sse(&events).as_bytes()).unwrap();
     assert_eq!(
-        filter.usage(Duration::ZERO, Ending::ByProvider, 0).output_tokens,
+        filter.usage(Duration::ZERO, EndedBy::Provider, 0).output_tokens,
         500
     );
 }
@@ -256,7 +256,7 @@ fn allowance_for_hidden_reasoning_grows_with_time_and_candidates_up_to_the_hold(
     let output = |extra, seconds| {
         let filter = ResponseFilter::new(&request(ChatCompletions, extra), 100_000, true, true);
         filter
-            .usage(Duration::from_secs(seconds), Ending::ByProvider, 0)
+            .usage(Duration::from_secs(seconds), EndedBy::Provider, 0)
             .output_tokens
     };
     assert_eq!(output(json!({"model": "gpt-5"}), 60), 128 + 8192 + 30_000);
@@ -274,7 +274,7 @@ fn interrupted_audio_and_images_are_charged_at_their_own_price_within_the_hold()
     let mut filter = ResponseFilter::new(&audio, LIMIT, true, true);
     let one_second = chat_delta(json!({"audio": {"data": "A1b2".repeat(16_000)}}));
     filter.feed(sse(&[one_second]).as_bytes()).unwrap();
-    let usage = filter.usage(Duration::ZERO, Ending::ByProvider, 0);
+    let usage = filter.usage(Duration::ZERO, EndedBy::Provider, 0);
     assert_eq!(usage.output_tokens, 32 + 128 + 8192);
     assert_eq!(usage.details["output_audio_tokens"], usage.output_tokens);
 
@@ -288,7 +288,7 @@ fn interrupted_audio_and_images_are_charged_at_their_own_price_within_the_hold()
         .feed(sse(&[gemini_parts(json!([part]))]).as_bytes())
         .unwrap();
     assert_eq!(
-        filter.usage(Duration::ZERO, Ending::ByProvider, 0).details["output_image_tokens"],
+        filter.usage(Duration::ZERO, EndedBy::Provider, 0).details["output_image_tokens"],
         2000
     );
 }
