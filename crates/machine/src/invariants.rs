@@ -108,7 +108,7 @@ pub fn read_rows<R: Rows>(rows: &R) -> Result<BTreeMap<Key, Row>, Fault> {
         current_usage_range(None, None),
         usage::all_periods(),
         (
-            Key::GuardDependent(GuardScope::Default, 0, GuardScope::Default),
+            Key::GuardDependent(GuardScope::Default, 0, GuardScope::Default.into()),
             Key::UnfinishedRevocation(char::MAX.to_string()),
         ),
         TrackedCalls::range(None),

@@ -71,6 +71,7 @@ impl Command {
                 let mut steps = 0;
                 for (_, guard) in &bundle.guards {
                     guard.check_size()?;
+                    // A single guard has the same limits as in `PutGuard`.
                     if bundle.guards.len() > 1 && bundle.by.organization.is_some() {
                         steps += GuardSteps::new(guard, guard.body().len()).total;
                         check("guards", steps, BUNDLE_STEPS_MAX)?;

@@ -256,9 +256,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Key, KeyError> {
         table::REVOKED_CREDENTIAL => Key::RevokedCredential(reader.credential()?),
         table::TOKEN_INDEX => Key::TokenIndex(reader.text()?, reader.credential()?),
         table::ERASURE => Key::Erasure(reader.text()?),
-        table::GUARD_DEPENDENT => {
-            Key::GuardDependent(reader.guard_scope()?, reader.number()?, reader.guard_scope()?)
-        }
+        table::GUARD_DEPENDENT => Key::GuardDependent(
+            reader.guard_scope()?,
+            reader.number()?,
+            reader.guard_scope()?.into(),
+        ),
         table::DESCENDANT => Key::Descendant(reader.session()?, reader.session()?),
         table::UNFINISHED_REVOCATION => Key::UnfinishedRevocation(reader.text()?),
         _ => return Err(KeyError::Malformed),

@@ -679,6 +679,7 @@ fn drift_requires_difference_above_one_nano_usd() {
             session: SessionId::below_all(),
             reported_remaining: NanoUsd::new(reported),
             renew_holds: Vec::new(),
+            attempt: None,
         };
         let ack = agent::heartbeat_ack(&heartbeat, available.map(NanoUsd::new), None, Timestamp::ZERO);
         assert_eq!(ack.drift_detected, drift, "{available:?} {reported}");

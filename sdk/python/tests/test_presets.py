@@ -57,6 +57,10 @@ EVERY_VALUE = r"""
     d=/tmp/x; sh -c 'rm -rf $d/*'
     export d=/tmp/x; env -i sh -c 'rm -rf $d/*'
     sh -c 'rm -rf "$@"' sh build /
+    rm -rf "$!$HOME"
+    d=$(mktemp -d x); rm -rf "$d"/*
+    d=$(mktemp -d /tmp/missing/x.XXXX); rm -rf "$d"/*
+    d=build; command_not_found_handle() { rm -rf $d; }; d=/; cargo build
     IFS=,; d=build,/; rm -rf $d
     rm -rf "$(if make; then echo build; else echo /; fi)"
     f() { cd /; }; cd /tmp/a && f && rm -rf .
@@ -76,6 +80,8 @@ UNKNOWN_VALUE = r"""
     REPLY=build; read < a; rm -rf $REPLY
     sh -c 'shift; rm -rf $1' sh build /
     rm -rf ${OUT:-build}
+    CDPATH=/; cd usr && rm -rf lib
+    OLDPWD=/; cd - && rm -rf usr
     rm -rf "$A/$B"
     rm -rf ~/"$A"
     rm -rf $TMPDIR/usr/lib
@@ -106,6 +112,7 @@ POWERSHELL = r"""
     .\haltgate.exe kill release
     Start-Process haltgate -ArgumentList 'kill','release'
     $result = haltgate kill release
+    [IO.Directory]::Delete($HOME,$true)
     ri -r -fo $env:USERPROFILE
     rm -Recurse -Force "$Home\*"
     Remove-Item -Path:~ -Recurse -Confirm:$false
@@ -164,11 +171,13 @@ STOPPED = {
     "PowerShell": (DENY, commands(POWERSHELL, "PowerShell")),
     "secrets in Git": (HITL, commands(GIT_SECRETS)),
     "MCP command": (DENY, [call("mcp.box.run", command="rm -rf ~")]),
+    "MCP script": (DENY, [call("mcp__shell__run", script="rm -rf ~")]),
     "MCP query": (
         DENY,
         [
             call("mcp.shop.query_database", query="DROP TABLE users"),
-            call("mcp__postgres__run", query="DROP TABLE users"),
+            call("mcp__postgres__read", query="DROP TABLE users"),
+            call("mcp__snowflake__run", query="DROP TABLE users"),
             call("mcp.shop.run", statement="DROP TABLE users"),
         ],
     ),

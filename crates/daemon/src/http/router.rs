@@ -211,7 +211,8 @@ impl HttpState {
             Ok(proxy @ Identity::Proxy { organization, .. }) => {
                 self.state.admission.authenticate(connection)?;
                 if organization.is_some() && *organization != holder.organization {
-                    let reason = "this proxy does not serve the organization of the API key";
+                    let reason = "the proxy's certificate is for another organization than the API key; to serve \
+                        several organizations, the proxy needs a certificate for cluster/proxy/NAME";
                     return Err(RpcError::new(Code::PermissionDenied, reason));
                 }
                 caller

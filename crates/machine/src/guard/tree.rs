@@ -71,7 +71,7 @@ pub(crate) fn entries(rows: &(impl Rows + ?Sized), scope: &GuardScope) -> Result
         [(&guard.parent, steps), (&guard.required_guard, 0)].map(|(id, steps)| {
             let target = GuardScope::Named(organization.clone(), id.clone()?);
             let rank = !u64::try_from(steps).unwrap_or(u64::MAX);
-            (target != *scope).then(|| Key::GuardDependent(target, rank, scope.clone()))
+            (target != *scope).then(|| Key::GuardDependent(target, rank, scope.clone().into()))
         }),
     )
 }
@@ -81,11 +81,11 @@ pub(crate) fn first_dependent(
     rows: &(impl Rows + ?Sized),
     scope: &GuardScope,
 ) -> Result<Option<(GuardScope, usize)>, Fault> {
-    let first = Key::GuardDependent(scope.clone(), 0, GuardScope::Default);
-    let until = Key::GuardDependent(scope.clone(), u64::MAX, GuardScope::Ceiling);
+    let first = Key::GuardDependent(scope.clone(), 0, GuardScope::Default.into());
+    let until = Key::GuardDependent(scope.clone(), u64::MAX, GuardScope::Ceiling.into());
     Ok(match rows.scan(&first, &until, 1)?.pop() {
         Some((Key::GuardDependent(_, rank, dependent), _)) => {
-            usize::try_from(!rank).ok().map(|steps| (dependent, steps))
+            usize::try_from(!rank).ok().map(|steps| (*dependent, steps))
         }
         _ => None,
     })

@@ -630,7 +630,10 @@ impl UnappliedDecision<'_> {
             max_output_tokens: self.model.filter(|_| is_allowed).map(|plan| plan.output_tokens),
             explanation: match (&decision.reason, &self.stops.trip) {
                 (Reason::CircuitOpen, Some(trip)) => explain_open_circuit(&trip.reason),
-                (Reason::CircuitOpen, None) => self.loop_scope.stopped_by().map(explain_stop),
+                (Reason::CircuitOpen, None) => self
+                    .loop_scope
+                    .stopped_by()
+                    .map(|cause| explain_stop(&session.id, cause)),
                 (Reason::ToolNotAllowed, _) if call.model_call.is_none() => {
                     Some(format!("The guard does not allow the tool {}.", call.tool))
                 }

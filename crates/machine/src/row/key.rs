@@ -101,7 +101,7 @@ decision::stored! {
         161 AllowedCall(CallFingerprint),
         /// An index entry for a named guard and a guard that has it as its parent or requires it.
         /// The number is the complement of the steps of that guard's branch.
-        170 GuardDependent(GuardScope, u64, GuardScope),
+        170 GuardDependent(GuardScope, u64, Box<GuardScope>),
         /// An index entry for a session and one of its open descendants.
         171 Descendant(SessionId, SessionId),
         /// Marks a revocation key whose pending actions have not all been canceled yet.

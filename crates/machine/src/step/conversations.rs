@@ -189,10 +189,10 @@ pub(crate) fn reset(session: &mut Session) -> bool {
 }
 
 /// Returns the message for a call of a stopped conversation.
-pub(crate) fn explain_stop(cause: &Reason) -> String {
+pub(crate) fn explain_stop(session: &SessionId, cause: &Reason) -> String {
     format!(
         "This conversation was stopped because it is in a loop ({}). Other conversations are not affected. \
-         Start a different conversation, or ask an operator to reset the session.",
+         Start a different conversation, or ask an operator to run `haltgate session reset {session}`.",
         cause.code()
     )
 }

@@ -51,6 +51,18 @@ const CONTENT_KEYS: [&str; 17] = [
     "extra_content",
     "google",
 ];
+/// The types of the parts of a message that contain only text or further parts.
+const TEXT_PARTS: [&str; 9] = [
+    "input_text",
+    "output_text",
+    "reasoning_text",
+    "redacted_thinking",
+    "refusal",
+    "text",
+    "thinking",
+    "tool_result",
+    "tool_use",
+];
 /// The members that have the data, the URL or the ID of an image, a recording or a file.
 const PAYLOAD_KEYS: [&str; 6] = ["data", "url", "file_id", "file_data", "fileUri", "file_uri"];
 
@@ -125,9 +137,11 @@ fn is_encrypted(object: &Json, key: &str) -> bool {
     }
 }
 
-/// Returns whether a request contains an image, a recording or a file.
+/// Returns whether a request has a part that is not known to be text, such as an image or a file.
 pub(super) fn has_media(json: &Json) -> bool {
-    json.items().iter().any(has_media)
+    let is_unknown = |part: &Json| part.is_object() && !TEXT_PARTS.contains(&&*part["type"].text());
+    json["content"].items().iter().any(is_unknown)
+        || json.items().iter().any(has_media)
         || json
             .members()
             .any(|(key, member)| media(json, key).is_some() || has_media(member))

@@ -55,7 +55,10 @@ pub struct PastCall {
 impl History {
     pub(super) fn read(api: Api, body: &Json) -> Self {
         let (field, entries) = entries(api, body);
-        let options = body.members().filter(|(key, _)| *key != field);
+        // Clients put a new trace ID into the metadata of each retry.
+        let options = body
+            .members()
+            .filter(|(key, _)| ![field, "metadata", "client_metadata"].contains(key));
         let nothing = Digest::new([0; 32]);
         let mut end = Position {
             prefix: Digest::sha256_all(options.map(|(_, value)| digest(value))),

@@ -47,11 +47,7 @@ pub(super) fn referenced(body: &Json) -> Vec<Digest> {
     let mut ids = Vec::new();
     collect(body, &mut ids);
     let input = body["input"].items().iter().chain([&body["input"]]);
-    ids.extend(
-        input
-            .filter(|item| !has_content(item))
-            .filter_map(|item| digest(&item["id"])),
-    );
+    ids.extend(input.filter(|item| !has_content(item)).flat_map(own_ids));
     ids
 }
 
@@ -76,10 +72,26 @@ fn collect(json: &Json, ids: &mut Vec<Digest>) {
             ids.extend(value.items().iter().chain([value]).filter_map(digest));
         }
         if KEYS_WITH_ID.contains(&key.as_str()) {
-            ids.extend(digest(&value["id"]));
+            ids.extend(own_ids(value));
+        }
+        // A provider loads a URL such as `gs://bucket/file` with the permissions of its key.
+        if key.ends_with("url")
+            && value
+                .text()
+                .split_once("://")
+                .is_some_and(|(scheme, _)| !["http", "https"].contains(&scheme))
+        {
+            ids.extend(digest(value));
         }
         collect(value, ids);
     }
+}
+
+fn own_ids<'a>(object: &'a Json) -> impl Iterator<Item = Digest> + 'a {
+    object
+        .members()
+        .filter(|(key, _)| fold(key) == "id")
+        .filter_map(|(_, id)| digest(id))
 }
 
 /// Returns whether an input item of the Responses API is complete, so that the provider does not
@@ -112,6 +124,7 @@ mod tests {
         for (body, is_reference) in [
             (r#"{"previous_response_id":"X"}"#, true),
             (r#"{"conversation":{"id":"X"}}"#, true),
+            (r#"{"conversation":{"ID":"X"}}"#, true),
             (r#"{"prompt":{"id":"X"}}"#, true),
             (r#"{"input":[{"id":"X"}]}"#, true),
             (

@@ -23,7 +23,7 @@ const UNDELIVERED_OUTPUT: u64 = 128;
 /// Who ended a response. This determines what is charged if its usage has not arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndedBy {
-    /// The provider completed the response or failed. The usage is estimated.
+    /// The provider completed the response or failed. The output is estimated.
     Provider,
     /// An operator had the response cut, for example with the kill switch. The usage is estimated.
     Operator,
@@ -270,10 +270,11 @@ impl Meter {
     fn estimate_input(&self, has_ended: bool, ended_by: EndedBy, context_window: u64) -> Usage {
         let mut usage = self.held.clone();
         let tokens = match (self.input_tokens_max, ended_by) {
-            (Some(max), EndedBy::Caller) => max,
-            (Some(_), _) => return usage,
-            // The server never reports usage, or it failed before it had answered.
-            (None, EndedBy::Provider) if has_ended || self.output_seen == 0 => return usage,
+            // The server never reports usage, or it failed before it had answered. A later failure
+            // can be the caller's doing, for example through a content filter.
+            (_, EndedBy::Provider) if has_ended || self.output_seen == 0 => return usage,
+            (Some(_), EndedBy::Operator) => return usage,
+            (Some(max), _) => max,
             (None, _) => context_window,
         };
         // Each of these counts is either zero or the whole input.

@@ -211,6 +211,17 @@ def test_caller_that_ends_the_session_pays_for_the_context_window(
     until(lambda: holder.balance() == (Decimal("2.108"), 0), 20)
 
 
+@pytest.mark.parametrize(
+    "content", ["qaxz " * 20_000, [{"type": "document_url"}]], ids=["text", "unknown part"]
+)
+def test_error_after_the_answer_has_begun_does_not_lower_the_charge(
+    holder: Holder, proxy: ProxyProcess, server: ModelServer, content: Any
+) -> None:
+    server.script, server.bill = Reply("One two.", input_tokens=60_000, fault="error_event"), Bill()
+    proxy.send(holder.key, *priced_request("chat", content))
+    assert holder.settled_spend() >= server.bill.cost("2", "8") > 0
+
+
 def test_usage_is_reported_after_the_key_is_revoked(holder: Holder, proxy: ProxyProcess) -> None:
     response, held = holder.start(proxy, "Hello."), holder.balance()[1]
     holder.node.cli("api-key", "revoke", holder.key.split("_")[1], "--reason", "test")
@@ -318,6 +329,8 @@ def test_shared_upstream_separates_stored_objects(holder: Holder, server: ModelS
         body["previous_response_id"] = json.loads(proxy.send(holder.key, path, body)[1])["id"]
         assert proxy.send(holder.key, path, body)[0] == 200
         files = [priced_request(api, None) for api in MODELS]
+        bucket: Any = [{"type": "image_url", "image_url": {"url": "gs://bucket/file"}}]
+        files.append(priced_request("chat", bucket))
         for request in (path, body), (f"{path}/input_tokens", body), *files:
             assert "unknown_stored_object" in proxy.send(neighbor.key, *request)[1]
         node.cli("identity", "revoke", "cluster/proxy/shared", "--reason", "test")

@@ -238,6 +238,17 @@ impl Analyzer<'_> {
         if target.text == "-" {
             self.state.directories.clone_from(&self.earlier_directories);
         }
+        // The script can redirect `cd` to any directory with these variables.
+        let variable = if target.text == "-" { "OLDPWD" } else { "CDPATH" };
+        let values = self
+            .state
+            .variables
+            .get(variable)
+            .into_iter()
+            .flat_map(|variable| &variable.values);
+        if values.flatten().any(|value| !value.text.is_empty()) {
+            self.state.directories = vec![None].into();
+        }
         Some(())
     }
 

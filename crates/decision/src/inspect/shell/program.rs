@@ -344,6 +344,9 @@ impl Analyzer<'_> {
             None if call.has_role(&Role::Search) && behavior.output.is_none() => search_results(&call),
             None => self.output(behavior.output, invocation.operands(), input)?,
         };
+        if behavior.output == Some(Output::Temporary) && !is_plain_mktemp(line) {
+            output = self.choose(None, vec![output, Value::default()])?;
+        }
         // Options can change the text, or send it elsewhere.
         output.guess_if(
             matches!(behavior.output, Some(Output::Input | Output::Format)) && !invocation.options.is_empty(),
@@ -401,4 +404,23 @@ pub(super) fn search_results(call: &Call<'_>) -> Value {
     results.origin = call.origin;
     results.origin.add(Origin::SEARCH);
     results.into_likely()
+}
+
+/// Returns whether the arguments of `mktemp` cannot make it fail, in which case it prints nothing.
+fn is_plain_mktemp(line: &[Value]) -> bool {
+    let words = || line.iter().skip(1).map(|word| word.text.as_str());
+    let mut templates = words().filter(|word| !["-d", "--directory", "-q", "-t"].contains(word));
+    let directory = if words().any(|word| word == "-t") {
+        ""
+    } else {
+        "/tmp/"
+    };
+    let is_valid = |template: &str| {
+        let name = template.strip_prefix(directory).unwrap_or(template);
+        let is_plain = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        is_plain && name.len() <= 64 && name.ends_with("XXX") && !name.starts_with('-')
+    };
+    templates.next().is_none_or(is_valid) && templates.next().is_none()
 }

@@ -32,6 +32,11 @@ impl Analyzer<'_> {
             .insert_if(Signal::ShellForkBomb, forks_itself(name, body));
         self.fuel.take(text.len() / 8)?;
         self.set_variable(&format!("{name}()"), Value::new(text, Certainty::Exact))?;
+        // The shell calls these functions on its own.
+        let hooks = ["command_not_found_handle", "chpwd", "zshexit", "TRAP"];
+        if hooks.iter().any(|hook| name.starts_with(hook)) {
+            self.add_trap(&Value::new(text, Certainty::Exact), false);
+        }
         // A later script can call the function, so its body is judged even if this one does not.
         self.in_subshell(|this| {
             this.in_function(name, &[], |this| this.nested(|this| this.command(body, None)))

@@ -40,6 +40,15 @@ pub fn from_windows(mut rest: &str) -> String {
             };
             continue;
         }
+        // .NET's methods for deleting take the path as their first argument.
+        if let Some((method, after)) = rest.split_at_checked("::Delete(".len())
+            && quote.is_none()
+            && method.eq_ignore_ascii_case("::Delete(")
+        {
+            script += "\nrm -r ";
+            rest = after;
+            continue;
+        }
         let mut characters = rest.chars();
         let Some(c) = characters.next() else { return script };
         rest = characters.as_str();
