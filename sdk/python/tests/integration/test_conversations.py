@@ -122,6 +122,14 @@ HISTORIES: dict[str, Callable[[Conversation], list[Any]]] = {
 }
 
 
+def test_trace_id_does_not_hide_identical_requests(team: Team) -> None:
+    client, outcomes = Conversation(team, "chat"), []
+    for _ in LOOP:
+        client.turns, client.options = client.turns[:1], {"metadata": {"trace": uuid.uuid4().hex}}
+        outcomes.append(client.step())
+    assert outcomes == LOOP
+
+
 def test_one_loop_among_1000_conversations_is_stopped(team: Team) -> None:
     looping, outcomes = Conversation(team, "chat"), []
     with ThreadPoolExecutor(8) as pool:
