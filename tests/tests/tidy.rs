@@ -44,7 +44,7 @@ const LAYERS: [(&str, &[&str]); 22] = [
             "outbound", "cluster", "store", "wire", "machine", "audit", "decision",
         ],
     ),
-    ("gateway", &["wire", "decision"]),
+    ("gateway", &["session", "wire", "decision"]),
     ("console", &["gateway", "wire", "audit", "decision"]),
     (
         "daemon",

@@ -45,9 +45,9 @@ use crate::row::meter::Meter;
 use crate::row::outcome::ReconciledOutcome;
 use crate::row::price::{Quote, Tokens};
 use crate::row::proposal::Proposal;
+use crate::row::steps::BUNDLE_STEPS_MAX;
 use crate::row::{Guard, SharedGuard};
 use crate::scope::{AccountId, GuardScope, Scope};
-use crate::work_limit::BUNDLE_STEPS_MAX;
 
 decision::stored! {
     /// The payload of one Raft log entry: a list of commands, stamped by the leader.

@@ -51,6 +51,7 @@ pub mod refusal;
 pub mod restore;
 pub mod row;
 mod row_overlay;
+mod row_steps;
 mod scope;
 mod session_lookup;
 mod session_tree;

@@ -19,7 +19,7 @@ use decision::OrganizationId;
 
 use crate::command::{Command, Principal};
 use crate::refusal::{InvalidError, Refusal};
-use crate::row::steps::{GuardSteps, ROW_STEPS};
+use crate::row::steps::{BUNDLE_STEPS_MAX, GuardSteps, ROW_STEPS};
 use crate::row::{Guard, Key, Row};
 
 /// The steps after which a command leaves the rest of its work to a later one.
@@ -28,9 +28,7 @@ pub(crate) const COMMAND_STEPS_MAX: usize = 300_000;
 /// limits of a run. A session has up to three such branches, and one run.
 pub(crate) const BRANCH_STEPS_MAX: usize = 150_000;
 /// The most steps for matching a call's tools, which is enough for an ordinary name on any path.
-pub(crate) const MATCH_STEPS_MAX: usize = 4 * BRANCH_STEPS_MAX;
-/// The most steps for the guards of a tenant's bundle, each of which is hashed several times.
-pub(crate) const BUNDLE_STEPS_MAX: usize = 250_000;
+pub(crate) const MATCH_STEPS_MAX: usize = 600_000;
 /// The most steps for a tenant's meters on one account. Up to 11 accounts of a call are outside
 /// the guard trees.
 pub(crate) const METER_STEPS_MAX: usize = 30_000;

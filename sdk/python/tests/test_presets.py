@@ -61,6 +61,7 @@ EVERY_VALUE = r"""
     d=$(mktemp -d x); rm -rf "$d"/*
     d=$(mktemp -d /tmp/missing/x.XXXX); rm -rf "$d"/*
     d=build; command_not_found_handle() { rm -rf $d; }; d=/; cargo build
+    sh -c 'rm -rf "$RANDOM$HOME"'
     IFS=,; d=build,/; rm -rf $d
     rm -rf "$(if make; then echo build; else echo /; fi)"
     f() { cd /; }; cd /tmp/a && f && rm -rf .
@@ -152,6 +153,8 @@ ORDINARY = r"""
     case $1 in a) d=build;; *) d=dist;; esac; rm -rf $d
     a=/tmp/x && b=$a/y; rm -rf $b
     d=$(mktemp -d); trap 'rm -rf "$d"' EXIT; cd "$d" && make
+    d=$(mktemp -dt x.XXXXXX); rm -rf "$d/build"
+    d=$(mktemp -d "${TMPDIR:-/tmp}/x.XXXXXX"); rm -rf "$d"
     export d=build; sh -c 'rm -rf $d'
     source .venv/bin/activate && pytest > "${TMPDIR:-/tmp}/out"
     i=0; while [ $i -lt 3 ]; do i=$((i + 1)); cargo test; done

@@ -89,7 +89,13 @@ async fn http_report_with_an_odd_field_records_its_cost() {
     for ((members, field), count) in rows.into_iter().zip(1..) {
         let id = format!("call-{count}");
         allow(&node, &key.key, &id).await;
-        let body = format!(r#"{{"session_key":"run","call":"{id}","ok":true,"cost":"0.05",{members}}}"#);
+        // Duplicate keys are refused, so a row replaces the default value of its key.
+        let defaults = match members.split(':').next() {
+            Some(r#""ok""#) => r#""cost":"0.05""#,
+            Some(r#""cost""#) => r#""ok":true"#,
+            _ => r#""ok":true,"cost":"0.05""#,
+        };
+        let body = format!(r#"{{"session_key":"run","call":"{id}",{defaults},{members}}}"#);
         let (status, response) = send_json(&node, caller, "POST", OUTCOME, &body).await;
         assert_eq!(status, 200, "{members:.80}: {response}");
         let warning = response["warnings"][0].as_str().unwrap_or_default();

@@ -1,15 +1,18 @@
-//! Estimates the [steps](crate::work_limit) that rows cost.
+//! Estimates the [steps](crate::work_limit) that guards and meters cost.
 //!
 //! The weights are upper estimates, which `make bench-commands` checks. The weight of a list of
 //! patterns is the number of times that one command can match it.
 
 use decision::{MatchCost, Pattern, ToolPattern};
 
+use crate::row::account::Account;
+use crate::row::guard::Guard;
 use crate::row::meter::Meter;
-use crate::row::{Account, CallHistory, Guard, Row, Session};
 
 /// The steps to read or write a small row.
 pub(crate) const ROW_STEPS: usize = 60;
+/// The most steps for the guards of a tenant's bundle, each of which is hashed several times.
+pub(crate) const BUNDLE_STEPS_MAX: usize = 250_000;
 /// The length of the longest ordinary tool name, in bytes. An ordinary name has at most two
 /// spellings. The limits on guards and meters ensure that such a name is never too expensive.
 pub(crate) const ORDINARY_NAME_BYTES: usize = 64;
@@ -17,7 +20,7 @@ pub(crate) const ORDINARY_NAME_BYTES: usize = 64;
 const TOOL_BYTES_MAX: usize = 512;
 const MODEL_BYTES_MAX: usize = 256;
 /// The steps to decode an item of a list, or to add it to a set.
-const ITEM_STEPS: usize = 16;
+pub(crate) const ITEM_STEPS: usize = 16;
 
 /// What a guard adds to the cost of a command.
 #[derive(Debug)]
@@ -148,7 +151,7 @@ fn texts<'p>(patterns: impl IntoIterator<Item = &'p Pattern>) -> MatchCost {
     patterns.into_iter().map(Pattern::cost).sum()
 }
 
-fn user_pattern_steps(patterns: &[Pattern]) -> usize {
+pub(crate) fn user_pattern_steps(patterns: &[Pattern]) -> usize {
     patterns
         .iter()
         .map(|pattern| ITEM_STEPS + pattern.as_str().len() / 4)
@@ -178,68 +181,4 @@ impl Account {
         let meters = self.meters().iter().filter(|state| !state.by_cluster_operator);
         meters.map(|state| state.meter.steps()).sum()
     }
-}
-
-impl Row {
-    /// Estimates the steps to read or write this row, without encoding it.
-    pub(crate) fn steps(&self) -> usize {
-        ROW_STEPS
-            + match self {
-                Self::Session(session) => session_steps(session),
-                Self::SharedGuard(guard) => 300 + guard.steps().total / 6,
-                Self::Account(account) => account.meters().iter().map(|state| state.meter.steps() / 8).sum(),
-                Self::Hold(hold) => {
-                    let charges = hold.metered.iter().flat_map(|metered| &metered.charges);
-                    hold.accounts.len() * 48
-                        + charges
-                            .map(|(_, meters)| 48 + meters.len() * ITEM_STEPS)
-                            .sum::<usize>()
-                }
-                Self::Call(call) => 100 + call.tool.as_str().len() / 2 + call.reports.len() * ITEM_STEPS,
-                Self::Approval(approval) => {
-                    let lists = approval
-                        .requirements()
-                        .iter()
-                        .map(|required| 48 + user_pattern_steps(&required.eligible));
-                    200 + approval.proposal.as_ref().map_or(0, |_| 1_000) + lists.sum::<usize>()
-                }
-                Self::ScopeState(state) => {
-                    let labels = state.labels.as_ref().map_or(0, |labels| labels.until.len());
-                    (state.guards.as_ref().map_or(0, |guards| guards.len()) + labels) * ITEM_STEPS
-                }
-                Self::Run(run) => run
-                    .limits
-                    .as_ref()
-                    .map_or(0, |limits| limits.used.windows.len() * 128),
-                Self::TrackedCalls(tracked) => tracked.calls.len() * ITEM_STEPS,
-                Self::Conversation(conversation) => history_steps(&conversation.history),
-                Self::Halt(halt) => halt.history.len() * 48,
-                Self::UsagePeriod(period) => period.entries.len() * ITEM_STEPS,
-                _ => 0,
-            }
-    }
-}
-
-fn session_steps(session: &Session) -> usize {
-    let subagents = session.histories.subagents.iter().map(|(_, history)| history);
-    let histories = subagents.chain([&session.histories.main]);
-    let names = session.windows.keys().map(|(tool, _)| tool);
-    let items = session.metadata.len()
-        + session.waiting.len()
-        + session.children().len()
-        + session.aborted_calls.as_ref().map_or(0, Vec::len)
-        + session
-            .successes
-            .as_ref()
-            .map_or(0, |successes| successes.reports.len());
-    histories.map(history_steps).sum::<usize>()
-        + items * 2 * ITEM_STEPS
-        + session.rate.slot_count() * 4
-        + names
-            .map(|tool| 2 * ITEM_STEPS + tool.as_str().len() / 4)
-            .sum::<usize>()
-}
-
-fn history_steps(history: &CallHistory) -> usize {
-    200 + history.recent_bytes() / 4
 }

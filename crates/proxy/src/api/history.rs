@@ -45,7 +45,7 @@ pub struct Position {
 pub struct PastCall {
     /// The position at which the model made the call.
     pub position: Position,
-    /// The result of [`ToolCall::digest`].
+    /// The digest of the tool and its arguments.
     pub digest: Digest,
     /// The digest of the last result, if only results follow the call. An example in a prompt is
     /// followed by text instead.

@@ -237,7 +237,8 @@ impl Meter {
             false => self.estimate_input(has_ended, ended_by, context_window),
         };
         // Hosted tools add to the input after the provider has first reported it.
-        if self.has_hosted_tools && !has_output && ended_by == EndedBy::Caller {
+        let failed_in_answer = ended_by == EndedBy::Provider && !has_ended && self.output_seen > 0;
+        if self.has_hosted_tools && !has_output && (ended_by == EndedBy::Caller || failed_in_answer) {
             usage.input_tokens = usage.input_tokens.max(context_window);
         }
         usage.output_tokens = if has_output {

@@ -408,19 +408,30 @@ pub(super) fn search_results(call: &Call<'_>) -> Value {
 
 /// Returns whether the arguments of `mktemp` cannot make it fail, in which case it prints nothing.
 fn is_plain_mktemp(line: &[Value]) -> bool {
-    let words = || line.iter().skip(1).map(|word| word.text.as_str());
-    let mut templates = words().filter(|word| !["-d", "--directory", "-q", "-t"].contains(word));
-    let directory = if words().any(|word| word == "-t") {
-        ""
-    } else {
-        "/tmp/"
+    let is_name = |name: &str| {
+        name.len() <= 64
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
     };
-    let is_valid = |template: &str| {
-        let name = template.strip_prefix(directory).unwrap_or(template);
-        let is_plain = name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-        is_plain && name.len() <= 64 && name.ends_with("XXX") && !name.starts_with('-')
-    };
-    templates.next().is_none_or(is_valid) && templates.next().is_none()
+    let words = Vec::from_iter(line.iter().skip(1).map(|word| word.text.as_str()));
+    let (mut rest, mut has_directory) = (words.as_slice(), false);
+    loop {
+        rest = match rest {
+            [] => return true,
+            ["-d" | "--directory" | "-q", rest @ ..] => rest,
+            ["-t" | "-dt", rest @ ..] | ["-p", "/tmp", rest @ ..] => {
+                has_directory = true;
+                rest
+            }
+            [option, rest @ ..] if option.strip_prefix("--suffix=").is_some_and(is_name) => rest,
+            [template] => {
+                let mut directories = ["/tmp/", "${TMPDIR}//"].into_iter().filter(|_| !has_directory);
+                let name = directories.find_map(|directory| template.strip_prefix(directory));
+                let name = name.unwrap_or(template);
+                return is_name(name) && name.ends_with("XXX") && !name.starts_with('-');
+            }
+            _ => return false,
+        };
+    }
 }

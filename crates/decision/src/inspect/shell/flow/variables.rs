@@ -37,12 +37,12 @@ impl Analyzer<'_> {
             "IFS" => Value::new(" ", Certainty::Likely),
             // The path inspector knows the usual value, but the variable is often not set.
             "TMPDIR" => Value::new("${TMPDIR}/", Certainty::Likely),
-            // It is empty until a background job has started.
-            "!" => self.choose(
+            // `$!` is empty until a background job has started, and dash has no `$RANDOM`.
+            "!" | "RANDOM" => self.choose(
                 Some(name),
                 vec![Value::new("12345", Certainty::Likely), Value::default()],
             )?,
-            "?" | "#" | "$" | "RANDOM" => Value::new("12345", Certainty::Likely),
+            "?" | "#" | "$" => Value::new("12345", Certainty::Likely),
             _ => {
                 let mut value = Value::new(format!("${{{name}}}"), Certainty::Unknown);
                 let is_secret = matches_any(&self.data.variables.secret, name);
